@@ -413,6 +413,17 @@ groups:
             the daemon is catching up.
           runbook_url: docs/troubleshooting.md#outboxdcapturebehind
 
+      - alert: OutboxdCaptureWriteOverdue
+        expr: outboxd_problems{kind="capture_write_overdue"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: the daemon on {{ $labels.instance }} cannot write the application's file safely
+          description: >-
+            The change log is not pruned, or the triggers do not follow a migration. `outboxd status` has the reason, and
+            usually the application needs a restart.
+          runbook_url: docs/troubleshooting.md#outboxdcapturewriteoverdue
+
       - alert: OutboxdTablesSkipped
         expr: outboxd_problems{kind="tables_skipped"} > 0
         for: 15m

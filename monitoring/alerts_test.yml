@@ -251,6 +251,8 @@ tests:
         values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="bulk", kind="capture_behind", level="warn"}'
         values: 0x20 1x10
+      - series: 'outboxd_problems{job="outboxd", instance="unlocked", kind="capture_write_overdue", level="warn"}'
+        values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="misspelled", kind="tables_skipped", level="warn"}'
         values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="keyless", kind="tables_unverified", level="warn"}'
@@ -267,6 +269,7 @@ tests:
         exp_samples:
           - { value: 1, labels: '{alertname="OutboxdCaptureStopped", instance="stopped"}' }
           - { value: 1, labels: '{alertname="OutboxdCaptureBehind", instance="behind"}' }
+          - { value: 1, labels: '{alertname="OutboxdCaptureWriteOverdue", instance="unlocked"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesSkipped", instance="misspelled"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesUnverified", instance="keyless"}' }
           - { value: 1, labels: '{alertname="OutboxdCustomEventsWaiting", instance="invalid"}' }

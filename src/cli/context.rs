@@ -119,12 +119,7 @@ impl Context {
             },
         };
         match (config.database.checkpoint == Checkpoint::Off, config.tenant_pattern()) {
-            (true, None) => {
-                connection::disable_checkpoints(&config.database.path);
-                if let Some(application) = &config.capture.database {
-                    connection::disable_checkpoints(application);
-                }
-            }
+            (true, None) => connection::disable_checkpoints(&config.database.path),
             (true, Some(_)) => connection::disable_all_checkpoints(),
             (false, _) => {}
         }

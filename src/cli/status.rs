@@ -23,11 +23,10 @@ use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::report::{is_off_limits, open_application};
+use outboxd_core::capture::external::application;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
 
@@ -131,11 +130,8 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
 /// Counts the changes that wait in the application's file, if that is captured from outside.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
-    if is_off_limits(report.application_path()) {
-        return Ok(None);
-    }
-    let application = open_application(report.application_path(), Access::Read)?;
-    Ok(report.unread(&application)?.map(|unread| CaptureLog { unread, ..CaptureLog::default() }))
+    let unread = application::read(report.application_path(), |snapshot| report.unread(snapshot))?;
+    Ok(unread.map(|unread| CaptureLog { unread, ..CaptureLog::default() }))
 }
 
 /// Checks that no maintenance is running on the file, or on all tenants.

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::config::{Checkpoint, Config, LoadOptions, Watch};
+use crate::config::{Config, LoadOptions, Watch};
 use crate::daemon::database::resolve_source;
 use crate::daemon::{StartError, fail, store_failure};
 use crate::database::DatabaseContext;
@@ -25,12 +25,12 @@ use crate::platform::{FileNotifier, OpenWatcher};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::external::job::Job;
-use outboxd_core::capture::external::reader::{LogReader, Next, Original, ReaderSettings};
+use outboxd_core::capture::external::reader::{LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::{connection, lock_file};
+use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
 use outboxd_core::{capture, suggest};
 
@@ -114,9 +114,6 @@ impl LogCapture {
             }
             return Ok(None);
         };
-        if config.database.checkpoint == Checkpoint::Off {
-            connection::disable_checkpoints(&settings.application);
-        }
         let notifier = match config.database.watch {
             Watch::Poll => None,
             Watch::Auto => FileNotifier::new(&settings.application)
@@ -125,7 +122,7 @@ impl LogCapture {
                 )
                 .unwrap_or_default(),
         };
-        // Without it, prunes and checkpoints do not wait for a copy.
+        // Without it, writes do not wait for a copy.
         let opens = notifier.as_ref().and_then(|_| OpenWatcher::new(&settings.application).ok());
         let settings = watch::Sender::new(settings);
         let (started, mut is_started) = watch::channel(false);
@@ -141,6 +138,7 @@ impl LogCapture {
             notifier,
             opens,
             reader: None,
+            overdue_write: None,
             failing_since: None,
             problem: String::new(),
             served: None,
@@ -187,6 +185,8 @@ struct Worker {
     opens: Option<OpenWatcher>,
     reader: Option<LogReader>,
     heartbeat: Heartbeat,
+    /// The overdue write that has been logged.
+    overdue_write: Option<OverdueWrite>,
     failing_since: Option<Instant>,
     /// The problem that is being reported.
     problem: String,
@@ -205,7 +205,7 @@ impl Worker {
             self.heartbeat.expect_within(STEP_TIMEOUT);
             if !*self.is_leader.borrow_and_update() {
                 if let Some(reader) = &mut self.reader {
-                    reader.close(false);
+                    reader.close();
                 }
                 self.context.shared_status.update(|status| status.capture_log = None);
                 // An election takes less than this, so it is a standby.
@@ -238,9 +238,7 @@ impl Worker {
                 (Next::After(pause), _) => self.pause(pause),
             };
         }
-        if let Some(reader) = self.reader.take() {
-            reader.stop();
-        }
+        drop(self.reader.take());
         self.heartbeat.deregister();
     }
 
@@ -251,7 +249,7 @@ impl Worker {
     }
 
     fn step(&mut self, is_written: bool) -> Result<Next, StoreError> {
-        let Self { context, runtime, settings, stop, reader, heartbeat, opens, .. } = self;
+        let Self { context, runtime, settings, stop, reader, heartbeat, notifier, opens, .. } = self;
         let reader = match reader {
             Some(reader) => reader,
             None => {
@@ -275,6 +273,9 @@ impl Worker {
         for file_use in opens.iter().flat_map(OpenWatcher::take_uses) {
             reader.record_use(file_use, now);
         }
+        if notifier.as_ref().is_some_and(FileNotifier::take_lock_directory) {
+            reader.record_lock_directory();
+        }
         let next = reader.step(&mut write, is_written, now, context.clock.now());
         // The reader's own use of the file does not count.
         opens.iter_mut().for_each(OpenWatcher::reset);
@@ -292,8 +293,8 @@ impl Worker {
     }
 
     fn report(&mut self, error: Option<&StoreError>) {
-        let reader = self.reader.as_ref();
-        let error = error.or(reader.and_then(LogReader::write_error));
+        let found = self.reader.as_ref().map(LogReader::status).cloned().unwrap_or_default();
+        let error = error.or(found.write_error.as_ref());
         self.failing_since = error.map(|_| self.failing_since.unwrap_or_else(Instant::now));
         let is_first = !*self.started.borrow() && !matches!(error, Some(StoreError::Busy(_)));
         let is_lasting = is_first
@@ -309,11 +310,20 @@ impl Worker {
         } else if problem != self.problem {
             tracing::error!(why = problem, "cannot capture the application's changes; retrying, and none is lost");
         }
-        let is_started = !problem.is_empty() || reader.is_some_and(LogReader::is_planned);
-        let unread = reader.map_or(0, LogReader::unread);
-        let has_pending_outbox = reader.is_some_and(LogReader::has_pending_outbox);
-        let is_stranded = has_pending_outbox && !self.is_served(&path);
-        let log = CaptureLog { problem: problem.clone(), unread, is_stranded };
+        let overdue_write = found.overdue_write.map(|write| write.to_string()).unwrap_or_default();
+        if found.overdue_write != self.overdue_write && found.overdue_write.is_some() {
+            tracing::warn!(database = %path.display(), why = overdue_write, "not writing to the application's file");
+        }
+        self.overdue_write = found.overdue_write;
+        let is_started = !problem.is_empty() || found.is_planned;
+        let blocks_application = found.overdue_write.is_some_and(|write| write.kind == WriteKind::Unblock);
+        let log = CaptureLog {
+            problem: if blocks_application { overdue_write.clone() } else { problem.clone() },
+            unread: found.unread,
+            is_stranded: found.has_pending_outbox && !self.is_served(&path),
+            is_locked_out: found.is_locked_out,
+            overdue_write,
+        };
         self.context.shared_status.update(|status| status.capture_log = Some(log));
         self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));
         self.problem = problem;

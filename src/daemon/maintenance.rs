@@ -41,13 +41,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// [`StoreError::Maintenance`] during maintenance, and those of [`Store::open`].
 pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<SharedLock>), StoreError> {
+    // Beside an application's file, "off" is usually meant for a replicator of that file. No application checkpoints ours.
+    let yields_to_replicator = config.database.checkpoint == Checkpoint::Off && config.capture.database.is_some();
     let options = StoreOptions {
+        yields_to_replicator,
         path: path.to_owned(),
         busy_timeout: config.database.busy_timeout,
         readers: config.database.readers,
         truncate_timeout: match config.database.checkpoint {
             Checkpoint::Truncate => Some(Duration::from_millis(50)),
             Checkpoint::Passive => Some(limits::WRITER_HOLD),
+            Checkpoint::Off if yields_to_replicator => Some(limits::WRITER_HOLD),
             Checkpoint::Off => None,
         },
         single_connection_time: if config.tenant.is_some() { limits::BRIEF_OPENING } else { Duration::ZERO },
@@ -60,7 +64,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
     if maintenance::session::is_unfinished(path) {
         let settings = ConnectionSettings {
             busy_timeout: options.busy_timeout,
-            autocheckpoint: options.truncate_timeout.is_some(),
+            autocheckpoint: config.database.checkpoint != Checkpoint::Off,
         };
         finish(Maintenance {
             database: path.to_owned(),

@@ -187,10 +187,30 @@ impl CheckpointerState {
                     tracing::info!(tenant, bytes, "the WAL was checkpointed and truncated");
                 }
             }
+            Ok(TruncateResult::Disabled) if self.context.store.is_yielding_to_replicator() => self.check_replicator(),
             Ok(TruncateResult::Busy | TruncateResult::Disabled) => {}
             // The writer and the readers hit the same error and report it.
             Err(error) => tracing::debug!(tenant, error = %chain(&error), "cannot checkpoint the WAL"),
         }
+    }
+
+    /// Reports a WAL that the process to which checkpoints are left does not checkpoint.
+    fn check_replicator(&mut self) {
+        let used = self.context.store.holders().header().bytes();
+        if used <= limits::WAL_WARN_BYTES {
+            self.logged_wal_bytes = 0;
+            self.context.shared_status.update(|status| status.problems.wal_kept.clear());
+            return;
+        }
+        let text = format!(
+            "database.checkpoint = \"off\" leaves the outbox's WAL ({} MiB) to another process that has the file open; \
+             remove the setting, unless that process is a replicator",
+            used >> 20
+        );
+        if std::mem::replace(&mut self.logged_wal_bytes, used) == 0 {
+            tracing::warn!("{text}");
+        }
+        self.context.shared_status.update(|status| status.problems.wal_kept = text);
     }
 
     fn report_blocking_reader(&mut self, bytes: u64) {

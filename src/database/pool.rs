@@ -27,7 +27,7 @@ use outboxd_core::maintenance::upgrade;
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::locks::LockInspector;
+use outboxd_core::sqlite::locks::{self, LockInspector};
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
@@ -58,6 +58,8 @@ pub struct StoreOptions {
     ///
     /// `None` disables our checkpoints, for databases whose WAL is managed by a replicator.
     pub truncate_timeout: Option<Duration>,
+    /// Disables our checkpoints only while another process, which may be a replicator, has the file open.
+    pub yields_to_replicator: bool,
     /// For how long after the opening reads take turns with writes on the write connection. Each further connection
     /// parses the schema, which is most of the cost of a file that is open only briefly.
     pub single_connection_time: Duration,
@@ -72,6 +74,7 @@ impl StoreOptions {
             busy_timeout,
             readers: 2,
             truncate_timeout: Some(Duration::from_millis(5)),
+            yields_to_replicator: false,
             single_connection_time: Duration::ZERO,
         }
     }
@@ -91,6 +94,7 @@ struct Inner {
     single_connection_until: Instant,
     /// See [`StoreOptions::truncate_timeout`].
     truncate_timeout: Option<Duration>,
+    yields_to_replicator: bool,
     database_identity: FileIdentity,
     wal_identity: Mutex<Option<FileIdentity>>,
     /// Set from [`Store::empty_wal`] until the next commit.
@@ -128,7 +132,7 @@ impl Store {
     fn open_blocking(options: &StoreOptions) -> Result<Self> {
         let settings = ConnectionSettings {
             busy_timeout: options.busy_timeout,
-            autocheckpoint: options.truncate_timeout.is_some(),
+            autocheckpoint: options.truncate_timeout.is_some() && !options.yields_to_replicator,
         };
         // The canonical path names the same file even if the working directory or a symbolic link changes.
         let path =
@@ -146,6 +150,7 @@ impl Store {
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
             single_connection_until: Instant::now() + options.single_connection_time,
             truncate_timeout: options.truncate_timeout,
+            yields_to_replicator: options.yields_to_replicator,
             database_identity,
             wal_identity: Mutex::new(FileIdentity::from_path(&connection::sidecar(&path, "-wal"))),
             empty_wal: Mutex::new(None),
@@ -273,7 +278,16 @@ impl Store {
 
     /// Returns `false` if checkpoints are left to a replicator.
     pub(super) fn checkpoints_enabled(&self) -> bool {
-        self.0.truncate_timeout.is_some()
+        self.truncate_timeout().is_some()
+    }
+
+    /// Returns whether checkpoints are left to another process only because that has the file open.
+    pub(super) fn is_yielding_to_replicator(&self) -> bool {
+        self.0.yields_to_replicator && locks::is_open_elsewhere(self.path())
+    }
+
+    fn truncate_timeout(&self) -> Option<Duration> {
+        if self.is_yielding_to_replicator() { None } else { self.0.truncate_timeout }
     }
 
     pub(super) fn pinned_snapshot(&self) -> &PinnedSnapshot {
@@ -316,7 +330,7 @@ impl Store {
 
     /// Checkpoints the WAL and truncates it, unless a reader still needs it.
     pub(crate) async fn truncate_wal(&self) -> Result<TruncateResult> {
-        let Some(timeout) = self.0.truncate_timeout else { return Ok(TruncateResult::Disabled) };
+        let Some(timeout) = self.truncate_timeout() else { return Ok(TruncateResult::Disabled) };
         let store = self.clone();
         tokio::task::spawn_blocking(move || {
             // Waiting for the write lock blocks the application's own checkpoints, so it ends when the WAL grows fast.

@@ -113,6 +113,10 @@ impl WalNotifier {
 pub(crate) enum FileNotifier {}
 
 impl FileNotifier {
+    pub(crate) fn take_lock_directory(&self) -> bool {
+        match *self {}
+    }
+
     pub(crate) fn new(_: &Path) -> io::Result<Option<Self>> {
         Ok(None)
     }

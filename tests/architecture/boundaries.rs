@@ -20,7 +20,7 @@ const PURE: &[&str] = &[
     "core/src/inbox/raw_headers.rs",
     "core/src/jetstream",
     "core/src/leader",
-    "core/src/capture/external/reader/activity.rs",
+    "core/src/capture/external/reader/progress.rs",
     "core/src/capture/external/reader/schedule.rs",
     "core/src/publisher",
     "core/src/rate_limiter.rs",

@@ -1,7 +1,7 @@
 //! Measures the time that the triggers of captures add to each new connection, which parses the whole schema.
 //!
-//! The triggers are copied to a database in memory, so the file is locked only while they are read. Each table is timed
-//! separately and the fastest round counts: most rounds are then too short to be preempted on a busy machine.
+//! The triggers are copied to a database in memory. Each table is timed separately and the fastest round counts: most
+//! rounds are then too short to be preempted on a busy machine.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

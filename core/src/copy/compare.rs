@@ -1,14 +1,13 @@
 //! Compares the copy of a table with its source, in value and storage type.
 //!
-//! Each row of one side is looked up by its key in the other, so only two rows are in memory at a time. Each side is
-//! read in one snapshot per table, except for a source in rollback mode. A reader blocks its commits, so it is read in
-//! short transactions.
+//! Each row of one side is looked up by its key in the other. Each side is read in one snapshot per table, except for an
+//! application's file. That is read without a lock, and therefore in pages that fit between two of its writes.
 
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
 use serde::Serialize;
 
-use super::TableCopy;
+use super::{SourceDatabase, TableCopy};
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
@@ -21,8 +20,9 @@ const STEP: &str = "compare a table with its copy";
 
 const NULL_KEY: &str = "rows whose key is NULL have no events; give them a key, or capture the table by another one";
 
-/// The rows that one transaction reads from a source in rollback mode.
+/// The most and the fewest rows in a page.
 const PAGE_ROWS: usize = 1_000;
+const MIN_PAGE_ROWS: usize = 4;
 
 /// The number of examples of each kind of difference in a table.
 const EXAMPLES: u64 = 3;
@@ -74,13 +74,15 @@ pub struct ValueDifference {
 
 impl TableComparison {
     /// Compares a table. In a merged table, only the rows whose source column is `source_name` count.
-    pub fn run(source: &Connection, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
-        let has_snapshot = Journal::of(source)? == Journal::Wal;
-        let _source_snapshot = has_snapshot.then(|| source.unchecked_transaction()).transpose().step(STEP)?;
+    pub fn run(source: SourceDatabase<'_>, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
+        let _source_snapshot = match source {
+            SourceDatabase::Outbox(conn) => Some(conn.unchecked_transaction().step(STEP)?),
+            SourceDatabase::Application(_) => None,
+        };
         let _copy_snapshot = receiver.unchecked_transaction().step(STEP)?;
         let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
-        let compared = Side::of_copy(receiver, copy, source_name)
-            .and_then(|theirs| result.compare(&Side::of_source(source, copy), &theirs).step(STEP));
+        let compared =
+            Side::of_copy(receiver, copy, source_name).and_then(|theirs| result.compare(source, copy, &theirs));
         match compared {
             Ok(()) => {}
             Err(StoreError::Refused(problem)) => result.problem = Some(problem),
@@ -95,8 +97,55 @@ impl TableComparison {
         self.problem.is_none() && self.missing + self.extra + self.different == 0
     }
 
-    fn compare(&mut self, source: &Side<'_>, copy: &Side<'_>) -> rusqlite::Result<()> {
-        source.look_up_each_row(copy, |row, found| {
+    fn compare(&mut self, source: SourceDatabase<'_>, table: &TableCopy, copy: &Side<'_>) -> Result<()> {
+        self.read_pages(source, |result, conn, page| result.find_in_copy(&Side::of_source(conn, table), copy, page))?;
+        let copied_rows = copy.count().step(STEP)?;
+        // Equal rows have distinct keys, so if they account for the whole copy, it has no others.
+        if self.different == 0 && copied_rows == self.rows - self.missing {
+            return Ok(());
+        }
+        self.read_pages(source, |result, conn, page| {
+            copy.look_up_rows(&Side::of_source(conn, table), page, |row, found| {
+                if found.is_none() {
+                    result.record(DifferenceKind::Extra, copy, row, None);
+                }
+            })
+        })?;
+        // Under the source's collation or affinity, several rows of the copy may have the same key.
+        self.extra = self.extra.max(copied_rows.saturating_sub(self.rows - self.missing));
+        Ok(())
+    }
+
+    /// Calls `compare` with one snapshot of the source for each page, and keeps its findings if that snapshot is kept.
+    fn read_pages(
+        &mut self,
+        source: SourceDatabase<'_>,
+        compare: impl Fn(&mut Self, &Connection, Page<'_>) -> rusqlite::Result<Option<Vec<OwnedValue>>>,
+    ) -> Result<()> {
+        let mut next = Some(Vec::new());
+        while let Some(after) = next {
+            let mut attempts = 0;
+            (*self, next) = source.read(|conn| {
+                // In WAL mode only a checkpoint disturbs a snapshot, so the whole table is tried first.
+                let is_whole = after.is_empty() && attempts == 0 && Journal::of(conn)? == Journal::Wal;
+                let rows = MIN_PAGE_ROWS.max(PAGE_ROWS.unbounded_shr(attempts));
+                attempts += 1;
+                let mut result = self.clone();
+                let page = if is_whole { Page::All } else { Page::Part { after: &after, rows } };
+                let next = compare(&mut result, conn, page).step(STEP)?;
+                Ok((result, next))
+            })?;
+        }
+        Ok(())
+    }
+
+    fn find_in_copy(
+        &mut self,
+        source: &Side<'_>,
+        copy: &Side<'_>,
+        page: Page<'_>,
+    ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
+        source.look_up_rows(copy, page, |row, found| {
             self.rows += 1;
             if found.is_none() && source.key.iter().any(|(at, _)| row.get_ref_unwrap(*at) == ValueRef::Null) {
                 self.problem = Some(NULL_KEY.into());
@@ -107,19 +156,7 @@ impl TableComparison {
                 return;
             }
             self.record(DifferenceKind::Different, source, row, Some(found));
-        })?;
-        // Equal rows have distinct keys, so if they account for the whole copy, it has no others.
-        if self.different == 0 && copy.count()? == self.rows - self.missing {
-            return Ok(());
-        }
-        copy.look_up_each_row(source, |row, found| {
-            if found.is_none() {
-                self.record(DifferenceKind::Extra, copy, row, None);
-            }
-        })?;
-        // Under the source's collation or affinity, several rows of the copy may have the same key.
-        self.extra = self.extra.max(copy.count()?.saturating_sub(self.rows - self.missing));
-        Ok(())
+        })
     }
 
     fn record(&mut self, kind: DifferenceKind, side: &Side<'_>, row: &Row<'_>, copied: Option<&Row<'_>>) {
@@ -147,6 +184,17 @@ impl TableComparison {
     }
 }
 
+/// The rows that are read in one snapshot of the source.
+#[derive(Clone, Copy)]
+enum Page<'a> {
+    All,
+    /// The next rows after a cursor, which is empty at the start.
+    Part {
+        after: &'a [OwnedValue],
+        rows: usize,
+    },
+}
+
 /// The compared rows and columns in one of the two databases.
 struct Side<'a> {
     conn: &'a Connection,
@@ -156,8 +204,8 @@ struct Side<'a> {
     key: Vec<(usize, String)>,
     /// The source column of a merged table, and its value.
     filter: Option<(&'a str, &'a str)>,
-    /// The order in which it is read in pages, with a COLLATE clause for each column. Empty if it is read at once.
-    cursor: &'a [(String, String)],
+    /// The order in which it is read in pages, with a COLLATE clause for each column.
+    cursor: Vec<(String, String)>,
 }
 
 impl<'a> Side<'a> {
@@ -165,7 +213,7 @@ impl<'a> Side<'a> {
         let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
         let position = |name: &str| columns.iter().position(|column| *column == name);
         let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
-        let cursor = if conn.is_autocommit() { &copy.source.cursor[..] } else { &[] };
+        let cursor = copy.source.cursor.clone();
         Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, cursor }
     }
 
@@ -194,14 +242,18 @@ impl<'a> Side<'a> {
             let term = index.iter().find(|(name, _)| name.eq_ignore_ascii_case(columns[*at]));
             *collation = term.map_or("BINARY", |(_, collation)| collation).into();
         }
-        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), cursor: &[] })
+        // The filter fixes the source column.
+        let is_filtered = |name: &str| index.len() > 1 && source_column.is_some_and(|it| it.eq_ignore_ascii_case(name));
+        let ordered = index.iter().filter(|(name, _)| !is_filtered(name));
+        let cursor = ordered.map(|(name, collation)| (quote(name), format!(" COLLATE {}", quote(collation)))).collect();
+        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), cursor })
     }
 
     /// Prepares a query whose parameters are the filter's value, if any, and then those of `conditions`.
     fn select(&self, output: &str, conditions: impl Iterator<Item = String>) -> rusqlite::Result<Statement<'a>> {
         let filter = self.filter.map_or("1".into(), |(column, _)| format!("{} = ?", quote(column)));
         let conditions: String = conditions.map(|condition| format!(" AND {condition}")).collect();
-        self.conn.prepare(&format!("SELECT {output} FROM {} WHERE {filter}{conditions}", quote(self.table)))
+        self.conn.prepare(&format!("SELECT {output} FROM {} AS x WHERE {filter}{conditions}", quote(self.table)))
     }
 
     fn query<'s, 'v>(
@@ -223,66 +275,45 @@ impl<'a> Side<'a> {
         count.query_row(values, |row| row.get(0).map(i64::unsigned_abs))
     }
 
-    /// Calls `visit` with each row of this side and the row of `other` that has its key.
-    fn look_up_each_row(
+    /// Calls `visit` with each row in a page of this side, and the row of `other` that has its key. Returns the cursor of
+    /// the next page, if there is one.
+    fn look_up_rows(
         &self,
         other: &Side<'_>,
+        page: Page<'_>,
         mut visit: impl FnMut(&Row<'_>, Option<&Row<'_>>),
-    ) -> rusqlite::Result<()> {
+    ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
         let is_equal = |(at, collation): &(usize, String)| {
             format!("{} = ? COLLATE {}", quote(other.columns[*at]), quote(collation))
         };
         let mut lookup = other.select(&other.output(), other.key.iter().map(is_equal))?;
-        let mut look_up = |row: &Row<'_>| {
+        let (mut scan, after, limit) = match page {
+            Page::All => (self.select(&self.output(), std::iter::empty())?, &[][..], usize::MAX),
+            Page::Part { after, rows } => (self.select_page(!after.is_empty())?, after, rows),
+        };
+        let mut rows = self.query(&mut scan, after.iter().map(OwnedValue::as_value))?;
+        let mut count = 0;
+        while let Some(row) = rows.next()? {
             let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
             visit(row, other.query(&mut lookup, key)?.next()?);
-            Ok(())
-        };
-        if self.cursor.is_empty() { self.scan(&mut look_up) } else { self.scan_in_pages(&mut look_up) }
-    }
-
-    fn scan(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
-        let mut scan = self.select(&self.output(), std::iter::empty())?;
-        let mut rows = self.query(&mut scan, std::iter::empty())?;
-        while let Some(row) = rows.next()? {
-            visit(row)?;
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::scan`], but releases the lock after each page.
-    fn scan_in_pages(&self, visit: &mut dyn FnMut(&Row<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
-        let mut after = Vec::new();
-        'pages: loop {
-            let mut page = self.conn.prepare_cached(&self.page_query(!after.is_empty()))?;
-            let mut rows = page.query(params_from_iter(&after))?;
-            let mut count = 0;
-            while let Some(row) = rows.next()? {
-                visit(row)?;
-                count += 1;
-                let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
-                // No row compares as greater than NULL.
-                if count >= PAGE_ROWS && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
-                    after = cursor.map(|at| row.get(at)).collect::<rusqlite::Result<Vec<OwnedValue>>>()?;
-                    continue 'pages;
-                }
+            count += 1;
+            let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
+            // No row compares as greater than NULL.
+            if count >= limit && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
+                return cursor.map(|at| row.get(at)).collect::<rusqlite::Result<_>>().map(Some);
             }
-            return Ok(());
         }
+        Ok(None)
     }
 
-    /// Returns a query for the compared columns and those of the cursor. If it `continues`, a cursor is its parameters.
-    fn page_query(&self, continues: bool) -> String {
+    /// Prepares a query for the compared columns and those of the cursor. If it `continues`, it also takes a cursor.
+    fn select_page(&self, continues: bool) -> rusqlite::Result<Statement<'a>> {
         let list = |term: fn(&(String, String)) -> String| Vec::from_iter(self.cursor.iter().map(term)).join(", ");
         let columns = list(|(column, _)| column.clone());
         let parameters = list(|(_, collate)| format!("?{collate}"));
         let order = list(|(column, collate)| format!("{column}{collate}"));
         let condition = if continues { format!("({columns}) > ({parameters})") } else { "1".into() };
-        format!(
-            "SELECT {}, {columns} FROM {} AS x WHERE {condition} ORDER BY {order}",
-            self.output(),
-            quote(self.table)
-        )
+        self.select(&format!("{}, {columns}", self.output()), std::iter::once(format!("{condition} ORDER BY {order}")))
     }
 }
 

@@ -24,6 +24,7 @@ mod omissions;
 mod rebuild;
 pub mod resync;
 mod setup;
+mod source;
 
 use rusqlite::Connection;
 
@@ -43,6 +44,7 @@ use handler::Divergence;
 pub use handler::TableCopier;
 pub use omissions::Omission;
 pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
+pub use source::SourceDatabase;
 
 /// Which tables are copied, and where to.
 #[derive(Clone, Debug, Default)]
@@ -81,12 +83,12 @@ impl CopyPlan {
     /// Notes what no event will bring to `receiver`, or to a new copy. Returns whether that includes whole rows.
     pub fn find_gaps(
         &mut self,
-        source: &Connection,
+        source: SourceDatabase<'_>,
         outbox: &Connection,
         receiver: Option<&Connection>,
     ) -> Result<bool> {
         for table in &mut self.tables {
-            table.gap = gaps::find(table, source, outbox, receiver)?;
+            table.gap = source.read(|tables| gaps::find(table, tables, outbox, receiver))?;
         }
         Ok(self.tables.iter().any(|table| matches!(table.gap, Some(Divergence::OlderRows { .. }))))
     }

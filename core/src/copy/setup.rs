@@ -6,7 +6,7 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
 use super::differences::SchemaDifference;
-use super::{CopyOptions, CopyPlan, TableDdl, rebuild};
+use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
 use crate::capture;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
@@ -63,14 +63,14 @@ impl CopySetup {
     /// Adds the tables that `plan` has chosen in `source`.
     pub fn add(
         &mut self,
-        source: &Connection,
+        source: SourceDatabase<'_>,
         identity: &SourceIdentity,
         plan: &CopyPlan,
         options: &CopyOptions,
     ) -> Result<()> {
         let mut tables = Vec::new();
         for table in &plan.tables {
-            let ddl = TableDdl::generate(source, table)?;
+            let ddl = source.read(|tables| TableDdl::generate(tables, table))?;
             let known = self.definitions.entry(table.target.clone()).or_default();
             if known.iter().all(|other| other.script() != ddl.script()) {
                 known.push(ddl);

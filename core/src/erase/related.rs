@@ -8,12 +8,11 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::FIND;
-use crate::capture::external::report::open_application;
+use crate::capture::external::application;
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures};
 use crate::event::AggregateKey;
 use crate::outbox::{rows, versions};
-use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
@@ -98,9 +97,14 @@ pub type Parents = BTreeMap<AggregateKey, Option<i64>>;
 
 impl References {
     pub fn read(outbox: &Connection, parents: &Parents) -> Result<Self> {
-        let application = capture::application_path(outbox)?.filter(|path| path.exists());
-        let application = application.map(|path| open_application(&path, Access::Read)).transpose()?;
-        let source = application.as_ref().unwrap_or(outbox);
+        match capture::application_path(outbox)?.filter(|path| path.exists()) {
+            Some(path) => application::read(&path, |source| Self::read_from(source, outbox, parents)),
+            None => Self::read_from(outbox, outbox, parents),
+        }
+    }
+
+    /// `source` is the database that has the captured tables.
+    fn read_from(source: &Connection, outbox: &Connection, parents: &Parents) -> Result<Self> {
         let tables = Captures::read(outbox)?.published(source, &[])?.tables;
         let is_parent = |table: &PublishedTable| parents.keys().any(|parent| *parent.kind == table.aggregate_type);
         let mut found = Self::default();

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::report;
+use crate::capture::external::{application, prune, report};
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::{self, baseline};
 use crate::capture::inline::sidecar;
@@ -115,6 +115,7 @@ impl Maintenance {
             self.change(&mut conn, mark)?;
         }
         self.change(&mut conn, report::request_verification)?;
+        self.change(&mut conn, application::forget_lock_directory)?;
         // This commit syncs the events before the baseline is deleted.
         self.change(&mut conn, |tx| audit::write(tx, &self.actor, "maintenance", "database", "finished"))?;
         claim.delete()?;
@@ -187,15 +188,8 @@ fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
 /// Drops the triggers in the file that this outbox captures from, if there is one.
 fn drop_external_triggers(own: &Connection) -> Result<()> {
     let Captures::External(report) = Captures::read(own)? else { return Ok(()) };
-    if !report.application_path().exists() {
-        return Ok(());
-    }
-    let mut application = report::open_application(report.application_path(), Access::Write)?;
-    let tx = connection::begin(&mut application, report.application_path())?;
-    if report.owns(own, &tx)? {
-        report::drop_triggers(&tx)?;
-    }
-    tx.commit().step("drop the triggers")
+    let Some(mut writer) = prune::writer_if_owned(own, report.application_path())? else { return Ok(()) };
+    writer.write(report::drop_triggers)
 }
 
 #[cfg(test)]

@@ -5,12 +5,14 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use crate::capture::Captures;
-use crate::capture::external::{LOG_TABLE, prune, report};
+use crate::capture::external::{LOG_TABLE, application, prune, report};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, emit_table, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::writer::GuestWriter;
+use crate::sqlite::guest::{Attempt, GuestReader, Obstacle, Snapshot};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::suggest;
@@ -47,9 +49,14 @@ const FILE: &str = "file";
 /// Returns [`StoreError::Refused`] with all reasons why the uninstall cannot proceed.
 pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
     const STEP: &str = "remove outboxd's schema objects";
+    // The ordinary connection reports a file that cannot be read.
+    if let Ok(Some(plan)) = application::read(path, |snapshot| plan_log_only(snapshot, path, force)) {
+        return uninstall_log(plan, path, execute);
+    }
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
-    if !report::objects(&conn)?.is_empty() && !schema::was_initialized(&conn)? {
-        return uninstall_log(&mut conn, path, execute, force);
+    // That connection has rolled back a hot journal, if there was one.
+    if let Some(plan) = plan_log_only(&conn, path, force)? {
+        return uninstall_log(plan, path, execute);
     }
     let tx = connection::begin(&mut conn, path)?;
     upgrade::outdated(&tx, path)?;
@@ -75,10 +82,12 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
         return Err(StoreError::Refused(format!("nothing was removed: {}", reasons.join("; "))));
     }
     // Without the outbox, nothing would record where the triggers are.
-    if let Some((mut application, path)) = captured {
+    if let Some(path) = captured {
         // Another outbox would send these events again.
         prune::finished_events(&tx)?;
-        remove_log(&mut application, &path)?;
+        if let Some(writer) = prune::writer_if_owned(&tx, &path)? {
+            remove_log(writer)?;
+        }
     }
     for (kind, name) in &own_objects {
         tx.execute_batch(&format!("DROP {kind} {}", quote(name))).step(STEP)?;
@@ -97,7 +106,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
 }
 
 /// Adds the objects in the file that this outbox captures from, and returns that file.
-fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Option<(Connection, PathBuf)>> {
+fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Option<PathBuf>> {
     if let Some(outbox) = report::outbox_path(conn)? {
         plan.has_successor = true;
         plan.keeps.push(format!("{LOG_TABLE} and its triggers: they belong to the outbox {}", outbox.display()));
@@ -110,35 +119,53 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
         plan.keeps.push(format!("the triggers of {path}, which is gone; if it was moved, run `{elsewhere}` on it"));
         return Ok(None);
     }
-    let application = report::open_application(path, Access::Write)?;
-    if !report.owns(conn, &application)? {
+    if matches!(GuestReader::new(path).try_read(|_| Ok(())), Ok(Attempt::Failed(Obstacle::HotJournal))) {
+        // Opening the file rolls that back.
+        application::writer(path, Some(conn))?;
+    }
+    let describe = |snapshot: &Snapshot<'_>| {
+        if !report.owns(conn, snapshot)? {
+            return Ok(None);
+        }
+        Ok(Some((report::objects(snapshot)?, keep_emit_table(snapshot, path)?, report.unread(snapshot)?)))
+    };
+    let Some((objects, emit_table, unread)) = application::read(path, describe)? else {
         plan.keeps.push(format!(
             "the triggers in {}: they belong to another outbox; for a copy of that file, run `{elsewhere}`",
             path.display()
         ));
         return Ok(None);
-    }
-    let objects = report::objects(&application)?.into_iter();
-    plan.removes.extend(objects.map(|(kind, name)| (kind.into(), format!("{name} in {}", path.display()))));
-    plan.keeps.extend(keep_emit_table(&application, path)?);
-    plan.unpublished += report.unread(&application)?.unwrap_or(0);
-    Ok(Some((application, path.into())))
+    };
+    plan.removes.extend(objects.into_iter().map(|(kind, name)| (kind.into(), format!("{name} in {}", path.display()))));
+    plan.keeps.extend(emit_table);
+    plan.unpublished += unread.unwrap_or(0);
+    Ok(Some(path.into()))
 }
 
-/// Uninstalls from an application's file that has only the change log.
-fn uninstall_log(conn: &mut Connection, path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
-    let removes = report::objects(conn)?.into_iter().map(|(kind, name)| (kind.into(), name)).collect();
+/// Returns the plan for an application's file that has only the change log, and `None` for any other file.
+fn plan_log_only(conn: &Connection, path: &Path, force: bool) -> Result<Option<UninstallPlan>> {
+    let objects = report::objects(conn)?;
+    if objects.is_empty() || schema::was_initialized(conn)? {
+        return Ok(None);
+    }
+    let removes = objects.into_iter().map(|(kind, name)| (kind.into(), name)).collect();
     let blocker = report::outbox_path(conn)?.filter(|outbox| outbox.exists() && !force).map(|outbox| {
         let uninstall = suggest!(DbUninstall, "--database", outbox.display());
         format!("the outbox {} captures this file; run `{uninstall}` instead, or use --force", outbox.display())
     });
-    match &blocker {
-        _ if !execute => {}
-        Some(reason) => return Err(StoreError::Refused(format!("nothing was removed: {reason}"))),
-        None => remove_log(conn, path)?,
-    }
     let keeps = Vec::from_iter(keep_emit_table(conn, path)?);
-    Ok(UninstallPlan { removes, keeps, blockers: Vec::from_iter(blocker), done: execute, ..UninstallPlan::default() })
+    Ok(Some(UninstallPlan { removes, keeps, blockers: Vec::from_iter(blocker), ..UninstallPlan::default() }))
+}
+
+fn uninstall_log(plan: UninstallPlan, path: &Path, execute: bool) -> Result<UninstallPlan> {
+    if !execute {
+        return Ok(plan);
+    }
+    if let Some(reason) = plan.blockers.first() {
+        return Err(StoreError::Refused(format!("nothing was removed: {reason}")));
+    }
+    remove_log(application::writer(path, None)?)?;
+    Ok(UninstallPlan { done: true, ..plan })
 }
 
 fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<String>> {
@@ -152,10 +179,9 @@ fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<Strin
     Ok(emit_table::exists(application)?.then(describe))
 }
 
-fn remove_log(conn: &mut Connection, path: &Path) -> Result<()> {
-    let tx = connection::begin(conn, path)?;
-    report::uninstall(&tx)?;
-    tx.commit().step("remove the change log")
+fn remove_log(mut writer: GuestWriter) -> Result<()> {
+    writer.write(report::uninstall)?;
+    writer.sync()
 }
 
 fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {

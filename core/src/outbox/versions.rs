@@ -8,7 +8,6 @@ use rusqlite::{CachedStatement, Connection, Transaction};
 
 use crate::event::AggregateKey;
 use crate::limits;
-use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -127,6 +126,18 @@ pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
 pub(crate) struct VersionCounters(Vec<(OwnedValue, i64)>);
 
 impl VersionCounters {
+    /// Reads the next page of the counters of a type.
+    pub(crate) fn read(conn: &Connection, aggregate_type: &str, after: Option<&OwnedValue>) -> Result<Self> {
+        const SQL: &str = "SELECT aggregate_id, version FROM outboxd_versions
+            WHERE aggregate_type = ?1 AND aggregate_id > coalesce(?2, '') ORDER BY aggregate_id LIMIT 5000";
+        let counter = |row: &rusqlite::Row<'_>| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?));
+        conn.fetch_all(SQL, (aggregate_type, after), counter).map(Self).step(READ)
+    }
+
+    pub(crate) fn last_id(&self) -> Option<&OwnedValue> {
+        self.0.last().map(|(id, _)| id)
+    }
+
     pub(crate) fn total(&self) -> i64 {
         self.0.iter().fold(0, |total: i64, (_, version)| total.saturating_add(*version))
     }
@@ -137,28 +148,5 @@ impl VersionCounters {
             raise(tx, aggregate_type, id, version)?;
         }
         Ok(())
-    }
-}
-
-/// Passes on the counters of a type in pages. A database without an outbox has none.
-pub(crate) fn read_pages(
-    conn: &Connection,
-    aggregate_type: &str,
-    mut visit: impl FnMut(VersionCounters) -> Result<()>,
-) -> Result<()> {
-    const SQL: &str =
-        "SELECT aggregate_id, version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id > ?2
-        ORDER BY aggregate_id LIMIT 5000";
-    if schema::stored_sql(conn, "outboxd_versions")?.is_none() {
-        return Ok(());
-    }
-    let mut after = OwnedValue::text(b"");
-    loop {
-        let page =
-            conn.fetch_all(SQL, (aggregate_type, &after), |row| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?)));
-        let page: Vec<(OwnedValue, i64)> = page.step(READ)?;
-        let Some((last, _)) = page.last() else { return Ok(()) };
-        after = last.clone();
-        visit(VersionCounters(page))?;
     }
 }

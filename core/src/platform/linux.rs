@@ -1,5 +1,7 @@
 //! The implementation for Linux.
 
+mod writers;
+
 use std::ffi::CString;
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -10,6 +12,7 @@ use nix::unistd::{self, Gid};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::FileSystem;
+pub(crate) use writers::{WriteWatch, is_open_for_writing, is_written_by_this_process};
 
 /// Classifies the file system that contains `path` by its statfs(2) magic number.
 pub(crate) fn file_system(path: &Path) -> FileSystem {

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub(crate) use super::portable::group_list;
@@ -24,4 +25,31 @@ pub(crate) fn current_path(file: &File) -> Option<PathBuf> {
 /// macOS has no bind mounts.
 pub(crate) fn is_mounted_file(_: &Path) -> bool {
     false
+}
+
+/// Has no values. FSEvents reports a write only when its file is closed.
+#[derive(Debug)]
+pub(crate) enum WriteWatch {}
+
+impl WriteWatch {
+    pub(crate) fn new(_: &Path) -> Option<Self> {
+        None
+    }
+
+    pub(crate) fn last_write(&self) -> u64 {
+        match *self {}
+    }
+}
+
+/// macOS grants leases only to entitled programs, so the answer is unknown.
+pub(crate) fn is_open_for_writing(_: &File) -> Option<bool> {
+    None
+}
+
+/// Returns whether this process has the file open for writing. An entry of /dev/fd has the inode of its file, and the mode
+/// of its descriptor.
+pub(crate) fn is_written_by_this_process(path: &Path) -> bool {
+    let (Ok(file), Ok(descriptors)) = (path.metadata(), std::fs::read_dir("/dev/fd")) else { return false };
+    let mut open_files = descriptors.flatten().filter_map(|entry| entry.path().metadata().ok());
+    open_files.any(|open| open.ino() == file.ino() && !open.permissions().readonly())
 }

@@ -1,10 +1,11 @@
-//! What differs between Linux and macOS: file systems, file locks, process names and group lists.
+//! What differs between Linux and macOS: file systems, file locks, the writers of a file, process names and group lists.
 //!
 //! `linux` and `macos` provide the same items. `macos` takes whatever it can from `portable`, which is tested on Linux
 //! too.
 
 #[cfg(not(target_os = "macos"))]
 mod linux;
+mod locks;
 #[cfg(target_os = "macos")]
 mod macos;
 #[cfg(any(test, target_os = "macos"))]
@@ -15,7 +16,9 @@ use linux as os;
 #[cfg(target_os = "macos")]
 use macos as os;
 
+pub(crate) use locks::{HeldLock, LockKind, conflicting_lock};
 pub use os::process_name;
+pub(crate) use os::{WriteWatch, is_open_for_writing, is_written_by_this_process};
 pub(crate) use os::{current_path, file_system, group_list, is_mounted_file};
 
 /// Whether one file can carry an `flock` and a POSIX record lock that do not conflict. On macOS they do.

@@ -1,4 +1,4 @@
-//! Opens and closes a tenant's or an application's file without leaving descriptors or a WAL behind.
+//! Opens and closes a tenant's file without leaving descriptors or a WAL behind.
 //!
 //! SQLite's last connection checkpoints the WAL under an exclusive lock when it closes. The application must not meet
 //! that lock after each of its events, so connections under a [`FileClaim`] skip that step. But while one of them is
@@ -31,8 +31,6 @@ pub struct FileClaim {
     reservation: Reservation,
     /// `None` if the file cannot be opened, which the first connection explains.
     file: Option<Arc<KeptFile>>,
-    /// See [`Self::acquire_for_tenant`].
-    is_tenant: bool,
 }
 
 /// What the end of a claim has left in the WAL.
@@ -57,16 +55,7 @@ impl FileClaim {
             let why = "outboxd is still closing it, or has it open under another name";
             return Err(StoreError::busy("open the database", why));
         };
-        Ok(Self { file: descriptors::keep_open(&reservation.path), reservation, is_tenant: false })
-    }
-
-    /// Like [`acquire`](Self::acquire). If the file is renamed without its WAL, it is also marked as incomplete. The daemon
-    /// would otherwise write to the file under its new name, after which the WAL could not be put back.
-    ///
-    /// # Errors
-    /// See [`acquire`](Self::acquire).
-    pub fn acquire_for_tenant(path: &Path) -> Result<Self> {
-        Ok(Self { is_tenant: true, ..Self::acquire(path)? })
+        Ok(Self { file: descriptors::keep_open(&reservation.path), reservation })
     }
 
     /// Returns the canonical path that the file had when it was claimed.
@@ -81,12 +70,7 @@ impl FileClaim {
 
     /// Returns whether another process has the file open.
     pub(crate) fn is_shared(&self) -> bool {
-        self.locks().is_connected()
-    }
-
-    /// Returns an inspector of the database file.
-    pub(crate) fn locks(&self) -> LockInspector {
-        self.file.clone().map(LockInspector::from).unwrap_or_default()
+        self.file.clone().is_some_and(|file| LockInspector::from(file).is_connected())
     }
 
     /// Returns the identity of the WAL. An open connection keeps it from being reused.
@@ -161,42 +145,15 @@ impl FileClaim {
         has_frames(self.path()) && !self.is_shared() && self.is_in_place()
     }
 
-    /// Takes the WAL away from a path that no longer names its database, where SQLite would apply it to another file.
+    /// Sets the WAL aside, and marks a renamed database as incomplete. The daemon would otherwise write to the file under
+    /// its new name, after which the WAL could not be put back.
     fn detach_wal(&self) {
-        let shm = sidecar(self.path(), "-shm");
-        // Another process uses the WAL too, so it would be there without us.
-        if LockInspector::new(&shm).is_mapped() {
-            return;
-        }
-        // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
-        let _ = std::fs::remove_file(shm);
-        match orphaned_wal::set_aside(self.path(), orphaned_wal::system_time()) {
-            Ok(Some(kept)) => self.report_orphaned_wal(&kept),
-            Ok(None) => {}
-            Err(error) => tracing::error!(
-                wal = %self.wal_path().display(),
-                %error,
-                "cannot set aside the WAL of a database that was moved, replaced or deleted; {}",
-                orphaned_wal::ADVICE
-            ),
-        }
-    }
-
-    fn report_orphaned_wal(&self, wal: &Path) {
         let renamed = self.new_path();
-        if self.is_tenant
-            && let Some(renamed) = &renamed
-            && let Err(error) = orphaned_wal::mark_incomplete(renamed, wal)
-        {
+        let Some(wal) = orphaned_wal::detach(self.path(), renamed.as_deref()) else { return };
+        let Some(renamed) = renamed else { return };
+        if let Err(error) = orphaned_wal::mark_incomplete(&renamed, &wal) {
             tracing::warn!(database = %renamed.display(), %error, "cannot mark the file as incomplete");
         }
-        tracing::warn!(
-            database = %self.path().display(),
-            moved_to = renamed.as_ref().map(|path| tracing::field::display(path.display())),
-            wal = %wal.display(),
-            "a database was moved, replaced or deleted without its WAL, which was set aside; {}",
-            orphaned_wal::ADVICE
-        );
     }
 
     /// Returns the path of a file that was renamed, or `None` if it was deleted.

@@ -187,17 +187,13 @@ pub(crate) fn open_without_conversion(
     open_suitable(path, access, || connect(path, access, settings))
 }
 
-/// Opens a database that belongs to another program. Unlike [`open_without_conversion`], this never writes for the sake
-/// of a read-only connection, which therefore fails if the file has a hot journal.
+/// Opens a writable connection for [`guest`](super::guest), without parsing the schema.
 ///
-/// As the last connection it checkpoints the WAL when it closes, as that program's would, even after
-/// [`disable_checkpoints`]. A replicator that is running has the file open.
-pub(crate) fn open_as_guest(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
-    let connect = || connect_once(path, access, settings).map_err(|error| error.with_path(path));
-    let conn = open_suitable(path, access, connect)?;
-    // The holder of a reservation empties the WAL itself.
-    let keeps_wal = is_reserved(&conn)?;
-    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step("configure the connection")?;
+/// As the last connection it checkpoints the WAL when it closes, whatever the settings say. A replicator that is running
+/// has the file open.
+pub(super) fn open_as_guest(path: &Path, settings: &ConnectionSettings) -> Result<Connection> {
+    let conn = open_suitable(path, Access::Write, || open_for_checkpoints(path, settings))?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).step("configure the connection")?;
     Ok(conn)
 }
 
@@ -313,25 +309,31 @@ fn configure_without_schema(conn: &Connection, access: Access, settings: &Connec
     const STEP: &str = "configure the connection";
     set_busy_timeout(settings.busy_timeout);
     conn.busy_handler(Some(busy_handler)).step(STEP)?;
-    conn.set_prepared_statement_cache_capacity(128);
-    // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
-    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
     // That checkpoint runs under an exclusive lock, which the application must not meet each time a file is closed.
     let keeps_wal = is_reserved(conn)? || !settings.autocheckpoint;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps_wal).step(STEP)?;
+    configure_queries(conn, access)?;
+    // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore these settings.
+    conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").step(STEP)?;
+    wal::install_commit_hook(conn, settings.autocheckpoint);
+    // This read detects a file that is not a database.
+    conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")
+}
+
+/// Applies the settings and registers the functions that our queries need. This does not read the file.
+pub(super) fn configure_queries(conn: &Connection, access: Access) -> Result<()> {
+    const STEP: &str = "configure the connection";
+    conn.set_prepared_statement_cache_capacity(128);
+    // Without the query planner stability guarantee, SQLite recompiles a statement with `LIMIT ?` on every execution.
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).step(STEP)?;
     crate::sqlite::math::register(conn).step(STEP)?;
     conn.execute_batch(&format!(
         "PRAGMA mmap_size = 0; PRAGMA temp_store = MEMORY; PRAGMA foreign_keys = ON; PRAGMA query_only = {};",
         if access == Access::Read { "ON" } else { "OFF" }
     ))
     .step(STEP)?;
-    // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore these settings.
-    conn.execute_batch("PRAGMA fullfsync = ON; PRAGMA checkpoint_fullfsync = ON").step(STEP)?;
-    wal::install_commit_hook(conn, settings.autocheckpoint);
     values::register(conn)?;
-    crate::sqlite::span::register(conn)?;
-    // This read detects a file that is not a database.
-    conn.query_row("PRAGMA schema_version", [], |_| Ok(())).step("read the database")
+    crate::sqlite::span::register(conn)
 }
 
 /// Returns whether a connection that has not read anything yet belongs to a reserved file.
@@ -399,7 +401,7 @@ fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
 }
 
 /// Rejects a file whose locks or WAL would not be shared by all its writers.
-fn check_suitable(path: &Path) -> Result<()> {
+pub(super) fn check_suitable(path: &Path) -> Result<()> {
     let unsuitable = |why: String| Err(StoreError::Unsuitable { path: path.into(), why });
     let Ok(meta) = std::fs::metadata(path) else {
         return Err(StoreError::missing_or_inaccessible(path));

@@ -45,18 +45,28 @@ fn registry() -> MutexGuard<'static, Registry> {
 
 /// Returns the descriptor of the file at `path`, opening it if this process has none.
 pub(crate) fn keep_open(path: &Path) -> Option<Arc<KeptFile>> {
-    let identity = FileIdentity::from_path(path)?;
+    try_keep_open(path).ok()
+}
+
+/// Like [`keep_open`], with the reason for a failure.
+pub(crate) fn try_keep_open(path: &Path) -> std::io::Result<Arc<KeptFile>> {
+    let identity = FileIdentity::of(&path.metadata()?);
     let mut registry = registry();
     if let Some(kept) = registry.files.iter().find(|kept| kept.identity == identity) {
-        return Some(kept.clone());
+        return Ok(kept.clone());
     }
     registry.files.retain(|kept| Arc::strong_count(kept) > 1 || !kept.is_deleted());
-    let file = File::open(path).ok()?;
+    let file = File::open(path)?;
     // The path may name another file by now.
     let identity = file.metadata().map_or(identity, |metadata| FileIdentity::of(&metadata));
     let kept = Arc::new(KeptFile { path: path.into(), identity, file: RwLock::new(Some(file)) });
     registry.files.push(kept.clone());
-    Some(kept)
+    Ok(kept)
+}
+
+/// Closes the descriptors of a database and of its -shm file, unless the database is reserved.
+pub(crate) fn close(path: PathBuf, identity: FileIdentity) {
+    drop(Reservation::acquire(path, identity));
 }
 
 /// The sole right, within this process, to use a database and its path. The path counts too, because a file that
@@ -85,9 +95,9 @@ impl Reservation {
 static CLOSING: RwLock<()> = RwLock::new(());
 
 /// Keeps every [`Reservation`] from ending while the result lives, so that the caller can use a connection to a file
-/// that another thread reserves.
+/// whose descriptors another thread closes.
 pub(crate) fn postpone_closing() -> RwLockReadGuard<'static, ()> {
-    CLOSING.read()
+    CLOSING.read_recursive()
 }
 
 impl Drop for Reservation {

@@ -156,7 +156,12 @@ impl StoreError {
 
     /// Returns the error for a lock that was found taken without asking SQLite.
     pub(crate) fn busy(step: &'static str, why: &str) -> Self {
-        let code = rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY);
+        Self::with_code(step, rusqlite::ffi::SQLITE_BUSY, why)
+    }
+
+    /// Returns the error that SQLite would report with this result code.
+    pub(crate) fn with_code(step: &'static str, code: std::ffi::c_int, why: &str) -> Self {
+        let code = rusqlite::ffi::Error::new(code);
         Self::classify(step, rusqlite::Error::SqliteFailure(code, Some(why.into())))
     }
 

@@ -59,6 +59,8 @@ fn sync_with_rollback_journal(database: &Path) -> io::Result<()> {
 /// The fields of a database's header that can be read without a lock (sqlite.org/fileformat.html, section 1.3).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DatabaseHeader {
+    /// As it is stored: 1 stands for 65,536.
+    pub(crate) page_size: u16,
     pub(crate) is_wal: bool,
     /// Counts the commits in rollback mode.
     pub(crate) commits: u32,
@@ -68,14 +70,16 @@ impl DatabaseHeader {
     pub(crate) const SIZE: usize = 28;
 
     pub(crate) fn parse(bytes: &[u8; Self::SIZE]) -> Self {
+        const PAGE_SIZE: usize = 16;
         const READ_VERSION: usize = 19;
         const WAL_VERSION: u8 = 2;
         let [.., a, b, c, d] = *bytes;
-        Self { is_wal: bytes[READ_VERSION] == WAL_VERSION, commits: u32::from_be_bytes([a, b, c, d]) }
+        let page_size = u16::from_be_bytes([bytes[PAGE_SIZE], bytes[PAGE_SIZE + 1]]);
+        Self { page_size, is_wal: bytes[READ_VERSION] == WAL_VERSION, commits: u32::from_be_bytes([a, b, c, d]) }
     }
 }
 
-/// Returns whether a read-only connection has found the journal of an interrupted transaction.
+/// Returns whether a read has found the journal of an interrupted transaction.
 pub(crate) fn is_hot_journal(error: &StoreError) -> bool {
     let code = error.sqlite_error().and_then(|fault| fault.cause.sqlite_extended_error_code());
     code == Some(SQLITE_READONLY_ROLLBACK)
@@ -95,7 +99,7 @@ mod tests {
         assert_eq!(file.database_header(), DatabaseHeader::default(), "the file is empty");
 
         conn.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1)").unwrap();
-        assert_eq!(file.database_header(), DatabaseHeader { is_wal: false, commits: 2 });
+        assert_eq!(file.database_header(), DatabaseHeader { page_size: 4096, is_wal: false, commits: 2 });
         assert_eq!(Journal::of(&conn).unwrap(), Journal::Rollback);
 
         conn.execute_batch("PRAGMA journal_mode = WAL").unwrap();

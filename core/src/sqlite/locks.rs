@@ -8,9 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::process::{Flock, FlockType, fcntl_getlk};
-
-use crate::platform;
+use crate::platform::{self, HeldLock, LockKind};
 use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::journal::DatabaseHeader;
 use crate::sqlite::wal::index::{READ_MARKS, WalIndexHeader};
@@ -30,6 +28,7 @@ const SHARED_FIRST: u64 = 0x4000_0002;
 const SHARED_SIZE: u64 = 510;
 /// In rollback mode, a writer locks these two bytes before that range: the PENDING and the RESERVED lock.
 const PENDING_BYTE: u64 = 0x4000_0000;
+const RESERVED_BYTE: u64 = PENDING_BYTE + 1;
 const WRITER_SIZE: u64 = 2;
 
 /// Returns whether another process has this WAL-mode database open. Takes no lock and is cheap enough to call before
@@ -40,12 +39,11 @@ pub fn is_open_elsewhere(database: &Path) -> bool {
 
 /// Returns the ID of one other process that has this WAL-mode database open.
 pub fn connected_pid(database: &Path) -> Option<u32> {
-    holder_pid(&LockInspector::new(database).conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)?)
+    holder_pid(&LockInspector::new(database).conflicting_lock(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE)?)
 }
 
-/// A lock that belongs to an open file description has the PID -1.
-fn holder_pid(lock: &Flock) -> Option<u32> {
-    lock.pid?.as_raw_nonzero().get().try_into().ok()
+fn holder_pid(lock: &HeldLock) -> Option<u32> {
+    (lock.pid > 0).then(|| lock.pid.cast_unsigned())
 }
 
 /// Queries the locks that other processes hold on one file.
@@ -66,39 +64,44 @@ impl LockInspector {
 
     /// Describes the other process that holds the write lock, such as `process 4711 (sqlite3)`.
     pub fn writer(&self) -> Option<String> {
-        self.describe_holder(FlockType::ReadLock, WRITE_LOCK, 1)
+        self.describe_holder(LockKind::Shared, WRITE_LOCK, 1)
     }
 
     /// Describes one of the other processes that hold a snapshot.
     pub fn reader(&self) -> Option<String> {
-        self.describe_holder(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS)
+        self.describe_holder(LockKind::Exclusive, FIRST_READ_LOCK, READ_LOCKS)
     }
 
     /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
     pub(crate) fn connected_process(&self) -> Option<String> {
-        self.describe_holder(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE)
+        self.describe_holder(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE)
     }
 
     /// Describes the process that has locked all others out, as the last connection does while it closes. The inspected
     /// file must be the database.
     pub(crate) fn exclusive_holder(&self) -> Option<String> {
-        self.describe_holder(FlockType::ReadLock, SHARED_FIRST, SHARED_SIZE)
+        self.describe_holder(LockKind::Shared, SHARED_FIRST, SHARED_SIZE)
+    }
+
+    /// Returns whether there is an [exclusive holder](Self::exclusive_holder).
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.conflicting_lock(LockKind::Shared, SHARED_FIRST, SHARED_SIZE).is_some()
     }
 
     /// Returns whether another process has the database open. The inspected file must be the database.
     pub(crate) fn is_connected(&self) -> bool {
-        self.conflicting_lock(FlockType::WriteLock, SHARED_FIRST, SHARED_SIZE).is_some()
+        self.conflicting_lock(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE).is_some()
     }
 
     /// Returns whether another process has a write transaction open. The inspected file must be a database in rollback
     /// mode.
     pub(crate) fn is_reserved(&self) -> bool {
-        self.conflicting_lock(FlockType::ReadLock, PENDING_BYTE, WRITER_SIZE).is_some()
+        self.conflicting_lock(LockKind::Shared, RESERVED_BYTE, 1).is_some()
     }
 
     /// Like [`Self::is_reserved`], for any transaction.
     pub(crate) fn has_transaction(&self) -> bool {
-        self.conflicting_lock(FlockType::WriteLock, PENDING_BYTE, WRITER_SIZE + SHARED_SIZE).is_some()
+        self.conflicting_lock(LockKind::Exclusive, PENDING_BYTE, WRITER_SIZE + SHARED_SIZE).is_some()
     }
 
     /// Returns the header of the inspected database, or the default if it has none.
@@ -108,17 +111,22 @@ impl LockInspector {
 
     /// Returns whether another process uses this WAL index.
     pub(crate) fn is_mapped(&self) -> bool {
-        self.conflicting_lock(FlockType::WriteLock, MAPPED_LOCK, 1).is_some()
+        self.conflicting_lock(LockKind::Exclusive, MAPPED_LOCK, 1).is_some()
+    }
+
+    /// Like [`Self::is_mapped`], unless that process is the first, and has yet to discard what a crash has left.
+    pub(crate) fn is_index_live(&self) -> bool {
+        self.conflicting_lock(LockKind::Exclusive, MAPPED_LOCK, 1).is_some_and(|lock| lock.kind == LockKind::Shared)
     }
 
     /// Returns whether another process holds the write lock.
     pub fn is_writing(&self) -> bool {
-        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, 1).is_some()
+        self.conflicting_lock(LockKind::Shared, WRITE_LOCK, 1).is_some()
     }
 
     /// Returns whether another process holds the write lock or is running a checkpoint.
     pub fn is_writing_or_checkpointing(&self) -> bool {
-        self.conflicting_lock(FlockType::ReadLock, WRITE_LOCK, CHECKPOINT_LOCK - WRITE_LOCK + 1).is_some()
+        self.conflicting_lock(LockKind::Shared, WRITE_LOCK, CHECKPOINT_LOCK - WRITE_LOCK + 1).is_some()
     }
 
     /// Returns the header of the WAL index, or that of an empty WAL if it cannot be read.
@@ -126,20 +134,24 @@ impl LockInspector {
         self.first_bytes().map(|bytes| WalIndexHeader::parse(&bytes)).unwrap_or_default()
     }
 
-    fn first_bytes<const N: usize>(&self) -> Option<[u8; N]> {
+    pub(crate) fn first_bytes<const N: usize>(&self) -> Option<[u8; N]> {
+        self.bytes_at(0)
+    }
+
+    pub(crate) fn bytes_at<const N: usize>(&self, offset: u64) -> Option<[u8; N]> {
         let mut bytes = [0; N];
-        self.0.as_ref()?.with(|file| file.read_exact_at(&mut bytes, 0))?.ok()?;
+        self.0.as_ref()?.with(|file| file.read_exact_at(&mut bytes, offset))?.ok()?;
         Some(bytes)
     }
 
     /// Returns which snapshots other processes are reading, and whether one of them is writing.
     pub fn locks(&self) -> LockState {
         let mut held = [false; READ_MARKS];
-        if self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK, READ_LOCKS).is_some() {
+        if self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK, READ_LOCKS).is_some() {
             // An exclusive lock on a mark belongs to a checkpoint, not to a reader.
-            let is_shared = |lock: Flock| lock.typ == FlockType::ReadLock;
+            let is_shared = |lock: HeldLock| lock.kind == LockKind::Shared;
             held = std::array::from_fn(|mark| {
-                self.conflicting_lock(FlockType::WriteLock, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
+                self.conflicting_lock(LockKind::Exclusive, FIRST_READ_LOCK + mark as u64, 1).is_some_and(is_shared)
             });
         }
         let header = self.header();
@@ -150,17 +162,14 @@ impl LockInspector {
         locks
     }
 
-    fn conflicting_lock(&self, kind: FlockType, start: u64, length: u64) -> Option<Flock> {
-        let mut lock = Flock::from(kind);
-        lock.start = start;
-        lock.length = length;
-        self.0.as_ref()?.with(|file| fcntl_getlk(file, &lock).ok()?)?
+    fn conflicting_lock(&self, kind: LockKind, start: u64, length: u64) -> Option<HeldLock> {
+        self.0.as_ref()?.with(|file| platform::conflicting_lock(file, kind, start, length))?
     }
 
-    fn describe_holder(&self, kind: FlockType, start: u64, length: u64) -> Option<String> {
+    fn describe_holder(&self, kind: LockKind, start: u64, length: u64) -> Option<String> {
         let lock = self.conflicting_lock(kind, start, length)?;
         // The kernel reports no PID for a process in another PID namespace.
-        if lock.pid.is_none() {
+        if lock.pid == 0 {
             return Some("a process in another container".into());
         }
         let Some(pid) = holder_pid(&lock) else { return Some("another process".into()) };

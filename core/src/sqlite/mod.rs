@@ -15,6 +15,7 @@ pub(crate) mod descriptors;
 pub mod disk_forecast;
 pub(crate) mod disk_space;
 pub mod error;
+pub mod guest;
 pub(crate) mod integrity;
 pub mod journal;
 pub mod lock_file;
@@ -26,7 +27,6 @@ pub(crate) mod secure_delete;
 pub(crate) mod span;
 pub mod sql_text;
 pub(crate) mod sql_value;
-#[cfg(feature = "daemon")]
 pub mod stamp;
 pub mod statements;
 pub(crate) mod table_info;

@@ -17,6 +17,7 @@ use crate::event::{Millis, time};
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::lock_file;
+use crate::sqlite::locks::LockInspector;
 
 /// What to do with a WAL that was set aside.
 pub const ADVICE: &str = "if the database was moved and has not been written since, close it in every program and move \
@@ -56,6 +57,32 @@ pub(crate) fn ensure_safe_to_write(database: &Path) -> Result<()> {
     let Some(wal) = missing_from(&link_target(database)) else { return Ok(()) };
     let why = format!("it was renamed without its WAL, which is now {}; {ADVICE}", wal.display());
     Err(StoreError::Unsuitable { path: database.into(), why })
+}
+
+/// Sets aside the WAL of a connection whose path no longer names its database, and logs that. Returns the WAL's new path.
+pub(crate) fn detach(database: &Path, moved_to: Option<&Path>) -> Option<PathBuf> {
+    let shm = sidecar(database, "-shm");
+    // Another process uses the WAL too, so it would be there without us.
+    if LockInspector::new(&shm).is_mapped() {
+        return None;
+    }
+    // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
+    let _ = std::fs::remove_file(shm);
+    let wal = set_aside(database, system_time()).unwrap_or_else(|error| {
+        tracing::error!(
+            wal = %sidecar(database, "-wal").display(),
+            %error,
+            "cannot set aside the WAL of a database that was moved, replaced or deleted; {ADVICE}"
+        );
+        None
+    })?;
+    tracing::warn!(
+        database = %database.display(),
+        moved_to = moved_to.map(|path| tracing::field::display(path.display())),
+        wal = %wal.display(),
+        "a database was moved, replaced or deleted without its WAL, which was set aside; {ADVICE}"
+    );
+    Some(wal)
 }
 
 /// Takes the WAL away from the path of `database`. Returns its new path, or `None` if it was missing or empty.

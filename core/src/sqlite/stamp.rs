@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::sqlite::connection::{FileIdentity, sidecar};
 
 /// The granularity of timestamps that have a fraction. The kernel takes them from a clock that ticks every 1 to 10 ms.
-const FINE_GRANULARITY: Duration = Duration::from_millis(20);
+pub(crate) const FINE_GRANULARITY: Duration = Duration::from_millis(20);
 /// The granularity of timestamps in whole seconds, which is that of FAT.
 const COARSE_GRANULARITY: Duration = Duration::from_secs(2);
 
@@ -76,15 +76,15 @@ impl FileStamp {
 
     fn new(path: &Path, metadata: &Metadata) -> Option<Self> {
         metadata.is_file().then(|| Self {
-            database: Contents::new(metadata),
-            changed: Timestamp::new(metadata.ctime(), metadata.ctime_nsec()),
             wal: sidecar(path, "-wal").metadata().ok().filter(|wal| wal.len() > 0).as_ref().map(Contents::new),
+            ..Self::of_file(metadata)
         })
     }
 
-    /// Returns it without the ctime. As root, SQLite sets the owner of each journal that it opens, which changes that.
-    pub(crate) fn without_ctime(self) -> Self {
-        Self { changed: Timestamp(0), ..self }
+    /// Returns the stamp of one file, without a WAL.
+    pub(crate) fn of_file(metadata: &Metadata) -> Self {
+        let changed = Timestamp::new(metadata.ctime(), metadata.ctime_nsec());
+        Self { database: Contents::new(metadata), changed, wal: None }
     }
 
     /// Returns whether there may have been a commit since the `earlier` stamp. A WAL that is merely gone shows none.

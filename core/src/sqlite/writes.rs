@@ -6,7 +6,6 @@
 //! - While another process is writing, the relay holds the write lock for shorter periods and leaves longer gaps.
 //! - The watcher sends no further notification until the relay has begun to read after the previous one.
 
-pub(crate) mod guest;
 pub mod pacer;
 pub(crate) mod policy;
 pub mod yielder;

@@ -63,6 +63,7 @@ commands! {
     DbCheck = "db check", AnyFiles;
     DbInit = "db init", AnyFiles;
     DbMigrate = "db migrate", AnyFiles;
+    DbPrune = "db prune", AnyFiles;
     DbNewSource = "db new-source", OneFile;
     DbRestore = "db restore", OneFile;
     DbSchema = "db schema", Nothing;

@@ -150,7 +150,7 @@ struct Inspector<'a> {
 impl Inspector<'_> {
     fn read_closed(&mut self) -> Result<Findings> {
         const ATTEMPTS: usize = 3;
-        let claim = FileClaim::acquire_for_tenant(self.path)?;
+        let claim = FileClaim::acquire(self.path)?;
         let path = claim.path();
         lock::check(path)?;
         if let Some(wal) = orphaned_wal::missing_from(path) {

@@ -34,7 +34,7 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
     if last_write(path).is_some_and(|at| (now - at).abs() < COPY_PAUSE) && now - found_at < MAX_WAIT {
         return Ok(Setup::TooEarly);
     }
-    let claim = FileClaim::acquire_for_tenant(path)?;
+    let claim = FileClaim::acquire(path)?;
     let settings = ConnectionSettings { busy_timeout: Duration::from_millis(200), autocheckpoint: false };
     let reader = match has_frames(claim.path()) {
         true => connection::open_without_conversion(claim.path(), Access::Read, &settings)?,

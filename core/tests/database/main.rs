@@ -2,6 +2,7 @@
 
 mod capture;
 mod erase;
+mod guest_reader;
 mod inbox_docs;
 mod lease;
 mod migrate;

@@ -13,10 +13,11 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
+use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::job::Job;
-use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
+use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings, WriteKind};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
@@ -46,7 +47,8 @@ pub(super) fn backfill(
         progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));
         let status: Option<Status> = if has_daemon { context.ask(&Request::Status)? } else { None };
         let log = status.and_then(|status| status.capture.log);
-        let problem = log.map(|log| log.problem).filter(|problem| !problem.is_empty());
+        let describe = |log: CaptureLog| if log.is_locked_out { CaptureLog::LOCKED_OUT.into() } else { log.problem };
+        let problem = log.map(describe).filter(|problem| !problem.is_empty());
         if let Some(problem) = stall.lasting(problem, Instant::now()) {
             return Err(CliError::unavailable(problem));
         }
@@ -57,7 +59,10 @@ pub(super) fn backfill(
         let next = match reader.as_mut().filter(|_| !has_daemon) {
             Some(reader) => {
                 let next = reader.step(&mut write, false, Instant::now(), context::now());
-                reader.write_error().map_or(next, |error| Err(error.clone()))
+                if let Some(write) = reader.status().overdue_write.filter(|write| write.kind != WriteKind::Prune) {
+                    return Err(CliError::unavailable(write.to_string()));
+                }
+                reader.status().write_error.clone().map_or(next, Err)
             }
             None => Ok(Next::After(POLL_INTERVAL)),
         };

@@ -61,12 +61,16 @@ impl Comparer<'_> {
     pub(super) fn compare(
         &self,
         source: &SourceFiles,
-        mut plan: CopyPlan,
+        plan: CopyPlan,
         name: &str,
         on_table: impl Fn(&str),
     ) -> Result<CompareReport, CliError> {
         let Self { receiver, options, advice } = *self;
-        let not_compared = plan.narrow((source.tables(), &source.outbox), receiver, options)?;
+        let (plan, not_compared) = source.tables().read(|tables| {
+            let mut narrowed = plan.clone();
+            let omissions = narrowed.narrow((tables, &source.outbox), receiver, options)?;
+            Ok((narrowed, omissions))
+        })?;
         let before = CopyBacklog::read(&source.outbox, receiver)?;
         let mut tables = Vec::new();
         for table in &plan.tables {
@@ -74,7 +78,8 @@ impl Comparer<'_> {
             tables.push(TableComparison::run(source.tables(), receiver, table, name)?);
         }
         let equal = tables.iter().all(TableComparison::is_equal);
-        let differences = if equal { Vec::new() } else { plan.obstacles(source.tables(), receiver)? };
+        let differences =
+            if equal { Vec::new() } else { source.tables().read(|tables| plan.obstacles(tables, receiver))? };
         // An event that has arrived during the comparison can still explain a difference.
         let backlog = if equal || before == CopyBacklog::default() {
             CopyBacklog::read(&source.outbox, receiver)?

@@ -33,7 +33,7 @@ fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOpti
     let failed = sources.visit(receiver, options, |source, mut plan| {
         needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
         setup.add(source.tables(), &source.identity, &plan, options)?;
-        for omission in plan.unpublished_columns(source.tables())? {
+        for omission in source.tables().read(|tables| plan.unpublished_columns(tables))? {
             skipped.insert(format!("not copied: {omission}"));
         }
         skipped.extend(plan.skipped);

@@ -1,5 +1,6 @@
 //! Opens the sources of `copy init`, `copy schema` and `copy compare`, which only read them.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,18 +9,19 @@ use rusqlite::Connection;
 
 use crate::cli::CliError;
 use crate::cli::render::{self, escape_control};
-use outboxd_core::capture::external::report as external;
-use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceIdentity};
+use outboxd_core::capture::external::{application, report as external};
+use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::outbox::reconcile;
 use outboxd_core::sqlite::claim::FileClaim;
-use outboxd_core::sqlite::connection::{Access, FileIdentity};
+use outboxd_core::sqlite::connection::FileIdentity;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::guest::{GuestReader, Snapshot};
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::{capture, suggest};
+use outboxd_core::{capture, schema, suggest};
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {
@@ -39,14 +41,16 @@ pub(super) fn target(source: &Path) -> Arc<Target> {
 /// Returns the outbox of a file that is captured from outside, and otherwise the file itself. That of a backup is the
 /// backup beside it.
 pub(super) fn outbox_path(source: &Path) -> PathBuf {
-    let Ok(conn) = external::open_application(source, Access::Read) else { return source.into() };
-    let of_backup = || beside(source, &external::recorded_outbox(&conn).ok()??);
-    external::outbox_path(&conn).ok().flatten().or_else(of_backup).unwrap_or_else(|| source.into())
+    let find = |snapshot: &Snapshot<'_>| {
+        let of_backup = || beside(source, &external::recorded_outbox(snapshot).ok()??);
+        Ok(external::outbox_path(snapshot)?.or_else(of_backup))
+    };
+    application::read(source, find).ok().flatten().unwrap_or_else(|| source.into())
 }
 
 /// Returns whether an outbox is a backup, which no command for the source must name.
 pub(super) fn is_backup(outbox: &Path) -> bool {
-    let is_marked = || external::open_application(outbox, Access::Read).and_then(|conn| reconcile::is_marked(&conn));
+    let is_marked = || application::read(outbox, |snapshot| reconcile::is_marked(snapshot));
     !lock_file::has_relay(outbox) && is_marked().unwrap_or(false)
 }
 
@@ -75,7 +79,7 @@ fn application_path(outbox: &Path, recorded: PathBuf) -> Result<PathBuf, CliErro
 /// The captured tables and their outbox, which may be in different files.
 pub(super) struct SourceFiles {
     pub(super) outbox: Connection,
-    application: Option<Connection>,
+    application: Option<RefCell<GuestReader>>,
     pub(super) identity: SourceIdentity,
 }
 
@@ -84,7 +88,10 @@ impl SourceFiles {
     fn open(path: &Path, tenant: Option<&str>) -> Result<Self, CliError> {
         lock::check(path)?;
         let path = outbox_path(path);
-        if tenant.is_none() && matches!(direct::open(&path), Err(StoreError::NoTables { .. })) {
+        let is_plain = |snapshot: &Snapshot<'_>| {
+            Ok(matches!(schema::require_current(snapshot, &path), Err(StoreError::NoTables { .. })))
+        };
+        if tenant.is_none() && application::read(&path, is_plain).unwrap_or(false) {
             let capture = suggest!(Run, "--capture-from", path.display(), "--capture", "TABLE");
             return Err(CliError::unavailable(format!("no table of {} is captured yet", path.display())).fix(format!(
                 "start `{}`, and try again once it runs",
@@ -93,18 +100,18 @@ impl SourceFiles {
         }
         let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
         let application = capture::application_path(&outbox)?.map(|recorded| application_path(&path, recorded));
-        let application = application.transpose()?.map(|path| external::open_application(&path, Access::Read));
+        let application = application.transpose()?.map(|path| RefCell::new(GuestReader::new(&path)));
         let source = identity::source(&outbox)?;
         let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
-        Ok(Self { outbox, application: application.transpose()?, identity: SourceIdentity { source, name } })
+        Ok(Self { outbox, application, identity: SourceIdentity { source, name } })
     }
 
-    pub(super) fn tables(&self) -> &Connection {
-        self.application.as_ref().unwrap_or(&self.outbox)
+    pub(super) fn tables(&self) -> SourceDatabase<'_> {
+        self.application.as_ref().map_or(SourceDatabase::Outbox(&self.outbox), SourceDatabase::Application)
     }
 
     pub(super) fn plan(&self, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, StoreError> {
-        CopyPlan::read_with_outbox(self.tables(), &self.outbox, receiver, options)
+        self.tables().read(|tables| CopyPlan::read_with_outbox(tables, &self.outbox, receiver, options))
     }
 }
 
@@ -131,7 +138,7 @@ impl<'a> Sources<'a> {
             return Vec::new();
         };
         loop {
-            let tables = copy::outdated(source.tables(), &source.outbox).unwrap_or_default();
+            let tables = source.tables().read(|tables| copy::outdated(tables, &source.outbox)).unwrap_or_default();
             if tables.is_empty() || started.elapsed() > TIMEOUT || !lock_file::has_relay(&outbox_path(self.path)) {
                 return tables;
             }

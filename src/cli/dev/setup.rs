@@ -10,10 +10,9 @@ use crate::cli::{CliError, Exit, capture, render};
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::external::report as external;
+use outboxd_core::capture::external;
 use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggest;
 
@@ -22,7 +21,7 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
     let database = context.database();
     let shown = shell_path(database);
     let application = context.config().capture.database.as_deref();
-    application.map(|path| external::open_application(path, Access::Read)).transpose()?;
+    application.map(|path| external::application::read(path, |_| Ok(()))).transpose()?;
     if database.try_exists().is_ok_and(|exists| !exists) {
         if application.is_some() {
             return Ok(Survey::default());

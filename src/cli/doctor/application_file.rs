@@ -9,8 +9,8 @@ use outboxd_core::capture::external::inspection::{self, Integrity};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::reports::statistics::{ApplicationFile, Disk};
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::guest::GuestReader;
 use outboxd_core::sqlite::journal::Journal;
 
 const INTEGRITY: &str = "application integrity";
@@ -25,11 +25,10 @@ pub(super) fn check(file: &ApplicationFile) -> Vec<Finding> {
 }
 
 fn check_contents(path: &Path) -> Result<Vec<Finding>, StoreError> {
-    let conn = report::open_application(path, Access::Read)?;
-    let journal = Journal::of(&conn)?;
-    let time_limit = inspection::time_limit(journal);
-    let integrity = match Integrity::check(&conn, time_limit) {
-        Ok(integrity) => describe_integrity(path, integrity, time_limit),
+    let mut reader = GuestReader::new(path);
+    let journal = reader.read(|snapshot| Ok(snapshot.journal))?;
+    let integrity = match Integrity::of(&mut reader) {
+        Ok(integrity) => describe_integrity(path, integrity, inspection::TIME_LIMIT),
         Err(error) => Finding::warn(INTEGRITY, report::describe_failure(&error, path), "run doctor again"),
     };
     Ok(vec![describe_journal(journal), integrity])
@@ -39,8 +38,7 @@ fn describe_journal(journal: Journal) -> Finding {
     let detail = match journal {
         Journal::Wal => "wal",
         Journal::Rollback => {
-            "rollback journal: a reader blocks a commit, so the application needs a busy timeout; its owner can switch \
-             to WAL for lower latency"
+            "rollback journal: the daemon's rare writes also block readers, so the application needs a busy timeout"
         }
     };
     Finding::ok("application journal", detail)

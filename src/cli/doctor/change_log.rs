@@ -2,15 +2,17 @@
 
 use std::path::Path;
 
+use rusqlite::Connection;
+
 use crate::control::status::Status;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::application;
 use outboxd_core::capture::external::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema::migration_tools;
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::lock_file;
 
@@ -24,10 +26,14 @@ pub(super) struct LogReading {
 /// Returns `None` without an external capture, or if the outbox cannot be read, which other checks report.
 pub(super) fn read(database: &Path) -> Option<LogReading> {
     let Ok(Captures::External(report)) = direct::read(database, Captures::read) else { return None };
-    Some(read_application(&report).unwrap_or_else(|error| {
-        let problem = report::describe_failure(&error, report.application_path());
-        LogReading { log: CaptureLog { problem, ..CaptureLog::default() }, findings: Vec::new() }
-    }))
+    let path = report.application_path();
+    let log = match application::read(path, |snapshot| read_application(&report, snapshot)) {
+        Ok(reading) => return Some(reading),
+        Err(StoreError::Busy(_)) => CaptureLog { is_locked_out: true, ..CaptureLog::default() },
+        Err(error) => CaptureLog { problem: report::describe_failure(&error, path), ..CaptureLog::default() },
+    };
+    let note = log.is_locked_out.then(|| Finding::ok("change log", format!("not checked; {}", CaptureLog::LOCKED_OUT)));
+    Some(LogReading { log, findings: Vec::from_iter(note) })
 }
 
 impl LogReading {
@@ -42,16 +48,15 @@ impl LogReading {
     }
 }
 
-fn read_application(report: &Report) -> Result<LogReading, StoreError> {
+fn read_application(report: &Report, conn: &Connection) -> Result<LogReading, StoreError> {
     let path = report.application_path();
-    let conn = report::open_application(path, Access::Read)?;
-    let unread = report.unread(&conn)?;
-    let mut findings = vec![describe(path, unread, &report.outdated(&conn)?)];
-    for tool in migration_tools::find_for_log(&conn)? {
+    let unread = report.unread(conn)?;
+    let mut findings = vec![describe(path, unread, &report.outdated(conn)?)];
+    for tool in migration_tools::find_for_log(conn)? {
         findings.push(Finding::ok("migration tool", format!("not checked; {tool}")));
     }
-    let is_stranded = report::has_pending_events(&conn) && !lock_file::has_relay(path);
-    let log = CaptureLog { unread: unread.unwrap_or(0), problem: String::new(), is_stranded };
+    let is_stranded = report::has_pending_events(conn) && !lock_file::has_relay(path);
+    let log = CaptureLog { unread: unread.unwrap_or(0), is_stranded, ..CaptureLog::default() };
     Ok(LogReading { log, findings })
 }
 

@@ -10,11 +10,10 @@ use rusqlite::Connection;
 use crate::telemetry::humanize::count;
 use outboxd_core::capture;
 use outboxd_core::capture::connection_cost::ConnectionCost;
-use outboxd_core::capture::external::report;
+use outboxd_core::capture::external::application;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema::frameworks::{self, Framework};
-use outboxd_core::sqlite::connection::Access;
 use outboxd_core::sqlite::error::StoreError;
 
 /// A higher cost matters to a program that connects for each request.
@@ -23,7 +22,7 @@ const NOTICEABLE: Duration = Duration::from_millis(2);
 /// Returns nothing without captures, or if the file cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Option<Finding> {
     let measure_captured_file = |own: &Connection| match capture::application_path(own)? {
-        Some(path) => measure(&report::open_application(&path, Access::Read)?),
+        Some(path) => application::read(&path, |snapshot| measure(snapshot)),
         None => measure(own),
     };
     direct::read(database, measure_captured_file).unwrap_or_default()

@@ -7,6 +7,7 @@ use crate::cli::capture::verification::describe_verification;
 use crate::control::problems::ProblemKind;
 use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
+use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::report::ComparisonProgress;
@@ -26,6 +27,9 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         let log = log.as_ref().filter(|log| log.problem.is_empty());
         let unread = log.map(|log| format!("{} in the change log", count(log.unread, "unread row")));
         lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
+        if log.is_some_and(|log| log.is_locked_out) {
+            lines.push(("note", CaptureLog::LOCKED_OUT.into()));
+        }
         lines.extend(application_file(&status.database));
         lines.extend(describe_verification(&external.verified).map(|text| ("verified", text)));
         lines.extend(external.emit_table.as_ref().map(emit_table));

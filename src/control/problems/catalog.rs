@@ -113,6 +113,9 @@ catalog! {
         "capture_stopped", Capture, FAIL, Check::new("change log", Fail), None;
     CaptureBehind { unread: u64 } =>
         "capture_behind", Capture, WARN, Check::new("unread changes", Warn), None;
+    /// The application's file cannot be written without risk to the application.
+    CaptureWriteOverdue { why: &'a str } =>
+        "capture_write_overdue", Capture, WARN, Check::new("capture writes", Warn), None;
     /// Tables that are declared by name, or that have been captured, are not.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
@@ -374,6 +377,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
         if log.unread >= LONG_LOG_ROWS {
             found.push(Problem::CaptureBehind { unread: log.unread });
         }
+        found.extend(present(&log.overdue_write).map(|why| Problem::CaptureWriteOverdue { why }));
     }
     if facts.skipped.iter().any(|table| table.is_named) {
         found.push(Problem::TablesSkipped { tables: facts.skipped });
@@ -554,6 +558,9 @@ impl Problem<'_> {
                 format!("the change log has {}", count(unread, "unread row")),
                 format!("keep the daemon running; `{}` shows its progress", suggest!(Status)),
             ),
+            Self::CaptureWriteOverdue { why } => Description::new("The application's file cannot be written safely", why)
+                .in_list(why)
+                .in_doctor(why, "remove the cause; the daemon keeps trying, and no change is lost"),
             Self::TablesSkipped { tables } => {
                 let named = tables.iter().filter(|table| table.is_named);
                 let reasons = Vec::from_iter(named.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));

@@ -40,11 +40,6 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             Notice::Unreadable { table, why } => {
                 tracing::warn!(table, why, "cannot compare a table; changes that fire no trigger have no events")
             }
-            Notice::RollbackJournal => tracing::info!(
-                %database,
-                "the application's file has a rollback journal, so a read can block a commit; the application needs a \
-                 busy timeout, and its owner can switch to WAL mode for lower latency"
-            ),
             Notice::RolledBack => {
                 tracing::warn!(%database, "rolled back a transaction that a crash of the application had interrupted")
             }

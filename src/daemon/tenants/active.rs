@@ -89,7 +89,7 @@ impl Opening {
     /// Runs until the file is closed. Returns the error that prevented or ended its use.
     pub(super) async fn run(self, commands: &mut mpsc::UnboundedReceiver<Command>) -> Result<(), StoreError> {
         let config = self.settings.config_of(&self.name);
-        let claim = FileClaim::acquire_for_tenant(&config.database.path)?;
+        let claim = FileClaim::acquire(&config.database.path)?;
         let (store, _maintenance_lock) = tokio::select! {
             opened = maintenance::open(&config.database.path, &config) => opened?,
             () = self.shutdown.forced.cancelled() => return Ok(()),

@@ -3,6 +3,7 @@
 //! The directory is watched for new files only. Watching it for writes would cause a wake-up for every checkpointed
 //! page and for every line appended to a log file next to the database.
 
+use std::cell::Cell;
 use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
@@ -14,6 +15,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 use outboxd_core::capture::external::reader::FileUse;
 use outboxd_core::sqlite::connection::{parent_dir, sidecar};
+use outboxd_core::sqlite::guest::lock_directory;
 
 /// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
 #[derive(Debug)]
@@ -82,13 +84,17 @@ impl WalNotifier {
 pub(crate) struct FileNotifier {
     inotify: OwnedFd,
     path: PathBuf,
+    has_seen_lock_directory: Cell<bool>,
 }
 
 impl FileNotifier {
     /// Returns `None` only on a platform without notifications.
     pub(crate) fn new(database: &Path) -> io::Result<Option<Self>> {
-        let notifier =
-            Self { inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?, path: database.into() };
+        let notifier = Self {
+            inotify: inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?,
+            path: database.into(),
+            has_seen_lock_directory: Cell::new(false),
+        };
         notifier.watch();
         Ok(Some(notifier))
     }
@@ -112,11 +118,25 @@ impl FileNotifier {
         while let Ok(event) = reader.next() {
             is_written |= event.events().contains(ReadFlags::MODIFY);
             has_new_file |= event.file_name().is_some();
+            let is_directory = event.events().contains(ReadFlags::ISDIR);
+            if is_directory && event.file_name().is_some_and(|name| self.is_lock_directory(name.to_bytes())) {
+                self.has_seen_lock_directory.set(true);
+            }
         }
         if has_new_file {
             self.watch();
         }
         is_written
+    }
+
+    fn is_lock_directory(&self, name: &[u8]) -> bool {
+        let database = self.path.canonicalize().unwrap_or_else(|_| self.path.clone());
+        lock_directory(&database).file_name().is_some_and(|expected| expected.as_encoded_bytes() == name)
+    }
+
+    /// Returns whether [`wait`](Self::wait) has seen the database's [`lock_directory`] appear since the last call.
+    pub(crate) fn take_lock_directory(&self) -> bool {
+        self.has_seen_lock_directory.take()
     }
 }
 

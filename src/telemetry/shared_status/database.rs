@@ -220,6 +220,18 @@ pub struct CaptureLog {
     /// The application's file has an outbox of its own with pending events, which no daemon serves. Absent if false.
     #[serde(rename = "stranded", skip_serializing_if = "std::ops::Not::not")]
     pub is_stranded: bool,
+    /// The application keeps an exclusive lock on its file, so its changes are read later. Absent if false.
+    #[serde(rename = "locked", skip_serializing_if = "std::ops::Not::not")]
+    pub is_locked_out: bool,
+    /// Which write to the application's file is overdue, why, and what to do. Absent if none is.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub overdue_write: String,
+}
+
+impl CaptureLog {
+    /// Describes [`Self::is_locked_out`].
+    pub(crate) const LOCKED_OUT: &str = "the application has locked its file exclusively, or has left a .lock \
+        directory beside it; changes are read when the lock ends, which with locking_mode = EXCLUSIVE is at the close";
 }
 
 /// The current state of a database. Every status request clones it, so it must stay small.

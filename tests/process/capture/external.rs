@@ -5,8 +5,10 @@ mod custom_events;
 mod faults;
 mod harmless;
 mod life_cycle;
+#[cfg(target_os = "linux")]
 mod stopping;
 mod stream;
+mod unnoticed;
 mod verification;
 
 use std::collections::{BTreeMap, HashSet};

@@ -36,7 +36,7 @@ fn rollback_journal_is_explained_once_and_left_alone() {
     let node = external_capture(&site);
     let before = std::fs::read(node.database()).expect("read file");
     let report = DoctorReport::run(&node);
-    report.assert_finding("application journal", "ok", "switch to WAL", "");
+    report.assert_finding("application journal", "ok", "also block readers", "");
     report.assert_finding("application integrity", "ok", "", "");
     report.assert_finding("connection cost", "ok", "the triggers of 1 captured table add", "");
     let mentions = |text: &str| report.findings.iter().filter(|finding| finding.to_string().contains(text)).count();

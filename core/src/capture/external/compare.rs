@@ -22,7 +22,6 @@ use super::store::{Record, State};
 use crate::capture::plan::{TriggerPlan, column};
 use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::journal::Journal;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -32,8 +31,13 @@ const STEP: &str = "compare a captured table";
 /// The most rows that one chunk examines.
 pub(crate) const CHUNK_ROWS: usize = 5_000;
 
-/// The most rows that are counted in rollback mode. SQLite counts in one step, for which the application's commits wait.
-const MAX_COUNTED_ROWS: u64 = 100_000;
+/// How much work one chunk may do.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChunkSize {
+    pub(crate) rows: usize,
+    /// Whether the last chunk may count the table's rows. That can save the second pass, but SQLite counts in one step.
+    pub(crate) may_count: bool,
+}
 
 /// What one step of a comparison has read.
 #[derive(Debug)]
@@ -180,7 +184,7 @@ impl Scanner {
         Ok(())
     }
 
-    /// Reads the next chunk of the comparison of `capture`, of at most `limit` rows. `changes` are the rest of the log in
+    /// Reads the next chunk of the comparison of `capture`. `changes` are the rest of the log in
     /// the snapshot of `application`, and `own` does not have them yet.
     pub(crate) fn read(
         &self,
@@ -189,7 +193,7 @@ impl Scanner {
         state: &State,
         capture: i64,
         changes: &Changes,
-        limit: usize,
+        size: ChunkSize,
     ) -> Result<Chunk> {
         let layout = state.records.get(&capture).and_then(|record| state.layouts.get(&record.layout));
         let (Some(layout), Some(comparison)) = (layout, state.comparison(capture)) else {
@@ -204,7 +208,7 @@ impl Scanner {
             shadowed: 0,
             end: ChunkEnd::Finished,
         };
-        let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
+        let mut reader = ChunkReader { scanner: self, application, own, limit: size.rows, chunk };
         let _snapshot = own.unchecked_transaction().step(STEP)?;
         let end = match &comparison.pass {
             Pass::FormerKeys(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
@@ -213,11 +217,7 @@ impl Scanner {
             },
             Pass::Table(after) => match reader.read_table(comparison, after, changes).step(STEP)? {
                 Some(last) => ChunkEnd::Next(Pass::Table(last)),
-                None => {
-                    let is_large = comparison.findings.rows > MAX_COUNTED_ROWS;
-                    let would_block = is_large && Journal::of(application)? == Journal::Rollback;
-                    self.count(application, !would_block).step(STEP)?
-                }
+                None => self.count(application, size.may_count).step(STEP)?,
             },
             Pass::Hashes(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
                 Some(last) => ChunkEnd::Next(Pass::Hashes(last)),

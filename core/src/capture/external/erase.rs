@@ -9,13 +9,12 @@ use rusqlite::Connection;
 
 use super::layout;
 use super::log::{self, Continuity, FIRST_VALUE, STEP};
-use super::prune::{self, Remains, with_log};
+use super::prune::{self, Remains, read_log};
 use super::row::Row;
 use super::store::{READ, State};
 use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout};
-use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -57,15 +56,15 @@ impl LoggedRows {
                 found.renumbered.insert(record.spec.aggregate_type.clone());
             }
         }
-        with_log(own, &state.source.path, Access::Read, |application| found.search(application, &state, aggregates))?;
-        Ok(Some(found))
+        let searched =
+            read_log(own, &state.source.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
+        Ok(Some(searched.unwrap_or(found)))
     }
 
-    fn search(&mut self, application: &Connection, state: &State, aggregates: &BTreeSet<AggregateKey>) -> Result<()> {
-        let snapshot = application.unchecked_transaction().step(STEP)?;
-        self.inline_events = count_inline_events(&snapshot, aggregates)?;
+    fn search(mut self, snapshot: &Connection, state: &State, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {
+        self.inline_events = count_inline_events(snapshot, aggregates)?;
         let position = state.cursor.position;
-        let read_up_to = match log::continuity(&snapshot, position)? {
+        let read_up_to = match log::continuity(snapshot, position)? {
             Continuity::Intact { .. } => position.map_or(0, |position| position.seq),
             Continuity::Missing | Continuity::Broken(_) | Continuity::Pruned { .. } => 0,
         };
@@ -83,7 +82,7 @@ impl LoggedRows {
                 }
             }
         }
-        Ok(())
+        Ok(self)
     }
 
     /// Prunes the log up to where it ended. Returns false, and changes nothing, if it has not been read that far.

@@ -1,4 +1,4 @@
-//! Checks the application's file for `doctor`, without keeping the application from committing for long.
+//! Checks the application's file for `doctor`. The check never takes a lock, so it may not finish beside a busy writer.
 
 use std::time::{Duration, Instant};
 
@@ -6,16 +6,14 @@ use rusqlite::Connection;
 
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::Result;
+use crate::sqlite::guest::{Attempt, GuestReader};
 use crate::sqlite::integrity::{self, CheckDepth};
-use crate::sqlite::journal::Journal;
 
-/// Returns how long a check may read the file. In rollback mode, the application cannot commit meanwhile.
-pub fn time_limit(journal: Journal) -> Duration {
-    match journal {
-        Journal::Wal => Duration::from_secs(5),
-        Journal::Rollback => Duration::from_millis(200),
-    }
-}
+/// How long a check may take.
+pub const TIME_LIMIT: Duration = Duration::from_secs(5);
+
+/// The pause before a check is repeated.
+const RETRY: Duration = Duration::from_millis(5);
 
 /// The result of an integrity check with a time limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,8 +33,20 @@ pub enum Integrity {
 }
 
 impl Integrity {
+    /// Repeats the check until its snapshot is kept, or the [`TIME_LIMIT`] has passed.
+    pub fn of(reader: &mut GuestReader) -> Result<Self> {
+        let started = Instant::now();
+        while let Some(left) = TIME_LIMIT.checked_sub(started.elapsed()) {
+            match reader.try_read(|snapshot| Self::check(snapshot, left))? {
+                Attempt::Kept(integrity) => return Ok(integrity),
+                Attempt::Failed(_) => std::thread::sleep(RETRY),
+            }
+        }
+        Ok(Self::Unchecked)
+    }
+
     /// Checks the pages, and then the indexes in the time that is left.
-    pub fn check(conn: &Connection, time_limit: Duration) -> Result<Self> {
+    fn check(conn: &Connection, time_limit: Duration) -> Result<Self> {
         let started = Instant::now();
         let run = |depth| {
             let left = time_limit.saturating_sub(started.elapsed());

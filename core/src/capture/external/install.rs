@@ -60,11 +60,6 @@ impl Schema {
         Ok(Self { version, fingerprint, tables, emit_table: EmitTable::read(conn)? })
     }
 
-    /// Returns whether the two differ although they have the same version, as after a restore in place.
-    pub(super) fn has_version_of_another(&self, other: &Self) -> bool {
-        self.version == other.version && self.fingerprint != other.fingerprint
-    }
-
     /// Returns whether the file has no table, apart from SQLite's own. A dump may be loaded into it next, which has a log.
     pub(crate) fn is_blank(&self) -> bool {
         self.tables.keys().all(|table| table.starts_with("sqlite_"))
@@ -215,12 +210,9 @@ impl Installation {
     }
 }
 
-/// Fails with [`StoreError::Conflict`] unless the schema still has this version.
-pub(crate) fn check_version(conn: &Connection, version: i64) -> Result<()> {
-    if schema::cookie(conn)? != version {
-        return Err(StoreError::Conflict("the schema has changed again".into()));
-    }
-    Ok(())
+/// Returns the error that makes the reader plan again.
+pub(crate) fn schema_has_changed() -> StoreError {
+    StoreError::Conflict("the schema has changed again".into())
 }
 
 /// Returns the names of our triggers on a table.

@@ -62,6 +62,8 @@ pub(crate) enum Work {
     Forget(FinishedRows, Deletion, Millis),
     /// Has the emit table read from its start again.
     Rescan,
+    /// Records that the application locks its file with a directory.
+    RememberLockDirectory,
     /// Only brings the earlier transactions to disk.
     Sync,
 }
@@ -73,7 +75,10 @@ impl Job {
 
     /// Returns whether the commit must be on disk before the reader goes on. A batch that is lost is read again.
     pub fn must_sync(&self) -> bool {
-        matches!(self.work, Work::Begin(_) | Work::ExpectFile | Work::Revise(_) | Work::Sync)
+        matches!(
+            self.work,
+            Work::Begin(_) | Work::ExpectFile | Work::Revise(_) | Work::RememberLockDirectory | Work::Sync
+        )
     }
 
     /// # Errors
@@ -140,6 +145,7 @@ impl Job {
             }
             Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
             Work::Rescan => cursor.lose_mark(),
+            Work::RememberLockDirectory => super::application::remember_lock_directory(tx)?,
             Work::Sync => {}
         }
         cursor.write(tx)?;

@@ -13,11 +13,12 @@
 //! | `verified` | When each table was last compared, and what that has found |
 //! | `emit` | Custom events from the application's table `outboxd_emit` |
 //! | `job` | The transactions on outboxd's file |
+//! | `application` | How commands read and write the application's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
 //! | `inspection` | The integrity of the application's file, for `doctor` |
-//! | `reader` | Decide when each of these runs, and hold the application's file |
+//! | `reader` | Decide when each of these runs |
 //!
 //! # Invariants
 //!
@@ -30,7 +31,9 @@
 //! - L6: A column that is not published is not logged.
 //! - L7: The application's file keeps its journal mode.
 //! - L8: Every write to the application's file is followed by a comparison of all tables, unless that is switched off.
+//! - L9: Nothing that a discarded snapshot has shown has an effect.
 
+pub mod application;
 mod bulk_insert;
 pub(crate) mod changes;
 pub(crate) mod compare;

@@ -28,8 +28,6 @@ use crate::suggest;
 /// Something that the operator may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The application's file is in rollback mode, so its commits can meet the reader's lock.
-    RollbackJournal,
     /// The transaction that a crash of the application had interrupted was rolled back.
     RolledBack,
     /// Another program had created these triggers on the log.

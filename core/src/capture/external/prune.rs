@@ -4,15 +4,14 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use super::emit;
 use super::emit::removal::FinishedRows;
-use super::log::{self, Continuity, Position, STEP};
-use super::report::{self, Report};
+use super::log::{self, Continuity, Position};
+use super::report::Report;
 use super::store::{Source, State};
-use crate::sqlite::connection::Access;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::writes::guest::{GuestWriter, Urgency};
-use crate::sqlite::{descriptors, secure_delete, wal};
+use super::{application, emit};
+use crate::sqlite::error::Result;
+use crate::sqlite::guest::writer::GuestWriter;
+use crate::sqlite::{secure_delete, wal};
 
 /// The rows that one transaction prunes.
 const PRUNE_ROWS: i64 = 500;
@@ -39,11 +38,8 @@ pub fn read_rows(own: &Connection) -> Result<Option<u64>> {
     let Some(state) = State::read(own, None)? else { return Ok(None) };
     let Some(position) = state.cursor.position else { return Ok(Some(0)) };
     let path = &state.source.path;
-    let find_end = |application: &Connection| {
-        let snapshot = application.unchecked_transaction().step(STEP)?;
-        log::last_finished_statement(&snapshot, position)
-    };
-    let Some(end) = with_log(own, path, Access::Read, find_end)? else { return Ok(Some(0)) };
+    let find_end = |snapshot: &Connection| log::last_finished_statement(snapshot, position);
+    let Some(end) = read_log(own, path, find_end)? else { return Ok(Some(0)) };
     let pruned = up_to(own, path, position, end, Remains::Kept)?;
     Ok(Some(pruned.unwrap_or(0)))
 }
@@ -59,20 +55,17 @@ pub(super) fn up_to(
 ) -> Result<Option<u64>> {
     // L3: the position must survive a power failure.
     wal::sync(Path::new(own.path().unwrap_or_default()))?;
-    let prune = |application: &Connection| {
-        let mut writer = GuestWriter::new(application, Urgency::Required)?;
-        let mut total = 0;
-        loop {
-            match writer.write(|tx| prune_part(tx, position, end, remains))? {
-                Progress::Pruned(rows) => total += rows,
-                Progress::Done => break,
-                Progress::Gap => return Ok(None),
-            }
+    let Some(mut writer) = writer_if_owned(own, path)? else { return Ok(Some(0)) };
+    let mut total = 0;
+    loop {
+        match writer.write(|tx| prune_part(tx, position, end, remains))? {
+            Progress::Pruned(rows) => total += rows,
+            Progress::Done => break,
+            Progress::Gap => return Ok(None),
         }
-        writer.sync()?;
-        Ok(Some(total))
-    };
-    Ok(with_log(own, path, Access::Write, prune)?.unwrap_or(Some(0)))
+    }
+    writer.sync()?;
+    Ok(Some(total))
 }
 
 fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, remains: Remains) -> Result<Progress> {
@@ -97,46 +90,44 @@ pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
     if !emit::store::exists(own)? {
         return Ok(Some(0));
     }
-    let delete = |application: &Connection| {
-        let mut writer = GuestWriter::new(application, Urgency::Required)?;
-        let mut total = 0;
-        let mut next = Some(FinishedRows::first(own)?);
-        while let Some(finished) = next.filter(|finished| !finished.is_empty()) {
-            // E4: the deliveries must survive a power failure.
-            wal::sync(Path::new(own.path().unwrap_or_default()))?;
-            total += writer.write(|tx| finished.delete(tx))?.rows;
-            next = finished.next(own)?;
-        }
-        writer.sync()?;
-        Ok(total)
-    };
-    Ok(with_application(own, &source.path, Access::Write, delete)?.or(Some(0)))
-}
-
-/// Like [`with_application`], unless the file has no log.
-pub(super) fn with_log<T>(
-    own: &Connection,
-    path: &Path,
-    access: Access,
-    job: impl FnOnce(&Connection) -> Result<T>,
-) -> Result<Option<T>> {
-    let if_logged = |application: &Connection| log::exists(application)?.then(|| job(application)).transpose();
-    Ok(with_application(own, path, access, if_logged)?.flatten())
-}
-
-/// Runs `job` on the application's file, unless that is gone or is captured by another outbox.
-pub(super) fn with_application<T>(
-    own: &Connection,
-    path: &Path,
-    access: Access,
-    job: impl FnOnce(&Connection) -> Result<T>,
-) -> Result<Option<T>> {
-    if path.try_exists().is_ok_and(|exists| !exists) {
-        return Ok(None);
+    let Some(mut writer) = writer_if_owned(own, &source.path)? else { return Ok(Some(0)) };
+    let mut total = 0;
+    let mut next = Some(FinishedRows::first(own)?);
+    while let Some(finished) = next.filter(|finished| !finished.is_empty()) {
+        // E4: the deliveries must survive a power failure.
+        wal::sync(Path::new(own.path().unwrap_or_default()))?;
+        total += writer.write(|tx| finished.delete(tx))?.rows;
+        next = finished.next(own)?;
     }
-    // In the daemon, the reader opens and closes the same file.
-    let _descriptors = descriptors::postpone_closing();
-    let application = report::open_application(path, access)?;
-    let is_ours = Report::read(own)?.map_or(Ok(false), |report| report.owns(own, &application))?;
-    if is_ours { job(&application).map(Some) } else { Ok(None) }
+    writer.sync()?;
+    Ok(Some(total))
+}
+
+/// Like [`read_if_owned`], unless the file has no log.
+pub(super) fn read_log<T>(own: &Connection, path: &Path, job: impl Fn(&Connection) -> Result<T>) -> Result<Option<T>> {
+    let if_logged = |snapshot: &Connection| log::exists(snapshot)?.then(|| job(snapshot)).transpose();
+    Ok(read_if_owned(own, path, if_logged)?.flatten())
+}
+
+/// Runs `job` on a snapshot of the application's file, unless that is gone or is captured by another outbox.
+pub(super) fn read_if_owned<T>(
+    own: &Connection,
+    path: &Path,
+    job: impl Fn(&Connection) -> Result<T>,
+) -> Result<Option<T>> {
+    let Some(report) = report_if_present(own, path)? else { return Ok(None) };
+    application::read(path, |snapshot| report.owns(own, snapshot)?.then(|| job(snapshot)).transpose())
+}
+
+/// Opens the application's file for writing, unless it is gone or is captured by another outbox.
+pub(crate) fn writer_if_owned(own: &Connection, path: &Path) -> Result<Option<GuestWriter>> {
+    let Some(report) = report_if_present(own, path)? else { return Ok(None) };
+    let mut writer = application::writer(path, Some(own))?;
+    let is_owned = report.owns(own, writer.connect()?)?;
+    Ok(is_owned.then_some(writer))
+}
+
+/// Returns `None` if the application's file is missing or empty.
+fn report_if_present(own: &Connection, path: &Path) -> Result<Option<Report>> {
+    if application::is_missing_or_empty(path) { Ok(None) } else { Report::read(own) }
 }

@@ -16,7 +16,7 @@ use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::store::{self, Record, State};
 use super::verified::Verified;
-use super::{emit, layout, returned};
+use super::{application, emit, layout, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
@@ -26,11 +26,11 @@ use crate::capture::warnings::{self, ColumnWarning};
 use crate::capture::{CaptureInfo, cursor, split_rejection, table};
 use crate::event::time;
 use crate::outbox::audit;
-use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
+use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, Step, StoreError, chain};
+use crate::sqlite::guest::GuestReader;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::{descriptors, journal, permissions};
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
 use crate::text::count_with;
@@ -135,13 +135,11 @@ pub fn has_pending_events(application: &Connection) -> bool {
 /// [`StoreError::Refused`] with the reason, or an error of one of the files.
 pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) -> Result<()> {
     let refused = |why: String| Err(StoreError::Refused(format!("no table is declared, {why}")));
-    if application.exists() && is_off_limits(application) {
-        return refused(format!("and {} is not writable", application.display()));
-    }
-    // In the daemon, the reader opens and closes the same file.
-    let _descriptors = descriptors::postpone_closing();
-    let conn = application.exists().then(|| open_application(application, Access::Read)).transpose()?;
-    let schema = conn.as_ref().map(Schema::read).transpose()?.unwrap_or_default();
+    let schema = if application.exists() {
+        application::read(application, |snapshot| Schema::read(snapshot))?
+    } else {
+        Schema::default()
+    };
     let report = outbox.map(Report::read).transpose()?.flatten();
     let has_records = report.is_some_and(|report| report.records().next().is_some());
     let has_triggers = schema.log_triggers().iter().any(|name| *name != emit::table::trigger_name());
@@ -163,39 +161,6 @@ pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) 
 
 fn file_of(conn: &Connection) -> Option<FileIdentity> {
     FileIdentity::from_path(Path::new(conn.path()?))
-}
-
-/// Opens the application's file without changing its journal mode. A read-only connection leaves a hot journal alone.
-pub fn open_application(path: &Path, access: Access) -> Result<Connection> {
-    if let Some(why) = permissions::diagnose_foreign_sidecars(path) {
-        return Err(StoreError::NoAccess { why });
-    }
-    connection::open_as_guest(path, access, &ConnectionSettings::default()).map_err(|error| explain(error, path))
-}
-
-/// Returns whether a reader would leave -wal and -shm files beside a database that its owner could not write either.
-pub fn is_off_limits(database: &Path) -> bool {
-    // Root can write to it, but they get its mode.
-    let is_read_only = database.metadata().is_ok_and(|file| file.permissions().readonly());
-    is_read_only || permissions::diagnose_permissions(database).is_some()
-}
-
-/// Rewords an error whose usual advice is about outboxd's own file.
-pub(crate) fn explain(error: StoreError, path: &Path) -> StoreError {
-    let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
-    match error.with_path(path) {
-        StoreError::NoFile { .. } => {
-            unsuitable("it does not exist; start the application, or correct capture.database")
-        }
-        StoreError::Corrupt(_) => {
-            unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
-        }
-        error if journal::is_hot_journal(&error) => unsuitable(
-            "a crash has interrupted a transaction, which its -journal file must undo; start the application or the \
-             daemon, and do not delete that file",
-        ),
-        other => other,
-    }
 }
 
 /// Describes an error of a capture so that it names the application's file.
@@ -397,14 +362,18 @@ impl Report {
     /// Returns a warning for each table that publishes what may be a secret, and for each
     /// omitted index. A column is withheld only if it looks like a secret when it is first captured.
     pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
-        let application = open_application(self.application_path(), Access::Read)?;
-        let warn = |Record { table, spec, .. }: &Record| {
-            let plan = table::trigger_plan(&application, table, spec).ok()?;
-            let mut found = warnings::about_indexes(&plan);
-            found.extend(warnings::about_secrets(&application, spec, &plan));
-            Some(Vec::from_iter(found.into_iter().map(|warning| (table.clone(), warning))))
-        };
-        Ok(self.records().filter(|record| is_wanted(&record.table)).filter_map(warn).flatten().collect())
+        let mut reader = GuestReader::new(self.application_path());
+        let mut all = Vec::new();
+        for Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
+            let found = reader.read(|snapshot| {
+                let Ok(plan) = table::trigger_plan(snapshot, table, spec) else { return Ok(Vec::new()) };
+                let mut found = warnings::about_indexes(&plan);
+                found.extend(warnings::about_secrets(snapshot, spec, &plan));
+                Ok(found)
+            })?;
+            all.extend(found.into_iter().map(|warning| (table.clone(), warning)));
+        }
+        Ok(all)
     }
 
     /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
@@ -447,8 +416,7 @@ impl Report {
 
     /// Returns the captured tables that the application has changed since the daemon last looked.
     pub fn outdated(&self, application: &Connection) -> Result<Vec<String>> {
-        let snapshot = application.unchecked_transaction().step(log::STEP)?;
-        let schema = Schema::read(&snapshot)?;
+        let schema = Schema::read(application)?;
         let has_changed =
             |record: &&Record| record.definition.is_some() && record.definition != schema.definition(&record.table);
         let changed = self.records().filter(has_changed).chain(self.awaiting_triggers(&schema));
@@ -466,13 +434,15 @@ impl Report {
     /// Counts the rows that a backfill of `table` would write.
     pub(in crate::capture) fn backfill_size(&self, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
         const STEP: &str = "count the rows of a captured table";
-        let application = &open_application(self.application_path(), Access::Read)?;
         let (_, Record { table, spec, .. }) = self.find(table)?;
-        let plan = table::trigger_plan(application, table, spec)?;
-        cursor::substitute_collations(application).step(STEP)?;
-        let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
-        let rows = application.query_row(&sql, [], |row| row.get(0)).step(STEP)?;
-        Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
+        application::read(self.application_path(), |application| {
+            let plan = table::trigger_plan(application, table, spec)?;
+            cursor::substitute_collations(application).step(STEP)?;
+            let sql =
+                format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
+            let rows = application.query_row(&sql, [], |row| row.get(0)).step(STEP)?;
+            Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
+        })
     }
 
     /// Returns how many rows the backfill of `table` has read, or `None` if there is none.

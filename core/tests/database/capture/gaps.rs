@@ -250,13 +250,13 @@ fn repair_waits_for_a_migration_but_not_for_a_schema_that_never_rests() {
     let mut file = three_rows(&of("t"));
     file.cause(Gap::DropTriggers);
     file.run(CHANGES);
-    let repaired_after = (0..20).find(|second| {
+    let repaired_after = (0..70).find(|second| {
         file.run(&format!("CREATE TABLE step{second} (x)"));
         let is_repaired = !file.history().is_empty();
         file.daemon().advance(1);
         is_repaired
     });
-    assert_eq!(repaired_after, Some(5));
+    assert_eq!(repaired_after, Some(60));
     assert_eq!(file.history(), DIFFERENCES);
 }
 
@@ -264,8 +264,11 @@ fn repair_waits_for_a_migration_but_not_for_a_schema_that_never_rests() {
 fn temporary_table_of_a_long_migration_is_not_captured() {
     let mut file = three_rows(&of("t"));
     file.reconfigure(|settings| settings.declarations.tables = vec!["*".into()]);
-    file.run("CREATE TABLE t_backup (id INTEGER PRIMARY KEY, a, b); INSERT INTO t_backup SELECT * FROM t");
-    for _ in 0..20 {
+    // The first repair of a schema that keeps changing is after a minute.
+    for second in 0..70 {
+        if second == 40 {
+            file.run("CREATE TABLE t_backup (id INTEGER PRIMARY KEY, a, b); INSERT INTO t_backup SELECT * FROM t");
+        }
         file.run("CREATE VIEW step AS SELECT 1; DROP VIEW step");
         file.daemon().catch_up();
         file.daemon().advance(1);

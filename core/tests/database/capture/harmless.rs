@@ -1,7 +1,7 @@
 //! The application's file behaves as it does without the log reader.
 
 use std::io::Read;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
 use outboxd_core::capture::external::reader::FileUse;
@@ -48,8 +48,6 @@ fn journal_mode_is_kept_from_the_first_capture_to_its_removal() {
         file.daemon().idle_for(60);
         assert_eq!(file.log_length(), 0);
         assert_eq!(file.history(), ["t.created 1 1"]);
-        let advice = file.daemon().notices().into_iter().filter(|notice| *notice == Notice::RollbackJournal);
-        assert_eq!(advice.count(), 1);
 
         direct::write(&file.path, |_| Ok(())).expect_err("the file has no outbox");
         uninstall::uninstall(&file.path, true, true).unwrap();
@@ -120,37 +118,58 @@ fn hot_journal_is_rolled_back_only_after_it_has_been_left_alone() {
 }
 
 #[test]
-fn deleted_sidecars_are_not_created_again_at_once() {
+fn reading_creates_no_sidecars_and_a_prune_leaves_none() {
     let mut file = captured("wal");
     file.run("INSERT INTO t VALUES (1, 1)");
     file.conn = rusqlite::Connection::open_in_memory().unwrap();
     file.daemon().catch_up();
-    // The log is due to be pruned.
-    file.daemon().advance(3);
-    for suffix in ["-wal", "-shm"] {
-        std::fs::remove_file(sidecar(&file.path, suffix)).unwrap();
-        file.daemon().step(false).unwrap();
-        assert!(!file.has_sidecar(suffix));
+    for _ in 0..7 {
+        assert!(!file.has_sidecar("-wal") && !file.has_sidecar("-shm"));
+        file.daemon().idle_for(1);
     }
-    file.daemon().advance(1);
-    file.daemon().catch_up();
     file.conn = connect(&file.path);
     assert_eq!(file.log_length(), 0);
+    assert_eq!(file.history(), ["t.created 1 1"]);
 }
 
 #[test]
-fn sidecars_of_an_unused_file_stay_until_its_permissions_change() {
+fn wal_that_is_restored_before_its_database_is_left_alone() {
     let mut file = captured("wal");
-    file.run("INSERT INTO t VALUES (1, 1)");
+    file.run("INSERT INTO t VALUES (1, 'only in the WAL of the backup')");
+    let wal = sidecar(&file.path, "-wal");
+    let backup = [&file.path, &wal].map(|path| std::fs::read(path).unwrap());
+    file.run("INSERT INTO t VALUES (2, 'later')");
+    file.settle();
     file.conn = rusqlite::Connection::open_in_memory().unwrap();
-    file.daemon().catch_up();
+
+    std::fs::write(&wal, &backup[1]).unwrap();
     for _ in 0..5 {
         file.daemon().idle_for(1);
-        assert!(file.has_sidecar("-wal") && file.has_sidecar("-shm"));
     }
-    std::fs::set_permissions(&file.path, PermissionsExt::from_mode(0o660)).unwrap();
-    file.daemon().catch_up();
-    assert!(!file.has_sidecar("-wal") && !file.has_sidecar("-shm"));
+    assert!(std::fs::read(&wal).unwrap() == backup[1]);
+    std::fs::write(&file.path, &backup[0]).unwrap();
+    file.conn = connect(&file.path);
+    file.conn.execute_batch("SELECT * FROM t").unwrap();
+    file.settle();
+    assert_eq!(file.history(), ["t.created 1 1", "t.created 2 1", "t.deleted 2 2"]);
+}
+
+#[test]
+fn migration_of_many_steps_is_not_interrupted_by_a_write() {
+    let mut file = captured("delete");
+    for step in 0..40 {
+        if step % 8 == 0 {
+            file.run(&format!("ALTER TABLE t ADD COLUMN c{step}"));
+        }
+        file.run(&format!("INSERT INTO t (id) VALUES ({step})"));
+        let commits = file.number("PRAGMA data_version");
+        file.daemon().advance(1);
+        file.daemon().catch_up();
+        assert_eq!(file.number("PRAGMA data_version"), commits, "step {step}");
+    }
+    file.settle();
+    file.run("INSERT INTO t (id, c32) VALUES (99, 'new')");
+    assert_eq!(file.data().last().unwrap()["c32"], "new");
 }
 
 /// The script is another process, because the reader does not see the locks of its own.

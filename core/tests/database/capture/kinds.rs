@@ -89,7 +89,7 @@ impl Daemon {
         self.reader.borrow_mut().step(write, is_written, now, clock)
     }
 
-    /// Performs one step. The clock advances for as long as the reader waits for a pause in the application's writes.
+    /// Performs one step. The clock advances for as long as the reader polls.
     pub(super) fn step(&self, mut is_written: bool) -> Result<Next> {
         loop {
             match self.step_with(&mut |job| self.commit(&job), std::mem::take(&mut is_written))? {
@@ -113,7 +113,7 @@ impl Daemon {
     fn step_until_idle(&self, is_written: bool) {
         let steps = (0..10_000).position(|count| self.step(is_written && count == 0).unwrap() != Next::Now);
         assert!(steps.is_some(), "the reader never waits");
-        assert!(self.reader.borrow().write_error().is_none(), "{:?}", self.reader.borrow().write_error());
+        assert!(self.reader.borrow().status().write_error.is_none(), "{:?}", self.reader.borrow().status().write_error);
     }
 
     pub(super) fn record_use(&self, file_use: FileUse) {
@@ -128,9 +128,10 @@ impl Daemon {
     pub(super) fn settle(&self) {
         self.catch_up();
         for _ in 0..30 {
-            self.advance(3);
-            self.catch_up();
-            if self.reader.borrow().is_planned() && self.report().summary(&self.conn).unwrap().comparing.is_empty() {
+            self.idle_for(3);
+            if self.reader.borrow().status().is_planned
+                && self.report().summary(&self.conn).unwrap().comparing.is_empty()
+            {
                 return;
             }
         }

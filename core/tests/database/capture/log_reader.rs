@@ -65,7 +65,7 @@ fn existing_rows_have_no_events_but_their_changes_during_the_first_comparison_do
     let mut file = Kind::External.file(&format!("{TABLE}; {}", insert_rows(6, "i")));
     file.limit_batches(2);
     file.reconfigure(|settings| settings.declarations.tables = vec!["t".into()]);
-    while !file.daemon().reader.borrow().is_planned() {
+    while !file.daemon().reader.borrow().status().is_planned {
         assert_eq!(file.events_of_a_step(), 0);
     }
     let progress = file.daemon().report().summary(&file.daemon().conn).unwrap().comparing;

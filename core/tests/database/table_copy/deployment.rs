@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::resync::{self, ResyncProgress};
-use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceIdentity};
+use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceDatabase, SourceIdentity};
 use outboxd_core::inbox::types::{Disposition, TableTarget};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::sqlite::error::Result;
@@ -157,7 +157,7 @@ impl Deployment {
         let mut setup = CopySetup::new(tick());
         let plan = CopyPlan::read_with_outbox(source, outbox, Some(&copy.conn), &self.options).unwrap();
         let identity = SourceIdentity { source: SOURCE.into(), name: SOURCE.into() };
-        setup.add(source, &identity, &plan, &self.options).unwrap();
+        setup.add(SourceDatabase::Outbox(source), &identity, &plan, &self.options).unwrap();
         setup
     }
 

@@ -17,7 +17,7 @@ use super::{TenantFile, events};
 
 /// Claims the file and commits an event, which stays in the WAL.
 fn claim_with_event(file: &TenantFile) -> (FileClaim, Connection) {
-    let claim = FileClaim::acquire_for_tenant(&file.path).unwrap();
+    let claim = FileClaim::acquire(&file.path).unwrap();
     let conn = file.connect();
     conn.execute_batch(&events("a", 1)).unwrap();
     (claim, conn)

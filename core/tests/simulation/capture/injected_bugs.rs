@@ -31,6 +31,8 @@ pub(crate) enum InjectedBug {
     /// An id is forgotten with its row, so a restore sends that again.
     IdsAreForgotten,
     InvalidRowBlocksNothing,
+    /// Nothing tells the reader that a page was torn.
+    TornSnapshotIsKept,
 }
 
 impl InjectedBug {
@@ -49,6 +51,7 @@ impl InjectedBug {
         (Self::PruneIgnoresDelivery, Invariant::Kept),
         (Self::IdsAreForgotten, Invariant::Once),
         (Self::InvalidRowBlocksNothing, Invariant::Ordered),
+        (Self::TornSnapshotIsKept, Invariant::Healthy),
     ];
 
     pub(super) fn misconfigure(self, settings: &mut ReaderSettings) {

@@ -11,6 +11,7 @@
 //! | `application` | the application's file, and the statements and migrations that change it |
 //! | `simulator` | the clock, and a daemon that commits the reader's jobs |
 //! | `faults` | what each step does |
+//! | `torn_reads` | snapshots that the reader has to discard |
 //! | `oracle` | the history of the rows, and the invariants |
 //! | `custom_events` | the emit table, its receiver and its invariants |
 //! | `injected_bugs` | deliberate bugs that must violate them |
@@ -23,6 +24,7 @@ mod injected_bugs;
 mod oracle;
 mod plan;
 mod simulator;
+mod torn_reads;
 
 use super::runner::{Outcome, Scenario, Simulation};
 use injected_bugs::InjectedBug;
@@ -59,7 +61,7 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L8 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
+    /// L1 to L9 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
         runner::assert_invariants_hold::<CaptureSimulation>(1..9);
@@ -91,7 +93,8 @@ mod tests {
     #[test]
     #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
     fn injected_bugs_violate_expected_invariants() {
-        let is_visible = |bug: InjectedBug| bug != InjectedBug::BarrierIsOff || disk::SEES_SYNCS;
+        let needs_linux = [InjectedBug::BarrierIsOff, InjectedBug::TornSnapshotIsKept];
+        let is_visible = |bug: InjectedBug| !needs_linux.contains(&bug) || disk::SEES_SYNCS;
         for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| is_visible(*bug)) {
             runner::assert_detected::<CaptureSimulation>(*bug, *invariant, 1..301);
         }

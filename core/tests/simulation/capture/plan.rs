@@ -117,6 +117,8 @@ pub(super) struct SeedPlan {
     pub(super) batch_rows: usize,
     pub(super) chunk_rows: usize,
     pub(super) steps: Vec<Step>,
+    /// Decides which snapshots are torn.
+    pub(super) tears: Rng,
 }
 
 impl SeedPlan {
@@ -152,6 +154,7 @@ impl SeedPlan {
             batch_rows: rng.pick(&[1, 3, 100]),
             chunk_rows: rng.pick(&[1, 3, 100]),
             journal_mode: rng.pick(&["wal", "wal", "delete", "truncate", "persist"]),
+            tears: rng,
         }
     }
 }

@@ -17,12 +17,14 @@ use outboxd_core::sqlite::error::{Result, StoreError};
 use rusqlite::Connection;
 
 use super::super::database;
+use super::super::rng::Rng;
 use super::super::runner::Scenario;
 use super::application::{Application, HIDDEN, TABLES};
 use super::disk::{self, FileCopy};
 use super::injected_bugs::InjectedBug;
 use super::oracle::{Invariant, Oracle};
 use super::plan::{Action, Moment, SeedPlan, Start, Step};
+use super::torn_reads::{self, Sign};
 
 /// The system time at the start.
 pub(super) const EPOCH: Millis = 1_800_000_000_000;
@@ -95,6 +97,9 @@ pub(super) struct Simulator {
     steps: VecDeque<Step>,
     last_step_at: Millis,
     last_job_at: Millis,
+    tears: Rng,
+    /// The next step has a reason to read pages. Whether another step does depends on the times of real files.
+    may_tear: bool,
     started: Instant,
     _directory: tempfile::TempDir,
 }
@@ -153,6 +158,8 @@ impl Simulator {
             steps: plan.steps.into(),
             last_step_at: 0,
             last_job_at: 0,
+            tears: plan.tears,
+            may_tear: false,
             started: Instant::now(),
             _directory: directory,
         }
@@ -264,19 +271,20 @@ impl Simulator {
             .reader
             .take()
             .unwrap_or_else(|| LogReader::new(self.settings.clone(), direct::open(&self.settings.outbox).unwrap()));
-        // In rollback mode the reader would wait for a pause forever, which violates another invariant.
-        let is_frozen = self.bug == Some(InjectedBug::TimersNeverFire) && self.application.journal_mode == "wal";
+        let is_frozen = self.bug == Some(InjectedBug::TimersNeverFire);
         let elapsed = if is_frozen { 0 } else { self.now };
         let now = self.started + Duration::from_millis(elapsed.unsigned_abs());
         let is_written = std::mem::take(&mut self.is_written);
         let clock = (EPOCH + self.now) | 1;
+        self.plan_tear(is_written);
         let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
+        self.finish_tear();
         for notice in reader.take_notices() {
             self.note(|| format!("  {notice:?}"));
         }
         self.check_emitted_rows();
-        let is_planned = reader.is_planned();
-        let write_error = reader.write_error().cloned();
+        let is_planned = reader.status().is_planned;
+        let write_error = reader.status().write_error.clone();
         self.reader = Some(reader);
         if let Some(step) = self.interruption.take() {
             // The daemon was dead by the time that the reader closed the file.
@@ -299,6 +307,28 @@ impl Simulator {
         }
     }
 
+    /// Lets a page of the next step be torn at random, for as long as the plan has steps.
+    fn plan_tear(&mut self, is_written: bool) {
+        let reads_pages = std::mem::take(&mut self.may_tear) || is_written;
+        if !reads_pages || self.steps.is_empty() || !self.tears.one_in(3) {
+            return;
+        }
+        let sign = match (self.bug, self.application.journal_mode) {
+            (Some(InjectedBug::TornSnapshotIsKept), _) => Sign::None,
+            (_, "wal") => Sign::Write,
+            _ => Sign::Lock,
+        };
+        torn_reads::tear_after(self.tears.between(0, 4), sign);
+    }
+
+    fn finish_tear(&mut self) {
+        if torn_reads::finish() {
+            self.note(|| "  a page was torn".into());
+            self.may_tear = true;
+            self.is_written = true;
+        }
+    }
+
     fn check_waiting(&mut self, is_planned: bool) {
         self.oracle.check(!self.application.is_blocked(), Invariant::Writable, || "the log is missing".into());
         if !is_planned {
@@ -318,6 +348,8 @@ impl Simulator {
             true => (Moment::BeforeSync, Moment::AfterSync),
             false => (Moment::BeforeBatch, Moment::AfterBatch),
         };
+        self.finish_tear();
+        self.may_tear = true;
         self.pass(before)?;
         let tx = self.outbox.unchecked_transaction()?;
         let notices = job.run(&tx)?;

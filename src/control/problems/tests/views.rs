@@ -98,6 +98,10 @@ impl Scene {
             ChangesUncaptured => database.problems.uncaptured = why(),
             ChangesMissed => stats.captures.missed = ["orders".into()].into(),
             CaptureStopped => database.capture_log = Some(CaptureLog { problem: why(), ..Default::default() }),
+            CaptureWriteOverdue => {
+                let overdue_write = "the change log cannot be pruned".into();
+                database.capture_log = Some(CaptureLog { overdue_write, ..Default::default() });
+            }
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
             TablesSkipped => stats.captures.skipped = [SkippedTable { is_named: true, ..Default::default() }].into(),
             CaptureOutdated => database.problems.capture_drift = why(),

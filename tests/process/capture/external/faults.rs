@@ -51,7 +51,7 @@ fn locked_file_is_read_after_the_lock() {
     let shop = Shop::start();
     let conn = shop.connect();
     conn.execute_batch("PRAGMA locking_mode = EXCLUSIVE; UPDATE notes SET body = 'locked'").expect("lock");
-    shop.await_stopped("locked");
+    super::await_status(&shop.node, "the note", TIMEOUT, |status| status["capture"]["log"]["locked"] == true);
     drop(conn);
     shop.await_recovered();
 }

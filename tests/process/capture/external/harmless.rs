@@ -62,7 +62,6 @@ fn file_with_a_rollback_journal_can_be_copied_restored_and_emptied() {
     std::fs::write(shop.node.database(), "").expect("empty the file");
     shop.execute(&format!("{NOTES}; INSERT INTO notes VALUES (2, 'second')"));
     shop.assert_events(4, &["notes.deleted 1"]);
-    assert_eq!(shop.node.log().matches("needs a busy timeout").count(), 1, "{}", shop.node.log());
 }
 
 #[test]
@@ -103,21 +102,23 @@ fn prunes_do_not_fail_transactions_that_read_before_they_write() {
 }
 
 #[test]
-fn wal_of_an_idle_application_is_emptied() {
+fn file_is_complete_as_soon_as_the_application_has_closed_it() {
     let shop = Shop::start_in("wal");
-    let server = shop.connect();
-    // Without a key the table is not captured, so the daemon has no reason of its own to touch the file.
-    server.execute_batch("CREATE TABLE plain (a); INSERT INTO notes VALUES (2, 'second')").expect("write");
-    shop.assert_events(1, &["notes.created 2"]);
     shop.await_count(LOG_LENGTH, 0);
-    server.execute_batch("INSERT INTO plain VALUES (1)").expect("write");
     shop.await_empty_wal();
+    let server = shop.connect();
+    // A write that fires no trigger leaves nothing to prune, so the daemon only reads.
+    server.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).expect("configure");
+    server.execute_batch("INSERT INTO notes VALUES (2, 'second')").expect("write");
+    shop.run("capture backfill notes");
+    drop(server);
+    assert_eq!(shop.files(), ["app.db"]);
     assert_eq!(count_notes(&shop.copy_to("copy.db")), 2);
 }
 
 #[test]
 fn slow_copy_of_a_file_in_wal_mode_is_not_disturbed() {
-    // It reads the database for longer than the checkpoint and the prune wait, and the application commits meanwhile.
+    // It reads the database for longer than the prune waits, and the application commits meanwhile.
     const COPY: &str = "import subprocess, sys, time
 with open('app.db', 'rb', buffering=0) as file:
     before = file.read()
@@ -135,11 +136,10 @@ sqlite3.connect('app.db', timeout=60).executescript('INSERT INTO notes VALUES (3
     server.execute_batch("INSERT INTO notes VALUES (2, 'second')").expect("write");
     shop.assert_events(1, &["notes.created 2"]);
     shop.await_count(LOG_LENGTH, 0);
-    shop.await_empty_wal();
     let output =
         Command::new("python3").args(["-c", COPY, WRITER]).current_dir(shop.node.dir()).output().expect("run copy");
     assert!(output.status.success(), "{output:?}");
-    shop.await_empty_wal();
+    shop.await_count(LOG_LENGTH, 0);
 }
 
 #[test]
@@ -152,29 +152,31 @@ fn stopped_daemon_leaves_no_sidecars() {
 }
 
 #[test]
-fn wal_is_emptied_when_the_application_dies_in_a_transaction() {
+fn wal_of_an_application_that_has_died_is_read_and_recovered_by_the_next_prune() {
     const SERVER: &str = "import sqlite3, time
 conn = sqlite3.connect('app.db', timeout=60, isolation_level=None)
 conn.executescript('INSERT INTO notes VALUES (2, NULL); BEGIN; SELECT * FROM notes')
 time.sleep(600)";
-    let shop = Shop::start_in("wal");
+    let mut shop = Shop::start_in("wal");
+    shop.node.stop(TIMEOUT).expect("stop");
     let mut command = Command::new("python3");
     command.args(["-c", SERVER]).current_dir(shop.node.dir()).stdout(Stdio::null());
     let server = Process::spawn(&mut command, "the application").expect("start application");
-    shop.assert_events(1, &["notes.created 2"]);
+    shop.await_count("SELECT count(*) FROM notes", 2);
     drop(server);
+    shop.node.start().expect("start daemon");
+    shop.assert_events(1, &["notes.created 2"]);
     shop.await_empty_wal();
 }
 
 #[test]
-fn checkpoints_are_left_to_a_replicator() {
+fn checkpoints_are_left_to_the_application_or_its_replicator() {
     let mut shop = Shop::new_in("wal");
     let server = shop.connect();
     server.execute_batch("SELECT * FROM notes").expect("read");
-    shop.node.set("database.checkpoint", "off").start().expect("start daemon");
+    shop.node.start().expect("start daemon");
     server.execute_batch("INSERT INTO notes VALUES (1, 'first')").expect("write");
     shop.assert_events(0, &["notes.created 1"]);
-    // A checkpoint would have been due before this prune.
     shop.await_count(LOG_LENGTH, 0);
     assert_eq!(count_notes(&shop.copy_to("copy.db")), 0);
 }

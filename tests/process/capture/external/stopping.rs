@@ -4,7 +4,6 @@ use std::fs::File;
 use std::process::{Command, Stdio};
 
 use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::locks;
 use outboxd_lab::process::Process;
 use rusqlite::Connection;
 use rustix::process::Signal;
@@ -14,7 +13,7 @@ use super::{NOTES, Shop, TIMEOUT, eventually};
 const WAITING: &str = "waiting for the capture to close the application's file";
 
 impl Shop {
-    /// Returns a daemon whose reader hangs as on a slow disk. The journal is a FIFO, which blocks SQLite's `open`.
+    /// Returns a daemon whose reader hangs as on a slow disk. The journal is a FIFO, which blocks `open`.
     fn with_blocked_reader() -> Self {
         let mut shop = Self::without_file();
         shop.node.start().expect("start daemon");
@@ -24,7 +23,11 @@ impl Shop {
         let prepared = shop.node.dir().join("prepared.db");
         Connection::open(&prepared).expect("create file").execute_batch(NOTES).expect("create table");
         std::fs::rename(prepared, &database).expect("move file in");
-        eventually("the reader's lock", TIMEOUT, || locks::connected_pid(&database).ok_or("no lock"));
+        let descriptors = format!("/proc/{}/fd", shop.node.daemon().expect("daemon").id());
+        eventually("the reader to open the file", TIMEOUT, || {
+            let mut links = std::fs::read_dir(&descriptors).expect("list descriptors").flatten();
+            links.find(|link| link.path().read_link().is_ok_and(|file| file.ends_with("app.db"))).ok_or("not open")
+        });
         shop
     }
 

@@ -8,15 +8,13 @@ use rusqlite::{Connection, Transaction};
 use super::scan::Mark;
 use super::store::{self, Outcome, READ};
 use super::table::{self, EmitTable, STEP};
-use crate::capture::external::prune::with_application;
+use crate::capture::external::prune::{read_if_owned, writer_if_owned};
 use crate::capture::external::store::Source;
 use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
-use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::writes::guest::{GuestWriter, Urgency};
 
 /// The rows that one transaction deletes.
 const ROWS_PER_TRANSACTION: usize = 250;
@@ -37,16 +35,15 @@ impl EmittedRows {
     /// Finds none unless the database captures from another file.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {
         let Some(Source { path, .. }) = Source::read(own)? else { return Ok(Self::default()) };
-        let mut found = Self { path: path.clone(), ..Self::default() };
-        with_application(own, &path, Access::Read, |application| found.search(own, application, aggregates))?;
-        Ok(found)
+        let none = Self { path: path.clone(), ..Self::default() };
+        let found = read_if_owned(own, &path, |snapshot| none.clone().search(own, snapshot, aggregates))?;
+        Ok(found.unwrap_or(none))
     }
 
-    fn search(&mut self, own: &Connection, application: &Connection, wanted: &BTreeSet<AggregateKey>) -> Result<()> {
+    fn search(mut self, own: &Connection, snapshot: &Connection, wanted: &BTreeSet<AggregateKey>) -> Result<Self> {
         const SQL: &str = "SELECT _rowid_, aggregate_type, aggregate_id FROM outboxd_emit";
-        let snapshot = application.unchecked_transaction().step(STEP)?;
-        let emit_table = match EmitTable::read(&snapshot)? {
-            EmitTable::Missing => return Ok(()),
+        let emit_table = match EmitTable::read(snapshot)? {
+            EmitTable::Missing => return Ok(self),
             EmitTable::Unusable(why) => return Err(StoreError::Refused(why)),
             usable => usable,
         };
@@ -58,7 +55,7 @@ impl EmittedRows {
             if !wanted.contains(&aggregate) {
                 continue;
             }
-            let Some(row) = emit_table.row(&snapshot, key.get(0).step(STEP)?)? else { continue };
+            let Some(row) = emit_table.row(snapshot, key.get(0).step(STEP)?)? else { continue };
             self.rows.push(Mark { number: row.number, hash: row.hash });
             let entry = if has_entries { store::entry(own, row.number)? } else { None };
             if !entry.is_some_and(|entry| entry.hash == row.hash && matches!(entry.outcome, Outcome::Taken(_))) {
@@ -66,7 +63,7 @@ impl EmittedRows {
                 self.unsent_ids.extend(row.event_id.as_value().as_str().ok().map(String::from));
             }
         }
-        Ok(())
+        Ok(self)
     }
 
     pub fn count(&self) -> u64 {
@@ -75,14 +72,11 @@ impl EmittedRows {
 
     /// Deletes the rows, and overwrites their bytes. The reader notices by itself that they are gone.
     pub fn delete(&self, own: &Connection) -> Result<()> {
-        let delete_all = |application: &Connection| {
-            let mut writer = GuestWriter::new(application, Urgency::Required)?;
-            for rows in self.rows.chunks(ROWS_PER_TRANSACTION) {
-                writer.write(|tx| secure_delete::with(tx, || delete(tx, rows)))?;
-            }
-            writer.sync()
-        };
-        with_application(own, &self.path, Access::Write, delete_all).map(drop)
+        let Some(mut writer) = writer_if_owned(own, &self.path)? else { return Ok(()) };
+        for rows in self.rows.chunks(ROWS_PER_TRANSACTION) {
+            writer.write(|tx| secure_delete::with(tx, || delete(tx, rows)))?;
+        }
+        writer.sync()
     }
 }
 

@@ -23,6 +23,16 @@ pub enum FileUse {
     Other,
 }
 
+/// The signs that a program is copying the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CopyEvidence {
+    None,
+    /// It has the file open. An idle connection can look the same.
+    Open,
+    /// It has just read from the file.
+    Reading,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Copying {
     is_held_open: bool,
@@ -38,19 +48,23 @@ impl Copying {
         }
     }
 
-    /// Returns whether a program may be copying the file.
-    pub(super) fn is_possible(&self, journal: Journal, now: Instant) -> bool {
-        match journal {
-            // Every transaction reads the header there, and a commit spoils a copy with or without outboxd.
-            Journal::Rollback => self.is_held_open,
-            // A commit only appends to the WAL, so a copy that goes on after it is still good.
-            Journal::Wal => self.is_held_open || self.is_being_read(now),
+    pub(super) fn evidence(&self, journal: Journal, now: Instant) -> CopyEvidence {
+        // With a rollback journal, every transaction reads the header, and a commit spoils a copy with or without outboxd.
+        // In WAL mode a commit only appends to the WAL, so a copy that goes on after it is still good.
+        let reads_count = self.is_held_open || journal == Journal::Wal;
+        if reads_count && self.is_being_read(now) {
+            CopyEvidence::Reading
+        } else if self.is_held_open {
+            CopyEvidence::Open
+        } else {
+            CopyEvidence::None
         }
     }
 
-    /// Returns whether a program may be copying a file that has a hot journal, or that journal.
-    pub(super) fn is_possible_after_crash(&self, now: Instant) -> bool {
-        self.is_held_open || self.is_being_read(now)
+    /// Returns whether a hot journal is left alone, because a program may be copying it or its database.
+    pub(super) fn postpones_rollback(&self, changed_at: Instant, now: Instant) -> bool {
+        let may_be_copied = self.is_held_open || self.is_being_read(now);
+        may_be_copied && now < changed_at + MAX_COPY_TIME
     }
 
     fn is_being_read(&self, now: Instant) -> bool {
@@ -68,12 +82,12 @@ mod tests {
         let now = Instant::now();
         copying.record(FileUse::Opened, now);
         copying.record(FileUse::Read, now);
-        assert!(copying.is_possible(Journal::Wal, now + MAX_COPY_TIME));
+        assert_eq!(copying.evidence(Journal::Wal, now + MAX_COPY_TIME), CopyEvidence::Open);
         copying.record(FileUse::Other, now);
-        assert!(!copying.is_possible(Journal::Wal, now));
+        assert_eq!(copying.evidence(Journal::Wal, now), CopyEvidence::None);
         copying.record(FileUse::Read, now);
-        assert!(copying.is_possible(Journal::Wal, now));
-        assert!(!copying.is_possible(Journal::Rollback, now));
-        assert!(!copying.is_possible(Journal::Wal, now + READ_INTERVAL));
+        assert_eq!(copying.evidence(Journal::Wal, now), CopyEvidence::Reading);
+        assert_eq!(copying.evidence(Journal::Rollback, now), CopyEvidence::None);
+        assert_eq!(copying.evidence(Journal::Wal, now + READ_INTERVAL), CopyEvidence::None);
     }
 }

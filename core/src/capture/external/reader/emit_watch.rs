@@ -74,7 +74,7 @@ impl Deliveries {
 }
 
 /// Compares the rows that have no event with their entries, in passes that each follow a write to the file.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Corrections {
     /// The file may have been written since the last pass began.
     is_written: bool,

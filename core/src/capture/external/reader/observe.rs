@@ -1,165 +1,77 @@
-//! Compares a snapshot of the application's file with outboxd's, for the schedule.
+//! Takes the first snapshot of a step, and compares it with outboxd's file.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use rusqlite::Connection;
 
+use super::context::Context;
+use super::emit_watch::Corrections;
 use super::file::ApplicationFile;
-use super::schedule::{EmitState, FileState, LONG_LOG_ROWS, LogRange, Observation, PlanState};
-use super::{FileUse, LogReader};
+use super::progress::Progress;
+use super::schedule::{LONG_LOG_ROWS, LogRange, PlanState};
+use super::stability::Stability;
+use super::{batch, owner};
 use crate::capture::external::changes::Changes;
-use crate::capture::external::comparison::Comparison;
 use crate::capture::external::emit::scan;
-use crate::capture::external::emit::table::EmitTable;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
 use crate::capture::external::report;
 use crate::capture::external::store::{RULES, State};
 use crate::capture::identity::Hold;
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::disk_space::DiskSpace;
+use crate::sqlite::error::Result;
+use crate::sqlite::guest::{Attempt, SchemaId, Snapshot};
 use crate::sqlite::journal::Journal;
-use crate::sqlite::statements::CachedStatements;
 
 /// The size of the log's rows after `first` and up to `position`. Each batch adds to it, so the log is measured only
 /// after a start or a prune.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ReadBytes {
+struct ReadBytes {
     first: i64,
     position: Position,
     bytes: usize,
 }
 
-impl ReadBytes {
-    pub(super) fn including(self, changes: &Changes) -> Self {
-        Self { position: changes.position, bytes: self.bytes + changes.bytes, ..self }
-    }
+/// What one snapshot has shown.
+pub(super) struct View {
+    pub(super) schema: Arc<Schema>,
+    pub(super) schema_id: SchemaId,
+    continuity: Continuity,
+    read_bytes: Option<ReadBytes>,
+    /// The next batch, if the log or the emit table has unread rows.
+    pub(super) changes: Option<Changes>,
+    pub(super) has_unread_emitted: bool,
+    pub(super) has_correction: bool,
+    pub(super) has_pending_outbox: bool,
+    /// These four are those of the [`Snapshot`].
+    pub(super) journal: Journal,
+    pub(super) commits: u32,
+    pub(super) is_writing: bool,
+    pub(super) is_shared: bool,
 }
 
-impl LogReader {
-    /// Returns what the snapshot shows, and the capture whose comparison can go on.
-    pub(super) fn observe(
-        &mut self,
-        file: &ApplicationFile,
-        snapshot: &Connection,
-        state: &State,
-        is_writing: bool,
-        now: Instant,
-    ) -> Result<(Observation, Option<i64>)> {
-        let version = schema::cookie(snapshot)?;
-        let continuity = log::continuity(snapshot, state.cursor.position)?;
-        if let Some(marker) = continuity.marker() {
-            self.check_owner(marker, &state.source)?;
-        }
-        let log = match (&continuity, state.cursor.position) {
-            (&Continuity::Intact { first, last, .. }, Some(position)) => {
-                let read_bytes = self.measure_log(snapshot, first, position)?;
-                Some(LogRange { first, position: position.seq, last, read_bytes, free_bytes: file.free_bytes() })
-            }
-            _ => None,
-        };
-        let schema = match self.schema.take() {
-            Some(known) if known.version == version => known,
-            _ => Schema::read(snapshot)?,
-        };
-        self.stability.observe(&schema, now);
-        let release_at = self.release_at(state);
-        let plan = match self.plan_state(state, &schema, &continuity) {
-            PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Redeclared,
-            plan => plan,
-        };
-        let can_go_on = |(id, comparison): &&(i64, Comparison)| {
-            comparison.failure.is_none() && state.records.get(id).is_some_and(|record| record.is_current(&schema))
-        };
-        let compared = state.comparisons.iter().find(can_go_on);
-        let comparison = compared.map(|(_, comparison)| comparison.priority);
-        if compared.is_none() {
-            self.rounds.finish(now);
-        }
-        let emitted = self.observe_emit_table(snapshot, &schema.emit_table, state, is_writing, now)?;
-        self.has_pending_outbox = schema.has_outbox() && report::has_pending_events(snapshot);
-        self.schema = Some(schema);
-        self.unread = log.map_or(0, |log| log.last.abs_diff(log.position));
-        self.is_planned = plan == PlanState::Current;
-        self.has_owned_log |= log.is_some();
-        let commits =
-            snapshot.fetch_one("PRAGMA data_version", [], |row| row.get(0)).step("read the application's file")?;
-        let journal = file.journal();
-        let file = file_state(file);
-        if self.was_unused && file != FileState::Unused {
-            // It was the application that has opened the file.
-            self.copying.record(FileUse::Other, now);
-        }
-        self.was_unused = file == FileState::Unused;
-        let may_be_copied = self.copying.is_possible(journal, now);
-        let changed_at = self.activity.changed_at(now);
-        let seen = Observation {
-            schema: version,
-            commits,
-            plan,
-            log,
-            comparison,
-            compare_at: self.pace.resume_at(),
-            is_writing,
-            file,
-            changed_at,
-            may_be_copied,
-            release_at,
-            verify_at: self.rounds.due_at().filter(|_| self.settings.verify),
-            emitted,
-        };
-        Ok((seen, compared.map(|(id, _)| *id)))
+impl View {
+    /// Returns `None` if the log has a gap, or if the file has no table yet.
+    pub(super) fn log(&self, context: Context<'_>) -> Option<LogRange> {
+        let Continuity::Intact { first, last, .. } = self.continuity else { return None };
+        let position = context.state.cursor.position?.seq;
+        let read_bytes = self.read_bytes.map_or(0, |known| known.bytes);
+        // The space is unlimited if the file system does not report it.
+        let disk = DiskSpace::of(&context.settings.application).filter(|disk| disk.total > 0);
+        Some(LogRange { first, position, last, read_bytes, free_bytes: disk.map_or(u64::MAX, |disk| disk.free) })
     }
 
-    fn observe_emit_table(
-        &mut self,
-        snapshot: &Connection,
-        table: &EmitTable,
-        state: &State,
-        is_writing: bool,
-        now: Instant,
-    ) -> Result<EmitState> {
-        let mark = state.cursor.emitted;
-        let has_correction = self.corrections.check(&self.own, snapshot, table, mark, now)?;
-        // The snapshot may lack a commit that has been announced.
-        if is_writing {
-            self.corrections.record_write();
-        }
-        Ok(EmitState {
-            has_unread: scan::is_due(snapshot, table, mark)?,
-            has_correction,
-            check_at: self.corrections.due_at(),
-            removable: self.deliveries.removable,
-        })
-    }
-
-    /// Returns when the first table that is held as a temporary one is due to be captured.
-    fn release_at(&self, state: &State) -> Option<Instant> {
-        let held = state.survey.iter().flat_map(|survey| &survey.held);
-        let temporary = held.filter(|(_, hold)| matches!(hold, Hold::Temporary { .. }));
-        temporary.filter_map(|(table, _)| self.stability.permanent_at(table)).min()
-    }
-
-    fn measure_log(&mut self, snapshot: &Connection, first: i64, position: Position) -> Result<usize> {
-        let bytes = match self.read_bytes {
-            Some(known) if known.first == first && known.position == position => known.bytes,
-            // It is pruned whatever its size, and measuring after each of those prunes would read it several times.
-            _ if position.seq - first >= LONG_LOG_ROWS => return Ok(0),
-            _ => log::measure(snapshot, first, position.seq)?.bytes,
-        };
-        self.read_bytes = Some(ReadBytes { first, position, bytes });
-        Ok(bytes)
-    }
-
-    fn plan_state(&self, state: &State, schema: &Schema, continuity: &Continuity) -> PlanState {
+    pub(super) fn plan_state(&self, Context { settings, state, .. }: Context<'_>) -> PlanState {
+        let Self { schema, continuity, .. } = self;
         // A blank file gets its log with its first table.
         let has_usable_log = matches!(continuity, Continuity::Intact { .. }) || schema.is_blank();
         if !schema.triggers_on_log().is_empty() {
             PlanState::Blocking
         } else if has_usable_log && state.cursor.schema == Some(schema.fingerprint) {
-            let is_applied = state.source.declarations == self.settings.declarations
+            let is_applied = state.source.declarations == settings.declarations
                 && state.source.rules == RULES
-                && continuity.marker().is_none_or(|marker| !self.has_moved(marker));
+                && continuity.marker().is_none_or(|marker| !owner::has_moved(settings, marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {
             // The first capture of an existing file begins at once, so that no early change is taken for an old row.
@@ -172,10 +84,133 @@ impl LogReader {
     }
 }
 
-fn file_state(file: &ApplicationFile) -> FileState {
-    match file.journal() {
-        Journal::Rollback => FileState::Rollback,
-        Journal::Wal if file.probe().is_shared => FileState::Shared { needs_checkpoint: file.needs_checkpoint() },
-        Journal::Wal => FileState::Unused,
+/// What the snapshots that were kept have shown. A job that runs on a snapshot can only read this.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    schema: Option<(SchemaId, Arc<Schema>)>,
+    read_bytes: Option<ReadBytes>,
+    pub(super) stability: Stability,
+    pub(super) corrections: Corrections,
+    /// This reader has seen the log as its own.
+    pub(super) has_owned_log: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Observer {
+    pub(super) history: History,
+    pub(super) progress: Progress,
+}
+
+impl Observer {
+    pub(super) fn observe(&mut self, file: &mut ApplicationFile, context: Context<'_>) -> Result<Attempt<View>> {
+        let Self { history, progress } = self;
+        let limit = progress.limit(context.settings.batch_rows, context.now);
+        let needs_lock = progress.needs_lock(context.now);
+        let may_measure = needs_lock || progress.has_time();
+        let read = |snapshot: &Snapshot<'_>| history.read(snapshot, context, limit, may_measure);
+        let (view, corrections) = match file.read(context, progress, needs_lock, read)? {
+            Attempt::Kept(kept) => kept,
+            Attempt::Failed(obstacle) => return Ok(Attempt::Failed(obstacle)),
+        };
+        history.record(&view, corrections, context.now);
+        match (&view.changes, &view.continuity) {
+            (Some(changes), Continuity::Intact { last, .. }) if !changes.is_complete => {
+                progress.record_part(Some(last.abs_diff(changes.position.seq)), context.now);
+            }
+            _ => progress.record_caught_up(),
+        }
+        Ok(Attempt::Kept(view))
+    }
+}
+
+impl History {
+    fn read(
+        &self,
+        snapshot: &Snapshot<'_>,
+        context: Context<'_>,
+        limit: usize,
+        may_measure: bool,
+    ) -> Result<(View, Corrections)> {
+        let cursor = context.state.cursor;
+        let continuity = log::continuity(snapshot, cursor.position)?;
+        if let Some(marker) = continuity.marker() {
+            owner::check(context, marker, self.has_owned_log)?;
+        }
+        let schema = match &self.schema {
+            Some((id, known)) if *id == snapshot.schema => known.clone(),
+            _ => Arc::new(Schema::read(snapshot)?),
+        };
+        let mut corrections = self.corrections.clone();
+        let has_correction =
+            corrections.check(context.own, snapshot, &schema.emit_table, cursor.emitted, context.now)?;
+        let has_unread_emitted = scan::is_due(snapshot, &schema.emit_table, cursor.emitted)?;
+        let mut read_bytes = None;
+        let mut changes = None;
+        if let (&Continuity::Intact { first, last, .. }, Some(position)) = (&continuity, cursor.position) {
+            read_bytes = self.measure_log(snapshot, first, position, may_measure)?;
+            if position.seq < last || has_unread_emitted {
+                changes = Some(batch::read_changes(snapshot, context, &schema, limit)?);
+            }
+        }
+        let view = View {
+            has_pending_outbox: schema.has_outbox() && report::has_pending_events(snapshot),
+            schema,
+            schema_id: snapshot.schema,
+            continuity,
+            read_bytes,
+            changes,
+            has_unread_emitted,
+            has_correction,
+            journal: snapshot.journal,
+            commits: snapshot.commits,
+            is_writing: snapshot.is_writing,
+            is_shared: snapshot.is_shared,
+        };
+        Ok((view, corrections))
+    }
+
+    /// If there is no time to measure, the count starts at `position`, and the next prune is late by at most one interval.
+    fn measure_log(
+        &self,
+        snapshot: &Connection,
+        first: i64,
+        position: Position,
+        may_measure: bool,
+    ) -> Result<Option<ReadBytes>> {
+        let bytes = match self.read_bytes {
+            Some(known) if known.first == first && known.position == position => known.bytes,
+            // It is pruned whatever its size, and measuring after each of those prunes would read it several times.
+            _ if position.seq - first >= LONG_LOG_ROWS => return Ok(None),
+            _ if may_measure => log::measure(snapshot, first, position.seq)?.bytes,
+            _ => 0,
+        };
+        Ok(Some(ReadBytes { first, position, bytes }))
+    }
+
+    fn record(&mut self, view: &View, corrections: Corrections, now: Instant) {
+        self.schema = Some((view.schema_id, view.schema.clone()));
+        self.read_bytes = view.read_bytes;
+        self.stability.observe(&view.schema, now);
+        self.has_owned_log |= matches!(view.continuity, Continuity::Intact { .. });
+        self.corrections = corrections;
+        // The snapshot may lack a commit that has been announced.
+        if view.is_writing {
+            self.corrections.record_write();
+        }
+    }
+
+    /// Counts a batch as read. If its commit fails, the position differs and the log is measured again.
+    pub(super) fn record_batch(&mut self, changes: &Changes) {
+        if let Some(known) = &mut self.read_bytes {
+            known.position = changes.position;
+            known.bytes += changes.bytes;
+        }
+    }
+
+    /// Returns when the first table that is held as a temporary one is due to be captured.
+    pub(super) fn release_at(&self, state: &State) -> Option<Instant> {
+        let held = state.survey.iter().flat_map(|survey| &survey.held);
+        let temporary = held.filter(|(_, hold)| matches!(hold, Hold::Temporary { .. }));
+        temporary.filter_map(|(table, _)| self.stability.permanent_at(table)).min()
     }
 }

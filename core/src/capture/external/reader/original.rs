@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
+use super::ReaderSettings;
 use super::owner::is_same_file;
-use super::{ReaderSettings, is_missing_or_empty};
+use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::log::{self, Marker};
+use crate::capture::external::restored;
 use crate::capture::external::store::Source;
-use crate::capture::external::{report, restored};
 use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;
-use crate::sqlite::connection::Access;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::lock_file;
 
@@ -26,15 +26,9 @@ pub struct Original {
     source: String,
 }
 
-fn open(database: &Path) -> Option<Connection> {
-    if is_missing_or_empty(database) || report::is_off_limits(database) {
-        return None;
-    }
-    report::open_application(database, Access::Read).ok()
-}
-
-fn marker(application: &Path) -> Option<Marker> {
-    log::marker(&open(application)?).ok()?.map(|(marker, _)| marker)
+fn marker(database: &Path) -> Result<Option<Marker>> {
+    let found = application::read(database, |snapshot| log::marker(snapshot))?;
+    Ok(found.map(|(marker, _)| marker))
 }
 
 impl Original {
@@ -45,15 +39,17 @@ impl Original {
         if former.as_ref().is_some_and(|path| !is_other(path)) {
             return Ok(None);
         }
-        let copied = marker(&settings.application);
+        let copied = marker(&settings.application).unwrap_or_default();
         let application = former.clone().or_else(|| copied.as_ref().map(|marker| marker.application.clone()));
         let Some(application) = application.filter(is_other) else { return Ok(None) };
-        let current = if report::is_off_limits(&application) { copied } else { marker(&application) };
+        // This user may not be allowed to read the original.
+        let current = marker(&application).unwrap_or(copied);
         let Some(Marker { outbox, .. }) = current else { return Ok(None) };
         if is_same_file(&outbox, &settings.outbox) || is_missing_or_empty(&outbox) {
             return Ok(None);
         }
-        let source = match lock_file::last_source(&outbox).or_else(|| origin::source(&open(&outbox)?).ok()) {
+        let stored_source = || application::read(&outbox, |snapshot| origin::source(snapshot)).ok();
+        let source = match lock_file::last_source(&outbox).or_else(stored_source) {
             Some(source) => source,
             // A copy of the outbox has the original's source until it is separated.
             None if former.is_some() => origin::source(own)?,

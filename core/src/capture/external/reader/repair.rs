@@ -1,54 +1,47 @@
 //! Brings the log and the triggers up to date, in an order that a crash at any point leaves recoverable.
 
-use std::time::Instant;
+use std::sync::Arc;
 
+use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
-use super::{LogReader, WriteFn, random};
+use super::observe::{History, View};
+use super::{owner, random};
+use crate::capture::cursor;
 use crate::capture::external::Notice;
-use crate::capture::external::install::{self, Installation, Schema};
-use crate::capture::external::job::{Job, Work};
+use crate::capture::external::install::{self, Schema};
+use crate::capture::external::job::Work;
 use crate::capture::external::log::{self, Continuity, Marker, Position};
 use crate::capture::external::plan::{Circumstances, Plan};
-use crate::capture::external::store::{Cursor, State};
-use crate::outbox::versions;
+use crate::outbox::versions::VersionCounters;
 use crate::schema::{self, migration_tools};
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::writes::guest::Urgency;
+use crate::sqlite::connection::FileIdentity;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::Snapshot;
+use crate::sqlite::guest::writer::GuestWriter;
 
-impl LogReader {
-    pub(super) fn repair(
-        &mut self,
-        file: &ApplicationFile,
-        state: &State,
-        urgency: Urgency,
+/// A plan, with the file and the schema for which it was made.
+pub(super) struct Repair {
+    plan: Plan,
+    file: FileIdentity,
+    schema: Arc<Schema>,
+}
+
+impl Repair {
+    pub(super) fn plan(
+        snapshot: &Snapshot<'_>,
+        context: Context<'_>,
+        History { stability, has_owned_log, .. }: &History,
+        view: &View,
         is_settled: bool,
-        write: WriteFn<'_>,
-        now: Instant,
-    ) -> Result<()> {
-        let plan = self.plan(file, state, is_settled, now)?;
-        let restarts_log = plan.installation.marker.is_some();
-        self.execute(file, state.cursor, plan, urgency, write)?;
-        if restarts_log {
-            self.schedule.restart_log();
+    ) -> Result<Self> {
+        let Context { settings, own, state, now, .. } = context;
+        if snapshot.schema != view.schema_id {
+            return Err(install::schema_has_changed());
         }
-        if is_settled {
-            self.schedule.settle();
-        }
-        Ok(())
-    }
-
-    fn plan(&mut self, file: &ApplicationFile, state: &State, is_settled: bool, now: Instant) -> Result<Plan> {
-        let snapshot = file.snapshot()?;
-        let schema = Schema::read(&snapshot)?;
-        if self.schema.as_ref().is_some_and(|known| known.has_version_of_another(&schema)) {
-            // SQLite goes by the version too, so only a new connection sees the restored schema.
-            return Err(StoreError::Replaced { path: file.path().into() });
-        }
-        self.stability.observe(&schema, now);
-        let continuity = log::continuity(&snapshot, state.cursor.position)?;
+        let continuity = log::continuity(snapshot, state.cursor.position)?;
         let former = continuity.marker();
         if let Some(marker) = former {
-            self.check_owner(marker, &state.source)?;
+            owner::check(context, marker, *has_owned_log)?;
         }
         let resumed = match continuity {
             Continuity::Intact { .. } => state.cursor.position,
@@ -58,87 +51,101 @@ impl LogReader {
         let is_foreign =
             |marker: &Marker| marker.owner != state.source.owner && marker.application == state.source.path;
         let given = Circumstances {
-            declarations: &self.settings.declarations,
+            declarations: &settings.declarations,
             position: resumed.unwrap_or_else(|| Position::start(random())),
             has_gap: !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
-            is_stable: &|table, is_captured| is_settled || self.stability.is_stable(table, is_captured, now),
-            is_permanent: &|table| self.stability.permanent_at(table).is_some_and(|at| at <= now),
+            is_stable: &|table, is_captured| is_settled || stability.is_stable(table, is_captured, now),
+            is_permanent: &|table| stability.permanent_at(table).is_some_and(|at| at <= now),
         };
-        let mut plan = Plan::new(&snapshot, &self.own, &schema, state, &given)?;
-        if schema.is_blank() {
-            return Ok(plan);
+        let mut plan = Plan::new(snapshot, own, &view.schema, state, &given)?;
+        if !view.schema.is_blank() {
+            if resumed.is_none() || former.is_some_and(|marker| owner::has_moved(settings, marker)) {
+                plan.installation.marker = Some(owner::marker(settings, given.position.log, former, &state.source));
+            }
+            if continuity == Continuity::Missing {
+                let tools = migration_tools::find_for_log(snapshot)?;
+                plan.notices.extend(tools.iter().map(|tool| Notice::Advice(tool.to_string())));
+            }
         }
-        if resumed.is_none() || former.is_some_and(|marker| self.has_moved(marker)) {
-            plan.installation.marker = Some(self.marker(given.position.log, former, &state.source));
-        }
-        if continuity == Continuity::Missing {
-            let tools = migration_tools::find_for_log(&snapshot)?;
-            plan.notices.extend(tools.iter().map(|tool| Notice::Advice(tool.to_string())));
-        }
-        Ok(plan)
+        Ok(Self { plan, file: snapshot.identity, schema: view.schema.clone() })
     }
 
-    fn execute(
-        &mut self,
-        file: &ApplicationFile,
-        mut cursor: Cursor,
-        plan: Plan,
-        urgency: Urgency,
-        write: WriteFn<'_>,
+    pub(super) fn restarts_log(&self) -> bool {
+        self.plan.installation.marker.is_some()
+    }
+
+    pub(super) fn needs_writer(&self) -> bool {
+        !self.plan.installation.is_empty()
+    }
+
+    /// `writer` is given if the repair [needs one](Self::needs_writer).
+    pub(super) fn execute(
+        mut self,
+        file: &mut ApplicationFile,
+        outbox: &mut Outbox<'_>,
+        writer: Option<GuestWriter>,
     ) -> Result<()> {
-        let own = &self.own;
-        let mut commit = |work| {
-            write(Job::new(cursor, work))?;
-            // Only this transaction may have been committed since. If another was, the next one is refused.
-            cursor = Cursor { revision: cursor.revision + 1, ..Cursor::read(own)? };
-            Ok(())
-        };
-        for aggregate_type in plan.new_types() {
-            versions::read_pages(&file.conn, aggregate_type, |page| {
-                commit(Work::Versions(aggregate_type.into(), page))
-            })?;
+        self.adopt_versions(file, outbox)?;
+        let mut refused = Vec::new();
+        if let Some(writer) = writer {
+            outbox.commit(Work::Revise(Box::new(self.plan.revision.clone())))?;
+            refused = self.install(file, writer)?;
         }
-        let mut installed = Installed { version: plan.installation.schema, refused: Vec::new() };
-        if !plan.installation.is_empty() {
-            commit(Work::Revise(Box::new(plan.revision.clone())))?;
-            installed.run(file, &plan.installation, urgency)?;
-        }
-        let snapshot = file.snapshot()?;
-        install::check_version(&snapshot, installed.version)?;
-        let schema = Schema::read(&snapshot)?;
-        drop(snapshot);
         // The revision describes this schema, so a power failure must not take it back.
-        file.sync()?;
-        let (revision, notices) = plan.complete(&schema, installed.refused);
-        commit(Work::Revise(Box::new(revision)))?;
-        self.notices.extend(notices);
+        file.reader.sync()?;
+        let (revision, notices) = self.plan.complete(&self.schema, refused);
+        outbox.commit(Work::Revise(Box::new(revision)))?;
+        outbox.notices.extend(notices);
         Ok(())
     }
-}
 
-/// What an installation has done so far.
-struct Installed {
-    /// The schema version after its last transaction.
-    version: i64,
-    /// Each table that did not take its triggers, with the reason.
-    refused: Vec<(String, String)>,
-}
-
-impl Installed {
-    fn run(&mut self, file: &ApplicationFile, installation: &Installation, urgency: Urgency) -> Result<()> {
-        file.with_writer(urgency, |writer| {
-            for part in 0..installation.parts() {
-                let (refused, version) = writer.write(|tx| {
-                    install::check_version(tx, self.version)?;
-                    let refused = installation.run(tx, part)?;
-                    file.ensure_in_place()?;
-                    Ok((refused, schema::cookie(tx)?))
-                })?;
-                self.refused.extend(refused);
-                self.version = version;
+    /// Continues the version counters that an inline capture has left in the application's file.
+    fn adopt_versions(&self, file: &mut ApplicationFile, outbox: &mut Outbox<'_>) -> Result<()> {
+        if self.schema.definition("outboxd_versions").is_none() {
+            return Ok(());
+        }
+        for aggregate_type in self.plan.new_types() {
+            let mut after = None;
+            loop {
+                let page =
+                    file.reader.read(|snapshot| VersionCounters::read(snapshot, aggregate_type, after.as_ref()))?;
+                let Some(last) = page.last_id() else { break };
+                after = Some(last.clone());
+                outbox.commit(Work::Versions(aggregate_type.into(), page))?;
             }
-            Ok(())
-        })
+        }
+        Ok(())
+    }
+
+    /// Changes the triggers, and reads the resulting schema. Returns each table that did not take its triggers, with the
+    /// reason.
+    fn install(&mut self, file: &ApplicationFile, mut writer: GuestWriter) -> Result<Vec<(String, String)>> {
+        let installation = &self.plan.installation;
+        let mut version = installation.schema;
+        let mut all_refused = Vec::new();
+        for part in 0..installation.parts() {
+            let is_last = part + 1 == installation.parts();
+            let (refused, new_version, final_schema) = writer.write(|tx| {
+                cursor::substitute_collations(tx).step("configure the connection")?;
+                if FileIdentity::from_path(file.path()) != Some(self.file) {
+                    return Err(StoreError::Replaced { path: file.path().into() });
+                }
+                // A restore in place can bring another schema with the same version.
+                let is_restored = part == 0 && Schema::read(tx)?.fingerprint != self.schema.fingerprint;
+                if is_restored || schema::cookie(tx)? != version {
+                    return Err(install::schema_has_changed());
+                }
+                let refused = installation.run(tx, part)?;
+                let final_schema = if is_last { Some(Schema::read(tx)?) } else { None };
+                Ok((refused, schema::cookie(tx)?, final_schema))
+            })?;
+            all_refused.extend(refused);
+            version = new_version;
+            if let Some(schema) = final_schema {
+                self.schema = Arc::new(schema);
+            }
+        }
+        Ok(all_refused)
     }
 }

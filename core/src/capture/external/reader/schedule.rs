@@ -5,9 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::copying::MAX_COPY_TIME;
+use super::copying::{CopyEvidence, MAX_COPY_TIME};
 use crate::capture::external::comparison::Priority;
 use crate::capture::external::log::PRUNE_BYTES;
+use crate::sqlite::journal::Journal;
 
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
 /// together than this.
@@ -16,13 +17,15 @@ pub(super) const SETTLE: Duration = Duration::from_secs(2);
 /// A write transaction that lasts this long counts as a step of the migration, such as the copying of a table.
 const LONG_TRANSACTION: Duration = Duration::from_millis(200);
 
-/// The interval between repairs while the schema keeps changing.
-const BUSY_INTERVAL: Duration = Duration::from_secs(5);
+/// A migration can go on with steps that change only data. A repair therefore also waits for a pause of this length in the
+/// commits, but no longer than [`MAX_DATA_STEP`] after the last change of the schema.
+const MIGRATION_PAUSE: Duration = Duration::from_secs(1);
+const MAX_DATA_STEP: Duration = Duration::from_secs(10);
 
-/// The longest interval between them while the application also has long transactions.
-const MIGRATION_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest time for which a migration or a copy postpones a repair, or the pruning of a long log.
+pub(super) const MAX_POSTPONEMENT: Duration = Duration::from_secs(60);
 
-/// How long the file stays open after a change, provided that the application has it open too.
+/// How long the file stays open after a change.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// How long the application must be idle before the log is pruned, less a [`jitter`].
@@ -33,10 +36,6 @@ const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
 /// The interval at which a write that waits for a copy is considered again.
 const COPY_RECHECK: Duration = Duration::from_secs(2);
-
-/// How long the application must be idle before its WAL is emptied, and the longest interval between attempts.
-const CHECKPOINT_IDLE: Duration = Duration::from_secs(1);
-const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The most rows that one transaction prunes.
 const PRUNE_ROWS: i64 = 10_000;
@@ -51,6 +50,9 @@ const MIN_PRUNE_BYTES: usize = 64 << 10;
 
 /// The delay after a write to the application's file has failed.
 const WRITE_RETRY: Duration = Duration::from_secs(1);
+
+/// The delay after the snapshot for a plan was discarded.
+const PLAN_RETRY: Duration = Duration::from_millis(20);
 
 /// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
 /// the minimum to the maximum.
@@ -69,17 +71,20 @@ pub(super) struct Observation {
     pub(super) plan: PlanState,
     /// `None` if the log has a gap, or if the file has no table yet.
     pub(super) log: Option<LogRange>,
-    /// That of the comparison that can go on, if there is one.
+    /// The priority of the next runnable table comparison.
     pub(super) comparison: Option<Priority>,
     /// When one in the background may go on.
     pub(super) compare_at: Option<Instant>,
+    /// No table is compared before this time, because the files may be half restored.
+    pub(super) restore_ends_at: Option<Instant>,
     /// Another process held the write lock just before the snapshot.
     pub(super) is_writing: bool,
-    pub(super) file: FileState,
+    pub(super) journal: Journal,
+    /// The file is in WAL mode, and another process has it open.
+    pub(super) is_shared: bool,
     /// When the file was last written, whether or not a captured table was.
     pub(super) changed_at: Instant,
-    /// A program that takes no lock may be copying the file.
-    pub(super) may_be_copied: bool,
+    pub(super) copy: CopyEvidence,
     /// When the plan becomes outdated by itself, because a table is held no longer.
     pub(super) release_at: Option<Instant>,
     /// When the next round of verification is due, if one is.
@@ -113,21 +118,11 @@ impl Observation {
         self.log.map_or(0, |log| log.last)
     }
 
-    /// Returns when a write that is due at `due_at` and can wait is made, or when that is decided again.
-    fn after_copy(&self, due_at: Instant, now: Instant) -> Instant {
-        let waits_for_copy = self.may_be_copied && now < self.changed_at + MAX_COPY_TIME;
-        if waits_for_copy && due_at <= now { now + COPY_RECHECK } else { due_at }
+    /// Returns whether a write now would spoil a copy that is being made. Beside the application's connection in WAL mode,
+    /// a write only appends to the WAL.
+    fn would_spoil_copy(&self) -> bool {
+        self.copy == CopyEvidence::Reading && !self.is_shared
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FileState {
-    /// It is in WAL mode, and no other process has it open.
-    Unused,
-    /// It is in WAL mode, and another process has it open.
-    Shared { needs_checkpoint: bool },
-    /// It is in rollback mode. An idle connection holds no lock there, so it neither shows nor is in the way.
-    Rollback,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,8 +175,6 @@ pub(super) enum Action {
     Verify,
     /// Has the emit table read from its start again.
     Rescan,
-    /// Empties the WAL.
-    Checkpoint,
     /// Looks again after this time, whether or not the file is written.
     Poll(Duration),
     /// Keeps the file open until it is written or closed, or this time has passed.
@@ -190,8 +183,8 @@ pub(super) enum Action {
     Close(Option<Instant>),
 }
 
-/// Returns between 0.1 and 0.9 s, which varies with the end of the log. After a fixed delay, every prune or checkpoint
-/// could meet the next write of a script that runs at that interval.
+/// Returns between 0.1 and 0.9 s, which varies with the end of the log. After a fixed delay, every prune could
+/// meet the next write of a script that runs at that interval.
 fn jitter(last: i64) -> Duration {
     const SPREAD: u64 = 800;
     // It has no common factor with the spread, and successive multiples are far apart.
@@ -203,12 +196,26 @@ fn jitter(last: i64) -> Duration {
 #[derive(Clone, Copy, Debug)]
 struct Unsettled {
     schema: i64,
-    settles_at: Instant,
-    busy_at: Instant,
-    /// The latest time to which long transactions postpone `busy_at`.
+    /// The last change of the schema, or the last long transaction since.
+    stepped_at: Instant,
+    /// When the tables that have stopped changing are repaired, although the migration goes on.
     overdue_at: Instant,
     /// The end of the log when the change was noticed. Changes up to here are read under the old declarations.
     last: i64,
+}
+
+impl Unsettled {
+    fn settles_at(self) -> Instant {
+        self.stepped_at + SETTLE
+    }
+
+    /// Returns when the migration counts as finished, or when that is decided again.
+    fn ends_at(self, seen: &Observation, now: Instant) -> Instant {
+        if seen.would_spoil_copy() {
+            return self.settles_at().max(now + MIGRATION_PAUSE);
+        }
+        (seen.changed_at + MIGRATION_PAUSE).clamp(self.settles_at(), self.stepped_at + MAX_DATA_STEP)
+    }
 }
 
 /// The application's open write transaction.
@@ -273,11 +280,15 @@ pub(super) struct Schedule {
     boundaries: Boundaries,
     /// The approximate size of the rows up to the boundary that has been read.
     prunable_bytes: usize,
-    /// When a checkpoint was last attempted.
-    checkpointed_at: Option<Instant>,
+    /// Since when the log or the emit table has been long.
+    long_since: Option<Instant>,
+    was_shared: bool,
     writing_since: Option<Instant>,
     transaction: Option<OpenTransaction>,
+    /// The earliest time of the next write.
     write_at: Option<Instant>,
+    /// Sets `write_at` at the next decision, because the failed attempt may itself have taken longer than this.
+    write_delay: Option<Duration>,
 }
 
 impl Schedule {
@@ -291,31 +302,27 @@ impl Schedule {
         self.repair(seen, &mut timers)
             .or_else(|| verify(seen, &mut timers))
             .or_else(|| self.read_or_prune(seen, &mut timers))
-            .or_else(|| self.checkpoint(seen, &mut timers))
             .unwrap_or_else(|| self.wait(seen, &timers))
     }
 
-    fn repair(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
-        let unsettled = self.unsettled.as_mut()?;
+    fn repair(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
+        let unsettled = self.unsettled?;
+        let now = timers.now;
         // A restore can shorten the log.
         let has_unread = seen.log.is_some_and(|log| log.position < unsettled.last.min(log.last));
-        let repair_at = match seen.plan {
-            PlanState::Blocking => None,
-            _ => Some(unsettled.settles_at.min(unsettled.busy_at)),
-        };
+        let is_outdated = seen.plan == PlanState::Outdated;
+        let repair_at = is_outdated.then(|| unsettled.ends_at(seen, now).min(unsettled.overdue_at));
         // A repair that waited for the lock would get it between two steps of a migration. Only an application that never
         // frees it leaves no choice.
-        let is_occupied = seen.plan == PlanState::Outdated
-            && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(timers.now));
+        let is_occupied =
+            is_outdated && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(now));
         if has_unread || is_occupied || !timers.is_due(repair_at.max(self.write_at)) {
             return None;
         }
-        unsettled.busy_at = timers.now + BUSY_INTERVAL;
-        unsettled.overdue_at = timers.now + MIGRATION_INTERVAL;
-        Some(Action::Repair { is_settled: unsettled.settles_at <= timers.now })
+        Some(Action::Repair { is_settled: seen.plan == PlanState::Redeclared || unsettled.settles_at() <= now })
     }
 
-    fn read_or_prune(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
+    fn read_or_prune(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
         let log = seen.log?;
         let LogRange { first, position, last, .. } = log;
         let prunable = self.boundaries.read - first;
@@ -324,12 +331,13 @@ impl Schedule {
         let has_many_events = seen.emitted.removable == Removable::Many && self.unsettled.is_none();
         let is_long = has_many_rows || has_many_bytes || has_many_events;
         let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
-        if is_long && timers.is_due(self.write_at) {
+        self.long_since = is_long.then(|| self.long_since.unwrap_or(timers.now));
+        if is_long && timers.is_due(self.long_prune_at(seen, log, timers.now).max(self.write_at)) {
             return Some(prune);
         }
         let compare = match seen.comparison {
-            Some(Priority::Urgent) => true,
-            Some(Priority::Background) => timers.is_due(seen.compare_at),
+            Some(Priority::Urgent) => timers.is_due(seen.restore_ends_at),
+            Some(Priority::Background) => timers.is_due(seen.compare_at.max(seen.restore_ends_at)),
             None => false,
         };
         if position < last || seen.emitted.has_unread || compare {
@@ -344,33 +352,30 @@ impl Schedule {
         None
     }
 
+    /// Returns when a long log is pruned, or when that is decided again. `None` means at once.
+    fn long_prune_at(&self, seen: &Observation, log: LogRange, now: Instant) -> Option<Instant> {
+        let is_disk_nearly_full = log.max_bytes() < PRUNE_BYTES;
+        let due_at = match self.unsettled {
+            _ if is_disk_nearly_full => return None,
+            Some(unsettled) => unsettled.ends_at(seen, now),
+            None if seen.would_spoil_copy() => now + COPY_RECHECK,
+            None => return None,
+        };
+        Some(due_at.min(self.long_since? + MAX_POSTPONEMENT))
+    }
+
     /// Returns when a short log is pruned, or when that is decided again.
     fn idle_prune_at(&self, seen: &Observation, now: Instant) -> Instant {
         let idle_since = self.idle_since(seen, now);
-        let idle = if seen.file == FileState::Rollback { ROLLBACK_IDLE } else { IDLE };
-        seen.after_copy(idle_since + idle - jitter(seen.log_end()), now)
+        let idle = if seen.journal == Journal::Rollback { ROLLBACK_IDLE } else { IDLE };
+        let due_at = idle_since + idle - jitter(seen.log_end());
+        let waits_for_copy = seen.copy != CopyEvidence::None && now < seen.changed_at + MAX_COPY_TIME;
+        if waits_for_copy && due_at <= now { now + COPY_RECHECK } else { due_at }
     }
 
     fn idle_since(&self, seen: &Observation, now: Instant) -> Instant {
         let logged_at = self.activity.map_or(now, |(_, since)| since);
-        if seen.file == FileState::Rollback { logged_at.max(seen.changed_at) } else { logged_at }
-    }
-
-    /// A file that no other process has open is checkpointed when it is closed.
-    fn checkpoint(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
-        if seen.file != (FileState::Shared { needs_checkpoint: true }) || seen.is_writing {
-            return None;
-        }
-        let due_at = match self.checkpointed_at {
-            // A reader was in the way. The interval doubles for as long as the file is not written.
-            Some(at) if at > seen.changed_at => at + MAX_CHECKPOINT_INTERVAL.min(at - seen.changed_at),
-            _ => seen.changed_at + CHECKPOINT_IDLE + jitter(seen.log_end()) / 2,
-        };
-        if !timers.is_due(Some(seen.after_copy(due_at, timers.now))) {
-            return None;
-        }
-        self.checkpointed_at = Some(timers.now);
-        Some(Action::Checkpoint)
+        if seen.journal == Journal::Rollback { logged_at.max(seen.changed_at) } else { logged_at }
     }
 
     fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
@@ -378,14 +383,17 @@ impl Schedule {
             let lasted = now - since;
             return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(MIN_POLL, MAX_POLL) } else { SLOW_POLL });
         }
-        let may_stay_open = seen.file != FileState::Unused;
         // A transaction writes nothing to the file until it commits or its cache is full.
-        if let Some(unsettled) = self.unsettled.filter(|unsettled| may_stay_open && now < unsettled.settles_at) {
-            return Action::Wait((earliest.unwrap_or(unsettled.settles_at) - now).min(LONG_TRANSACTION));
+        if let Some(settles_at) = self.unsettled.map(Unsettled::settles_at).filter(|at| now < *at) {
+            return Action::Wait((earliest.unwrap_or(settles_at) - now).min(LONG_TRANSACTION));
         }
-        let closes_at = self.idle_since(seen, now) + LINGER;
-        if may_stay_open && now < closes_at {
-            return Action::Wait(earliest.map_or(closes_at, |earliest| earliest.min(closes_at)) - now);
+        let closes_at = seen.changed_at + LINGER;
+        // Opening the file again would parse its schema.
+        if let Some(due_at) = earliest.filter(|at| *at <= now + LINGER) {
+            return Action::Wait(due_at - now);
+        }
+        if now < closes_at {
+            return Action::Wait(LINGER.min(closes_at - now));
         }
         Action::Close(earliest)
     }
@@ -408,19 +416,32 @@ impl Schedule {
         }
         self.boundaries = boundaries;
         self.unsettled = (seen.plan != PlanState::Current).then(|| self.next_unsettled(seen, last, now));
+        if self.transaction.is_some_and(|open| open.is_long(now)) {
+            self.record_long_transaction(now);
+        }
+        // The gate may allow a write only while the application is connected, which can be brief.
+        if seen.is_shared && !self.was_shared {
+            self.write_at = None;
+        }
+        self.was_shared = seen.is_shared;
+        if let Some(delay) = self.write_delay.take() {
+            self.write_at = Some(now + delay);
+        }
     }
 
     fn next_unsettled(&self, seen: &Observation, last: i64, now: Instant) -> Unsettled {
-        let settles_at = if seen.plan == PlanState::Redeclared { now } else { now + SETTLE };
         let schema = seen.schema;
-        let busy_at = now + BUSY_INTERVAL;
         match self.unsettled {
-            None => Unsettled { schema, settles_at, busy_at, overdue_at: now + MIGRATION_INTERVAL, last },
-            Some(known) if self.transaction.is_some_and(|open| open.is_long(now)) => {
-                Unsettled { schema, settles_at, busy_at: busy_at.min(known.overdue_at), ..known }
-            }
-            Some(known) if known.schema != schema => Unsettled { schema, settles_at, ..known },
+            None => Unsettled { schema, stepped_at: now, overdue_at: now + MAX_POSTPONEMENT, last },
+            Some(known) if known.schema != schema => Unsettled { schema, stepped_at: now, ..known },
             Some(known) => known,
+        }
+    }
+
+    /// Records that the application is in a long transaction, which counts as a step of its migration.
+    pub(super) fn record_long_transaction(&mut self, now: Instant) {
+        if let Some(unsettled) = &mut self.unsettled {
+            unsettled.stepped_at = now;
         }
     }
 
@@ -432,13 +453,23 @@ impl Schedule {
         }
     }
 
-    /// Records that all tables were repaired. Whatever is wrong afterwards is a new change.
-    pub(super) fn settle(&mut self) {
-        self.unsettled = None;
+    /// If the schema `is_settled`, all tables were repaired, and whatever is wrong afterwards is a new change.
+    pub(super) fn record_repair(&mut self, is_settled: bool, now: Instant) {
+        if is_settled {
+            self.unsettled = None;
+        } else if let Some(unsettled) = &mut self.unsettled {
+            unsettled.overdue_at = now + MAX_POSTPONEMENT;
+        }
     }
 
-    pub(super) fn postpone_writes(&mut self, now: Instant) {
-        self.write_at = Some(now + WRITE_RETRY);
+    /// Records that a write has failed or was refused.
+    pub(super) fn postpone_writes(&mut self) {
+        self.write_delay = Some(WRITE_RETRY);
+    }
+
+    /// Records that the snapshot for a plan was discarded. The log is read before the next attempt.
+    pub(super) fn postpone_plan(&mut self) {
+        self.write_delay = Some(PLAN_RETRY);
     }
 }
 

@@ -1,4 +1,9 @@
+use std::sync::LazyLock;
+
 use super::*;
+
+/// The time at which each test begins, and at which an [`idle`] file was last written.
+static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 fn idle(position: i64, last: i64) -> Observation {
     let log = Some(LogRange { first: 1, position, last, read_bytes: 0, free_bytes: u64::MAX });
@@ -9,9 +14,11 @@ fn idle(position: i64, last: i64) -> Observation {
         log,
         comparison: None,
         is_writing: false,
-        file: FileState::Shared { needs_checkpoint: false },
-        changed_at: Instant::now(),
-        may_be_copied: false,
+        journal: Journal::Wal,
+        is_shared: true,
+        restore_ends_at: None,
+        changed_at: *START,
+        copy: CopyEvidence::None,
         release_at: None,
         verify_at: None,
         compare_at: None,
@@ -22,21 +29,19 @@ fn idle(position: i64, last: i64) -> Observation {
 #[test]
 fn idle_file_is_closed_and_later_pruned() {
     let mut schedule = Schedule::default();
-    let start = Instant::now();
+    let start = *START;
     assert_eq!(schedule.decide(&idle(1, 9), start), Action::Read { compare: false });
     assert_eq!(schedule.decide(&idle(9, 9), start), Action::Wait(LINGER));
     let prune_at = start + IDLE - jitter(9);
-    let unused = Observation { file: FileState::Unused, ..idle(9, 9) };
-    assert_eq!(schedule.decide(&unused, start), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&idle(9, 9), start + LINGER), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&idle(9, 9), start + IDLE), Action::Prune { seq: 9, is_long: false });
 }
 
 #[test]
 fn prunes_rarely_coincide_with_a_script_that_writes_at_any_fixed_interval() {
-    let start = Instant::now();
+    let start = *START;
     let prune_after = |last| {
-        let seen = Observation { file: FileState::Unused, ..idle(last, last) };
+        let seen = Observation { changed_at: start - LINGER, ..idle(last, last) };
         let Action::Close(Some(at)) = Schedule::default().decide(&seen, start) else { panic!("no prune is due") };
         (at - start).as_millis()
     };
@@ -51,7 +56,7 @@ fn prunes_rarely_coincide_with_a_script_that_writes_at_any_fixed_interval() {
 #[test]
 fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
     let mut schedule = Schedule::default();
-    let now = Instant::now();
+    let now = *START;
     for position in [1, 30_000, 49_999] {
         assert_eq!(schedule.decide(&idle(position, 50_000 + position), now), Action::Read { compare: false });
     }
@@ -61,7 +66,7 @@ fn long_log_is_pruned_only_up_to_the_end_of_a_transaction_that_was_read() {
 #[test]
 fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
     let mut schedule = Schedule::default();
-    let start = Instant::now();
+    let start = *START;
     assert!(matches!(schedule.decide(&idle(50_000, 50_000), start), Action::Prune { .. }));
     assert_eq!(schedule.decide(&idle(10, 60_000), start), Action::Read { compare: false });
 
@@ -72,22 +77,31 @@ fn what_was_known_about_a_longer_log_does_not_apply_after_a_restore() {
 
 #[test]
 fn repair_waits_for_the_end_of_a_migration_but_not_forever() {
-    let mut schedule = Schedule::default();
-    let start = Instant::now();
-    let mut repairs = Vec::new();
-    for second in 0..12 {
-        let seen = Observation { schema: second.min(7), plan: PlanState::Outdated, ..idle(1, 1) };
-        if let Action::Repair { is_settled } = schedule.decide(&seen, start + Duration::from_secs(second as u64)) {
-            repairs.push((second, is_settled));
-        }
-    }
-    assert_eq!(repairs[..2], [(5, false), (9, true)]);
+    let first_repair = |last_schema_change: u32, last_commit: u32| {
+        let mut schedule = Schedule::default();
+        let start = *START;
+        let at = |second: u32| start + Duration::from_secs(second.into());
+        (0..100).find_map(|second| {
+            let schema = last_schema_change.min(second).into();
+            let changed_at = at(last_commit.min(second));
+            match schedule
+                .decide(&Observation { schema, changed_at, plan: PlanState::Outdated, ..idle(1, 1) }, at(second))
+            {
+                Action::Repair { is_settled } => Some((second, is_settled)),
+                _ => None,
+            }
+        })
+    };
+    assert_eq!(first_repair(7, 7), Some((9, true)));
+    assert_eq!(first_repair(7, 12), Some((13, true)));
+    assert_eq!(first_repair(7, 100), Some((17, true)));
+    assert_eq!(first_repair(100, 100), Some((60, false)));
 }
 
 /// Returns the first repair after a schema change, with its time in tenths of a second.
 fn first_repair(transaction_at: impl Fn(u32) -> Option<i64>) -> Option<(u32, bool)> {
     let mut schedule = Schedule::default();
-    let start = Instant::now();
+    let start = *START;
     (0..700).find_map(|tenth| {
         let is_writing = transaction_at(tenth).is_some();
         let commits = transaction_at(tenth).unwrap_or(-1);
@@ -110,7 +124,7 @@ fn long_transaction_is_a_step_of_the_migration_and_short_ones_are_not() {
 
 #[test]
 fn missing_log_and_new_declarations_do_not_wait() {
-    let decide = |seen| Schedule::default().decide(&seen, Instant::now());
+    let decide = |seen| Schedule::default().decide(&seen, *START);
     assert_eq!(
         decide(Observation { plan: PlanState::Blocking, log: None, ..idle(1, 1) }),
         Action::Repair { is_settled: false }
@@ -122,7 +136,7 @@ fn missing_log_and_new_declarations_do_not_wait() {
 #[test]
 fn large_rows_are_pruned_beside_a_steady_writer_once_their_transaction_is_read() {
     let mut schedule = Schedule::default();
-    let now = Instant::now();
+    let now = *START;
     let mut decide = |position, last, read_bytes| {
         let log = Some(LogRange { first: 1, position, last, read_bytes, free_bytes: u64::MAX });
         schedule.decide(&Observation { log, ..idle(position, last) }, now)
@@ -137,7 +151,7 @@ fn large_rows_are_pruned_beside_a_steady_writer_once_their_transaction_is_read()
 fn log_is_pruned_earlier_on_a_nearly_full_disk() {
     let decide = |free_bytes| {
         let log = Some(LogRange { first: 1, position: 9, last: 9, read_bytes: 400_000, free_bytes });
-        Schedule::default().decide(&Observation { log, ..idle(9, 9) }, Instant::now())
+        Schedule::default().decide(&Observation { log, ..idle(9, 9) }, *START)
     };
     assert_eq!(decide(100 << 20), Action::Wait(LINGER));
     assert_eq!(decide(6 << 20), Action::Prune { seq: 9, is_long: true });
@@ -146,8 +160,8 @@ fn log_is_pruned_earlier_on_a_nearly_full_disk() {
 #[test]
 fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
     let mut schedule = Schedule::default();
-    let start = Instant::now();
-    let written_at = |changed_at| Observation { file: FileState::Rollback, changed_at, ..idle(9, 9) };
+    let start = *START;
+    let written_at = |changed_at| Observation { journal: Journal::Rollback, changed_at, ..idle(9, 9) };
     assert_eq!(schedule.decide(&written_at(start), start), Action::Wait(LINGER));
     let later = start + ROLLBACK_IDLE - LINGER;
     let prune_at = later + ROLLBACK_IDLE - jitter(9);
@@ -157,9 +171,9 @@ fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
 
 #[test]
 fn file_is_closed_until_a_round_or_the_next_chunk_is_due() {
-    let now = Instant::now();
-    let due_at = now + Duration::from_secs(1);
-    let unused = Observation { file: FileState::Unused, ..idle(1, 1) };
+    let now = *START;
+    let due_at = now + 2 * LINGER;
+    let unused = Observation { changed_at: now - LINGER, ..idle(1, 1) };
     let round = Observation { verify_at: Some(due_at), ..unused };
     let chunk = Observation { comparison: Some(Priority::Background), compare_at: Some(due_at), ..unused };
     for (seen, action) in [(round, Action::Verify), (chunk, Action::Read { compare: true })] {
@@ -172,35 +186,36 @@ fn file_is_closed_until_a_round_or_the_next_chunk_is_due() {
 #[test]
 fn short_log_is_not_pruned_while_the_file_may_be_copied_but_not_forever() {
     let mut schedule = Schedule::default();
-    let start = Instant::now();
-    let seen = Observation { changed_at: start, may_be_copied: true, ..idle(9, 9) };
+    let start = *START;
+    let seen = Observation { changed_at: start, copy: CopyEvidence::Open, ..idle(9, 9) };
     assert_eq!(schedule.decide(&seen, start), Action::Wait(LINGER));
     assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + IDLE + COPY_RECHECK)));
     assert_eq!(schedule.decide(&seen, start + MAX_COPY_TIME), Action::Prune { seq: 9, is_long: false });
 }
 
 #[test]
-fn wal_is_not_checkpointed_while_the_file_may_be_copied_but_not_forever() {
-    let mut schedule = Schedule::default();
-    let start = Instant::now();
-    let file = FileState::Shared { needs_checkpoint: true };
-    let seen = Observation { file, changed_at: start, may_be_copied: true, ..idle(1, 1) };
-    assert_eq!(schedule.decide(&seen, start), Action::Wait(LINGER));
-    assert_eq!(schedule.decide(&seen, start + IDLE), Action::Close(Some(start + IDLE + COPY_RECHECK)));
-    assert_eq!(schedule.decide(&seen, start + MAX_COPY_TIME), Action::Checkpoint);
+fn long_log_waits_for_a_copy_or_a_migration_but_not_forever() {
+    let start = *START;
+    let first_prune = |seen_at: &dyn Fn(i64) -> Observation| {
+        let mut schedule = Schedule::default();
+        (0..100).find(|second: &i64| {
+            let now = start + Duration::from_secs(second.unsigned_abs());
+            if let Action::Repair { is_settled } = schedule.decide(&seen_at(*second), now) {
+                schedule.record_repair(is_settled, now);
+            }
+            matches!(schedule.decide(&seen_at(*second), now), Action::Prune { .. })
+        })
+    };
+    let long = idle(50_000, 50_000);
+    assert_eq!(first_prune(&|_| Observation { copy: CopyEvidence::Reading, ..long }), Some(0));
+    assert_eq!(first_prune(&|_| Observation { copy: CopyEvidence::Reading, is_shared: false, ..long }), Some(60));
+    assert_eq!(first_prune(&|schema| Observation { plan: PlanState::Outdated, schema, ..long }), Some(60));
 }
 
 #[test]
-fn checkpoint_follows_the_last_write_and_backs_off_while_it_is_blocked() {
-    let mut schedule = Schedule::default();
-    let start = Instant::now();
-    let mut attempts = Vec::new();
-    for second in 0..210 {
-        let changed_at = start + Duration::from_secs(if second < 200 { 0 } else { 200 });
-        let seen = Observation { file: FileState::Shared { needs_checkpoint: true }, changed_at, ..idle(1, 1) };
-        if schedule.decide(&seen, start + Duration::from_secs(second)) == Action::Checkpoint {
-            attempts.push(second);
-        }
-    }
-    assert_eq!(attempts, [2, 4, 8, 16, 32, 64, 124, 184, 202, 204, 208]);
+fn half_restored_files_are_not_compared() {
+    let now = *START;
+    let seen = Observation { comparison: Some(Priority::Urgent), restore_ends_at: Some(now + LINGER), ..idle(1, 1) };
+    assert_eq!(Schedule::default().decide(&seen, now), Action::Wait(LINGER));
+    assert_eq!(Schedule::default().decide(&seen, now + LINGER), Action::Read { compare: true });
 }

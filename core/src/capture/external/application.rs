@@ -1,0 +1,75 @@
+//! How commands read and write the application's file.
+
+use std::io;
+use std::path::Path;
+
+use rusqlite::{Connection, Transaction};
+
+use super::store::Source;
+use crate::schema;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::gate::{self, Refusal, Request};
+use crate::sqlite::guest::writer::{GuestWriter, Urgency};
+use crate::sqlite::guest::{GuestReader, Snapshot};
+use crate::sqlite::journal;
+
+/// The key in `outboxd_meta` that exists once a lock directory has been seen beside the application's file.
+const LOCK_DIRECTORY_KEY: &str = "capture lock directory";
+
+pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
+    path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
+}
+
+/// Runs `job` on a snapshot of the file, without a lock. The job is repeated if the file changes meanwhile, so it must have
+/// no effect other than its result.
+pub fn read<T>(path: &Path, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
+    GuestReader::new(path).read(job).map_err(|error| explain(error, path))
+}
+
+/// Opens the file for the writes of a command, once the gate allows that. `own` is the file's outbox, if it has one.
+pub(crate) fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
+    let request = Request::explicit(own.map_or(Ok(false), uses_lock_directory)?);
+    let mut writer = GuestWriter::new(path, request, Urgency::Command);
+    writer.connect().map_err(|error| explain(error, path))?;
+    Ok(writer)
+}
+
+/// Returns whether the application is known to lock its file with a directory. That exists only during a transaction, so
+/// the outbox remembers it until the next maintenance.
+pub(crate) fn uses_lock_directory(own: &Connection) -> Result<bool> {
+    Ok(schema::meta_get(own, LOCK_DIRECTORY_KEY)?.is_some())
+}
+
+pub(crate) fn remember_lock_directory(tx: &Transaction<'_>) -> Result<()> {
+    schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, Some(&true))
+}
+
+/// Lets the daemon write again, provided that the application is stopped. It may come back with another driver.
+pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
+    if !uses_lock_directory(tx)? {
+        return Ok(());
+    }
+    let Some(source) = Source::read(tx)? else { return Ok(()) };
+    if matches!(gate::check(&source.path, Request::explicit(true)), Ok(Some(Refusal::LockDirectory))) {
+        return Ok(());
+    }
+    schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, None::<&bool>)
+}
+
+/// Rewords an error whose usual advice is about outboxd's own file.
+pub fn explain(error: StoreError, path: &Path) -> StoreError {
+    let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
+    match error.with_path(path) {
+        StoreError::NoFile { .. } => {
+            unsuitable("it does not exist; start the application, or correct capture.database")
+        }
+        StoreError::Corrupt(_) => {
+            unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
+        }
+        error if journal::is_hot_journal(&error) => unsuitable(
+            "a crash has interrupted a transaction, which its -journal file must undo; start the application or the \
+             daemon, and do not delete that file",
+        ),
+        other => other,
+    }
+}

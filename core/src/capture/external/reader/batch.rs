@@ -1,0 +1,94 @@
+//! The rows of the log and the chunk of a comparison that one transaction turns into events.
+
+use rusqlite::Connection;
+
+use super::context::{Context, Outbox};
+use super::file::ApplicationFile;
+use crate::capture::external::changes::Changes;
+use crate::capture::external::compare::Chunk;
+use crate::capture::external::emit::scan::Scan;
+use crate::capture::external::install::Schema;
+use crate::capture::external::job::Work;
+use crate::sqlite::error::{Result, StoreError, chain};
+
+/// What one snapshot has yielded.
+pub(super) struct Batch {
+    pub(super) changes: Changes,
+    /// The capture that is compared, and its chunk or the error of its table.
+    pub(super) chunk: Option<(i64, Result<Chunk>)>,
+}
+
+/// Reads at most `limit` rows of the log, with the rows of the emit table that belong among them.
+pub(super) fn read_changes(
+    snapshot: &Connection,
+    Context { settings, state, .. }: Context<'_>,
+    schema: &Schema,
+    limit: usize,
+) -> Result<Changes> {
+    let position = state.cursor.position.unwrap_or_default();
+    let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emitted, limit)?;
+    let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
+    changes.hidden = state.hidden_by(&settings.declarations);
+    changes.remove_valueless(|layout| {
+        let mut records = state.records.iter();
+        records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
+    });
+    Ok(changes)
+}
+
+/// Returns whether a table can be compared after these changes.
+pub(super) fn allows_chunk(changes: &Changes) -> bool {
+    changes.is_complete && changes.valueless.is_empty()
+}
+
+impl Batch {
+    pub(super) fn commit(
+        self,
+        file: &mut ApplicationFile,
+        context: Context<'_>,
+        outbox: &mut Outbox<'_>,
+    ) -> Result<()> {
+        let Self { changes, chunk } = self;
+        let compared = chunk.as_ref().map(|(capture, _)| *capture);
+        let chunk = match chunk {
+            None => None,
+            Some((_, Ok(chunk))) => Some(chunk),
+            Some((capture, Err(error))) => return set_aside(outbox, capture, error),
+        };
+        let cursor = context.state.cursor;
+        // Even without an event, a position that a power failure takes back would be a gap.
+        let has_moved = changes.position != cursor.position.unwrap_or_default();
+        let has_emitted = changes.emitted.has_news(cursor.emitted);
+        let depends_on_snapshot = has_moved || has_emitted || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
+        if context.settings.barrier && depends_on_snapshot {
+            file.reader.sync()?;
+        }
+        match (outbox.commit(Work::Batch(changes, chunk, context.clock)), compared) {
+            (Err(error @ StoreError::Constraint(_)), Some(capture)) => set_aside(outbox, capture, error),
+            (committed, _) => committed,
+        }
+    }
+}
+
+/// Records that a table cannot be compared. The next step reads the changes of its batch again.
+fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError) -> Result<()> {
+    outbox.commit(Work::Fail(capture, describe_table_error(&error)))?;
+    if error.is_corruption() { Err(error) } else { Ok(()) }
+}
+
+/// Says why a table cannot be compared, and what to do.
+fn describe_table_error(error: &StoreError) -> String {
+    match error {
+        StoreError::Corrupt(_) => {
+            "it is damaged; check the file with PRAGMA integrity_check, or restore a backup".into()
+        }
+        StoreError::Constraint(cause) => format!(
+            "the outbox rejects the event of a row ({cause}); choose another key, or add the table to capture.skip_tables"
+        ),
+        StoreError::Sqlite(cause) => format!(
+            "its rows cannot be read ({cause}); exclude the generated column that fails, or add the table to \
+             capture.skip_tables"
+        ),
+        other => chain(other),
+    }
+}

@@ -1,0 +1,51 @@
+//! What every part of the reader needs during one step.
+
+use std::time::Instant;
+
+use rusqlite::Connection;
+
+use super::{ReaderSettings, WriteFn};
+use crate::capture::external::Notice;
+use crate::capture::external::job::{Job, Work};
+use crate::capture::external::store::{Cursor, State};
+use crate::event::Millis;
+use crate::sqlite::error::{Result, StoreError};
+
+#[derive(Clone, Copy)]
+pub(super) struct Context<'a> {
+    pub(super) settings: &'a ReaderSettings,
+    /// A read connection to outboxd's file.
+    pub(super) own: &'a Connection,
+    /// The state in that file at the start of the step.
+    pub(super) state: &'a State,
+    pub(super) now: Instant,
+    /// The time for the events of a comparison.
+    pub(super) clock: Millis,
+}
+
+/// Commits the transactions of one step to outboxd's file.
+pub(super) struct Outbox<'a> {
+    write: WriteFn<'a>,
+    own: &'a Connection,
+    cursor: Cursor,
+    pub(super) notices: Vec<Notice>,
+    /// The error of the last transaction that failed. It must not be taken for an error of the application's file.
+    pub(super) error: Option<StoreError>,
+}
+
+impl<'a> Outbox<'a> {
+    pub(super) fn new(write: WriteFn<'a>, context: Context<'a>) -> Self {
+        Self { write, own: context.own, cursor: context.state.cursor, notices: Vec::new(), error: None }
+    }
+
+    pub(super) fn commit(&mut self, work: Work) -> Result<()> {
+        self.try_commit(work).inspect_err(|error| self.error = Some(error.clone()))
+    }
+
+    fn try_commit(&mut self, work: Work) -> Result<()> {
+        self.notices.extend((self.write)(Job::new(self.cursor, work))?);
+        // Only this transaction may have been committed since. If another was, the next one is refused.
+        self.cursor = Cursor { revision: self.cursor.revision + 1, ..Cursor::read(self.own)? };
+        Ok(())
+    }
+}

@@ -1,0 +1,273 @@
+//! One step of the reader: it observes the file, lets the schedule decide, and performs that action.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::batch::{self, Batch};
+use super::comparer::{Comparer, Runnable};
+use super::context::{Context, Outbox};
+use super::emit_watch::Deliveries;
+use super::file::ApplicationFile;
+use super::observe::{Observer, View};
+use super::schedule::{Action, EmitState, Observation, PlanState, Removable, Schedule};
+use super::upkeep::{Outcome, Upkeep};
+use super::{Next, ReaderStatus};
+use crate::capture::external::job::{self, Work};
+use crate::capture::external::store::Cursor;
+use crate::capture::external::{Notice, application};
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::writer::Urgency;
+use crate::sqlite::guest::{Attempt, LONG_LOCK, Obstacle};
+
+/// How soon a file is read again if a write could have left its timestamps unchanged.
+const RECHECK: Duration = Duration::from_millis(50);
+
+/// The longest time between two steps. Each notices a write that was not reported, and a requested backfill.
+const MAX_WAIT: Duration = Duration::from_secs(1);
+
+/// The longest interval at which a lasting lock is polled. Nothing announces its end.
+const MAX_LOCK_POLL: Duration = Duration::from_millis(200);
+
+/// Nothing is due, and the file is closed. A write to the file ends this.
+#[derive(Clone, Copy, Debug)]
+struct Rest {
+    until: Option<Instant>,
+    /// The state for which that was decided.
+    cursor: Cursor,
+}
+
+impl Rest {
+    /// Returns how long to wait before the next step, or `None` if the rest is over.
+    fn remaining(self, cursor: Cursor, now: Instant) -> Option<Duration> {
+        let until = self.until.unwrap_or(now + MAX_WAIT);
+        (cursor == self.cursor && now < until).then(|| MAX_WAIT.min(until - now))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Steps {
+    pub(super) file: ApplicationFile,
+    observer: Observer,
+    deliveries: Deliveries,
+    schedule: Schedule,
+    comparer: Comparer,
+    upkeep: Upkeep,
+    rest: Option<Rest>,
+    pub(super) status: ReaderStatus,
+}
+
+impl Steps {
+    pub(super) fn new(application: &Path) -> Self {
+        Self {
+            file: ApplicationFile::new(application),
+            observer: Observer::default(),
+            deliveries: Deliveries::default(),
+            schedule: Schedule::default(),
+            comparer: Comparer::default(),
+            upkeep: Upkeep::default(),
+            rest: None,
+            status: ReaderStatus::default(),
+        }
+    }
+
+    /// Makes the next step look at the file, and plan for other settings.
+    pub(super) fn reconsider(&mut self) {
+        self.rest = None;
+        self.upkeep.plan_again();
+    }
+
+    pub(super) fn run(&mut self, context: Context<'_>, outbox: &mut Outbox<'_>, is_written: bool) -> Result<Next> {
+        self.comparer.pace.begin_step(context.now);
+        let has_news = self.check_for_news(context, is_written)?;
+        if !has_news && let Some(wait) = self.rest.and_then(|rest| rest.remaining(context.state.cursor, context.now)) {
+            return Ok(Next::Change(wait));
+        }
+        self.rest = None;
+        self.status.is_locked_out = false;
+        let next = match self.observer.observe(&mut self.file, context)? {
+            Attempt::Kept(view) => self.act(view, context, outbox),
+            Attempt::Failed(obstacle) => self.wait_for(obstacle, context, outbox),
+        };
+        self.status.overdue_write = self.upkeep.overdue(context.now);
+        next
+    }
+
+    /// Returns whether the file was written, or custom events were delivered, since the last step.
+    fn check_for_news(&mut self, Context { own, state, now, .. }: Context<'_>, is_announced: bool) -> Result<bool> {
+        let is_first_look = self.file.stamp.is_none();
+        let is_written = self.file.check_for_write(is_announced, now);
+        if is_written {
+            self.comparer.rounds.record_write(now);
+            self.observer.history.corrections.record_write();
+        } else if is_first_look
+            && let Some(stamp) = self.file.stamp
+            && job::verified_stamp(own)?.is_none_or(|verified| stamp.has_writes_since(&verified))
+        {
+            self.comparer.rounds.record_write(now);
+        }
+        let has_deliveries = self.deliveries.update(own, state.cursor.emitted, now)?;
+        Ok(is_written || has_deliveries)
+    }
+
+    fn wait_for(&mut self, obstacle: Obstacle, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
+        let blocked_for = self.file.blocked_for(context.now);
+        if obstacle == Obstacle::Changed || blocked_for < LONG_LOCK {
+            let pause = self.observer.progress.retry_after(context.now);
+            return Ok(Next::After(if obstacle == Obstacle::HotJournal { pause.max(blocked_for / 4) } else { pause }));
+        }
+        // A lock of our own would not have helped meanwhile.
+        self.observer.progress.reset();
+        self.comparer.progress.reset();
+        if obstacle == Obstacle::HotJournal {
+            let outcome = self.upkeep.roll_back(&self.file, context, outbox)?;
+            return Ok(if outcome == Outcome::Refused { Next::Change(MAX_WAIT) } else { Next::Now });
+        }
+        self.schedule.record_long_transaction(context.now);
+        self.status.is_locked_out = true;
+        Ok(Next::After(MAX_LOCK_POLL.min(blocked_for / 100)))
+    }
+
+    fn act(&mut self, view: View, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
+        let now = context.now;
+        let comparison = self.comparer.next(context, &view.schema);
+        let seen = self.summarize(&view, comparison, context);
+        self.record_status(&view, &seen);
+        match self.schedule.decide(&seen, now) {
+            Action::Read { compare: true } => return self.read(view, comparison, context, outbox),
+            Action::Read { compare: false } => return self.read(view, None, context, outbox),
+            Action::Repair { is_settled } => self.repair(&view, is_settled, context, outbox)?,
+            Action::Prune { seq, is_long } => self.prune(seq, is_long, seen.plan, context, outbox)?,
+            Action::Rescan => outbox.commit(Work::Rescan)?,
+            Action::Verify => self.comparer.begin_round(&self.file, context, outbox)?,
+            Action::Poll(pause) => return Ok(Next::After(pause)),
+            Action::Wait(timeout) => return Ok(Next::Change(timeout)),
+            Action::Close(due_at) => {
+                let recheck_at = if self.file.is_stamp_settled { None } else { Some(now + RECHECK) };
+                let until = due_at.into_iter().chain(recheck_at).min();
+                self.rest = Some(Rest { until, cursor: context.state.cursor });
+                self.file.reader.close();
+            }
+        }
+        Ok(Next::Now)
+    }
+
+    fn summarize(&self, view: &View, comparison: Option<Runnable>, context: Context<'_>) -> Observation {
+        let now = context.now;
+        let history = &self.observer.history;
+        let release_at = history.release_at(context.state);
+        let plan = match view.plan_state(context) {
+            PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Redeclared,
+            plan => plan,
+        };
+        Observation {
+            schema: view.schema.version,
+            commits: view.commits.into(),
+            plan,
+            log: view.log(context),
+            comparison: comparison.map(|comparison| comparison.priority),
+            compare_at: self.comparer.pace.resume_at(),
+            restore_ends_at: self.file.restore_ends_at(now),
+            is_writing: view.is_writing,
+            journal: view.journal,
+            is_shared: view.is_shared,
+            changed_at: self.file.changed_at(now),
+            copy: self.file.copying.evidence(view.journal, now),
+            release_at,
+            verify_at: if context.settings.verify { self.comparer.rounds.due_at() } else { None },
+            emitted: EmitState {
+                has_unread: view.has_unread_emitted,
+                has_correction: view.has_correction,
+                check_at: history.corrections.due_at(),
+                removable: self.deliveries.removable,
+            },
+        }
+    }
+
+    fn record_status(&mut self, view: &View, seen: &Observation) {
+        self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
+        self.status.is_planned = seen.plan == PlanState::Current;
+        self.status.has_pending_outbox = view.has_pending_outbox;
+        let has_read_rows = seen.log.is_some_and(|log| log.first < log.position);
+        self.upkeep.retain(!self.status.is_planned, has_read_rows || seen.emitted.removable != Removable::None);
+    }
+
+    /// Writes the events of the next rows of the log and, if those are all, of the next chunk of a comparison.
+    fn read(
+        &mut self,
+        view: View,
+        comparison: Option<Runnable>,
+        context: Context<'_>,
+        outbox: &mut Outbox<'_>,
+    ) -> Result<Next> {
+        let with_chunk = match comparison {
+            Some(comparison) if view.changes.as_ref().is_none_or(batch::allows_chunk) => {
+                self.comparer.read_batch(&mut self.file, context, &view, comparison)?
+            }
+            _ => None,
+        };
+        let without_chunk = view.changes.map(|changes| Batch { changes, chunk: None });
+        let Some(batch) = with_chunk.or(without_chunk) else {
+            return Ok(Next::After(self.comparer.progress.retry_after(context.now)));
+        };
+        self.observer.history.record_batch(&batch.changes);
+        batch.commit(&mut self.file, context, outbox)?;
+        if outbox.notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
+            self.comparer.rounds.record_finding();
+        }
+        Ok(Next::Now)
+    }
+
+    fn repair(&mut self, view: &View, is_settled: bool, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<()> {
+        let outcome = self.upkeep.repair(&mut self.file, context, outbox, &self.observer.history, view, is_settled);
+        if matches!(outcome, Ok(Outcome::RestartedLog)) {
+            self.schedule.restart_log();
+        }
+        if matches!(outcome, Ok(Outcome::Done | Outcome::RestartedLog)) {
+            self.schedule.record_repair(is_settled, context.now);
+        }
+        self.after_write(outcome, context.now)
+    }
+
+    fn prune(
+        &mut self,
+        seq: i64,
+        is_long: bool,
+        plan: PlanState,
+        context: Context<'_>,
+        outbox: &mut Outbox<'_>,
+    ) -> Result<()> {
+        let urgency = match (is_long, plan) {
+            (false, _) => Urgency::Optional,
+            (true, PlanState::Outdated) => Urgency::DuringMigration,
+            (true, _) => Urgency::Required,
+        };
+        let outcome = match self.upkeep.prune(&mut self.file, context, outbox, seq, urgency) {
+            // A long transaction of the application only delays the pruning.
+            Err(StoreError::Busy(_)) => Ok(Outcome::Refused),
+            outcome => outcome,
+        };
+        if matches!(outcome, Ok(Outcome::Done)) {
+            self.deliveries.record_prune();
+        }
+        self.after_write(outcome, context.now)
+    }
+
+    /// Records how a write to the application's file has ended. Reading goes on if it has failed.
+    fn after_write(&mut self, outcome: Result<Outcome>, now: Instant) -> Result<()> {
+        match outcome {
+            Ok(Outcome::Done | Outcome::RestartedLog) => {
+                self.file.record_change(now);
+                self.comparer.rounds.record_write(now);
+                self.status.write_error = None;
+            }
+            Ok(Outcome::Discarded) => self.schedule.postpone_plan(),
+            Ok(Outcome::Refused) => self.schedule.postpone_writes(),
+            Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
+            Err(error) => {
+                self.schedule.postpone_writes();
+                self.status.write_error = Some(application::explain(error, self.file.path()));
+            }
+        }
+        Ok(())
+    }
+}

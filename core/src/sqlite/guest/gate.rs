@@ -1,0 +1,343 @@
+//! Decides whether outboxd may open an ordinary connection to another program's database now.
+//!
+//! SQLite trusts the locks that it sees. If it sees none, it rolls back a journal, resets the WAL index, and deletes the
+//! WAL when it closes. That destroys the work of a program that uses the files without those locks.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use super::files::{Files, lock_directory};
+use super::reader::explain;
+use crate::sqlite::connection::sidecar;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::journal::Journal;
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::{descriptors, permissions};
+use crate::{platform, suggest};
+
+/// How long files that may be in the middle of a restore must have been unchanged.
+pub(crate) const STABLE: Duration = Duration::from_secs(5);
+
+/// The same for an operator's request, which hardly coincides with a restore.
+const STABLE_ON_REQUEST: Duration = Duration::from_secs(1);
+
+/// How long a command waits for the gate.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A connection that is opening or closing has files open without their locks, so a refusal takes several samples.
+const SAMPLES: usize = 3;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
+
+/// What the caller knows about the file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request {
+    pub(crate) occasion: Occasion,
+    /// A lock directory has been seen beside the file.
+    pub(crate) uses_lock_directory: bool,
+}
+
+impl Request {
+    pub(crate) fn explicit(uses_lock_directory: bool) -> Self {
+        Self { occasion: Occasion::Explicit, uses_lock_directory }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Occasion {
+    /// A command, or the first installation of the triggers.
+    Explicit,
+    /// The daemon's own upkeep.
+    Routine {
+        /// The files have been unchanged for [`STABLE`].
+        is_stable: bool,
+        /// Their last change was no commit.
+        is_overwritten: bool,
+    },
+}
+
+/// Why the file must not be opened now. Displays as the reason and the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error(
+        "a process has its WAL open without SQLite's locks, and another connection could crash that process; restart the \
+         application, which loses its locks when it reads its own database as a file, as for a backup"
+    )]
+    LostLocks,
+    #[error(
+        "the application locks it with a .lock directory, which outboxd's own locks would ignore; stop the application, run \
+         `{prune}` and `{maintenance}`, and prefer a driver with SQLite's usual locks",
+        prune = suggest!(DbPrune), maintenance = suggest!(Maintenance, "--", "true")
+    )]
+    LockDirectory,
+    #[error(
+        "its -wal or -journal file has to be recovered, but a process has the files open for writing without a lock; let \
+         that process finish, or let the application read its database, and do not delete any of the files"
+    )]
+    OpenForWriting,
+    #[error(
+        "nobody has locked its -wal or -journal file, and outboxd cannot tell whether that file is in use; start or restart \
+         the application, or run outboxd as the owner of the database"
+    )]
+    UseUnknown,
+    #[error("it has just been changed and is not locked, so a restore may be under way; wait a few seconds")]
+    Unstable,
+}
+
+impl Refusal {
+    /// Returns whether it lasts even if the application goes on using its database.
+    pub(crate) fn needs_operator(self) -> bool {
+        matches!(self, Self::LostLocks | Self::LockDirectory)
+    }
+
+    pub fn into_error(self, database: &Path) -> StoreError {
+        StoreError::Unsuitable { path: database.into(), why: format!("a write is not safe now, because {self}") }
+    }
+}
+
+/// Whether another process has a file open for writing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Writers {
+    None,
+    Some,
+    /// Finding out needs Linux, and the rights of the file's owner.
+    Unknown,
+}
+
+impl Writers {
+    fn of(path: &Path, is_open_for_writing: Option<bool>) -> Self {
+        match is_open_for_writing {
+            Some(false) => Self::None,
+            _ if !path.exists() || platform::is_written_by_this_process(path) => Self::None,
+            Some(true) => Self::Some,
+            None => Self::Unknown,
+        }
+    }
+
+    fn of_database(database: &Path) -> Self {
+        let kept = descriptors::keep_open(database);
+        Self::of(database, kept.and_then(|kept| kept.with(platform::is_open_for_writing)?))
+    }
+
+    fn of_sidecar(database: &Path, suffix: &str) -> Self {
+        let path = sidecar(database, suffix);
+        let file = std::fs::File::open(&path).ok();
+        Self::of(&path, file.as_ref().and_then(platform::is_open_for_writing))
+    }
+}
+
+/// What the files and their locks show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FileState {
+    HasLockDirectory,
+    /// It is in WAL mode, and another connection has the locks that keep ours from recovering or deleting anything.
+    Connected,
+    /// It has neither a WAL nor a hot journal.
+    Plain(Journal),
+    UnlockedWal {
+        has_frames: bool,
+        writers: Writers,
+    },
+    HotJournal {
+        writers: Writers,
+    },
+}
+
+impl FileState {
+    /// `database` must be canonical.
+    pub(super) fn read(database: &Path) -> Result<Self> {
+        let files = Files::open(database).map_err(|error| explain(&error, database))?;
+        if lock_directory(database).is_dir() {
+            return Ok(Self::HasLockDirectory);
+        }
+        if files.has_hot_journal().map_err(|error| explain(&error, database))? {
+            return Ok(Self::HotJournal { writers: Writers::of_sidecar(database, "-journal") });
+        }
+        let wal = sidecar(database, "-wal");
+        if files.journal() == Journal::Rollback || !wal.exists() {
+            return Ok(Self::Plain(files.journal()));
+        }
+        // SQLite coordinates the connections of one process without file locks.
+        if has_locked_wal(database) || platform::is_written_by_this_process(&wal) {
+            return Ok(Self::Connected);
+        }
+        Ok(Self::UnlockedWal { has_frames: files.has_wal(), writers: Writers::of_sidecar(database, "-wal") })
+    }
+}
+
+/// Returns whether another process has the locks of a connection in WAL mode. Its lock on the database keeps others from
+/// deleting the WAL, and its lock on the -shm file keeps them from truncating that.
+pub(super) fn has_locked_wal(database: &Path) -> bool {
+    let locks = LockInspector::new(database);
+    locks.is_exclusive() || locks.is_connected() && LockInspector::new(&sidecar(database, "-shm")).is_mapped()
+}
+
+/// Returns why the file must not be opened, if there is a reason. `database_writers` is called only if that matters.
+fn decide(
+    state: FileState,
+    request: Request,
+    is_stable: bool,
+    database_writers: impl Fn() -> Writers,
+) -> Option<Refusal> {
+    let is_explicit = request.occasion == Occasion::Explicit;
+    let is_overwritten = matches!(request.occasion, Occasion::Routine { is_overwritten: true, .. });
+    if request.uses_lock_directory && (!is_explicit || database_writers() == Writers::Some) {
+        return Some(Refusal::LockDirectory);
+    }
+    match state {
+        FileState::HasLockDirectory => Some(Refusal::LockDirectory),
+        FileState::Connected => None,
+        FileState::UnlockedWal { writers: Writers::Some, .. } => Some(Refusal::LostLocks),
+        FileState::UnlockedWal { writers: Writers::Unknown, .. }
+        | FileState::HotJournal { writers: Writers::Unknown }
+            if !is_explicit =>
+        {
+            Some(Refusal::UseUnknown)
+        }
+        FileState::UnlockedWal { has_frames: true, writers } | FileState::HotJournal { writers } => {
+            if !is_stable {
+                Some(Refusal::Unstable)
+            } else if writers == Writers::Some || database_writers() == Writers::Some {
+                Some(Refusal::OpenForWriting)
+            } else {
+                None
+            }
+        }
+        // An idle connection has the file open without a lock.
+        FileState::Plain(Journal::Rollback) if !is_overwritten => None,
+        // The writer is a program such as `cp`, or a connection that has not read anything yet.
+        FileState::Plain(_) | FileState::UnlockedWal { has_frames: false, .. } => {
+            let may_be_restored = !is_stable && database_writers() == Writers::Some;
+            may_be_restored.then_some(Refusal::Unstable)
+        }
+    }
+}
+
+/// Returns why outboxd must not open an ordinary connection to the database now, or `None` if it may.
+///
+/// # Errors
+/// Those of [`check_access`].
+pub(crate) fn check(database: &Path, request: Request) -> Result<Option<Refusal>> {
+    check_access(database)?;
+    let database = &database.canonicalize().map_err(|error| explain(&error, database))?;
+    let sample = || {
+        let state = FileState::read(database)?;
+        let is_stable = match request.occasion {
+            Occasion::Explicit => age(database) >= STABLE_ON_REQUEST,
+            Occasion::Routine { is_stable, .. } => is_stable,
+        };
+        Ok(decide(state, request, is_stable, || Writers::of_database(database)))
+    };
+    for _ in 1..SAMPLES {
+        if sample()?.is_none() {
+            return Ok(None);
+        }
+        std::thread::sleep(SAMPLE_INTERVAL);
+    }
+    sample()
+}
+
+/// Like [`check`], but gives a refusal a few seconds to pass, and returns it as an error.
+pub(super) fn wait(database: &Path, request: Request) -> Result<()> {
+    let started = Instant::now();
+    while let Some(refusal) = check(database, request)? {
+        if started.elapsed() >= COMMAND_TIMEOUT {
+            return Err(refusal.into_error(database));
+        }
+        std::thread::sleep(COMMAND_TIMEOUT / 100);
+    }
+    Ok(())
+}
+
+/// Fails unless this user can write the database without harm to its owner.
+pub(crate) fn check_access(database: &Path) -> Result<()> {
+    let canonical = database.canonicalize().map_err(|error| explain(&error, database))?;
+    // SQLite would delete the WAL or the journal of an empty file, although the database may be copied next.
+    if canonical.metadata().is_ok_and(|file| file.len() == 0) {
+        return Err(StoreError::Unsuitable { path: database.into(), why: "it is empty; start the application".into() });
+    }
+    // The application must be able to write the files that SQLite creates beside the database.
+    let denial = permissions::diagnose_foreign_sidecars(&canonical);
+    match denial.or_else(|| permissions::diagnose_permissions(&canonical)) {
+        Some(why) => Err(StoreError::NoAccess { why }),
+        None => Ok(()),
+    }
+}
+
+/// Returns the time since the last change of the database, its WAL or its journal. A restore cannot set the ctime back.
+fn age(database: &Path) -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let age_of = |suffix| {
+        let file = sidecar(database, suffix).metadata().ok()?;
+        let changed_at = Duration::new(file.ctime().try_into().ok()?, file.ctime_nsec().try_into().ok()?);
+        Some(now.abs_diff(changed_at))
+    };
+    ["", "-wal", "-journal"].into_iter().filter_map(age_of).min().unwrap_or(Duration::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn routine(state: FileState, is_stable: bool, database_writers: Writers) -> Option<Refusal> {
+        let occasion = Occasion::Routine { is_stable, is_overwritten: false };
+        decide(state, Request { occasion, uses_lock_directory: false }, is_stable, || database_writers)
+    }
+
+    fn interrupted(writers: Writers) -> [FileState; 2] {
+        [FileState::HotJournal { writers }, FileState::UnlockedWal { has_frames: true, writers }]
+    }
+
+    #[test]
+    fn busy_application_with_its_locks_is_no_obstacle() {
+        for state in [FileState::Connected, FileState::Plain(Journal::Rollback)] {
+            assert_eq!(routine(state, false, Writers::Some), None);
+        }
+    }
+
+    #[test]
+    fn nothing_opens_a_file_whose_application_has_lost_its_locks() {
+        for has_frames in [false, true] {
+            let state = FileState::UnlockedWal { has_frames, writers: Writers::Some };
+            assert_eq!(routine(state, true, Writers::Some), Some(Refusal::LostLocks));
+            assert_eq!(decide(state, Request::explicit(false), true, || Writers::Some), Some(Refusal::LostLocks));
+        }
+    }
+
+    #[test]
+    fn recovery_needs_stable_files_that_nobody_has_open() {
+        for state in interrupted(Writers::None) {
+            assert_eq!(routine(state, false, Writers::None), Some(Refusal::Unstable));
+            assert_eq!(routine(state, true, Writers::Some), Some(Refusal::OpenForWriting));
+            assert_eq!(routine(state, true, Writers::None), None);
+        }
+    }
+
+    #[test]
+    fn without_a_lease_only_an_explicit_request_recovers() {
+        for state in interrupted(Writers::Unknown) {
+            assert_eq!(routine(state, true, Writers::Unknown), Some(Refusal::UseUnknown));
+            assert_eq!(decide(state, Request::explicit(false), true, || Writers::Unknown), None);
+        }
+    }
+
+    #[test]
+    fn file_that_is_being_overwritten_must_become_stable() {
+        let occasion = Occasion::Routine { is_stable: false, is_overwritten: true };
+        let request = Request { occasion, uses_lock_directory: false };
+        for state in [Journal::Wal, Journal::Rollback].map(FileState::Plain) {
+            assert_eq!(decide(state, request, false, || Writers::Some), Some(Refusal::Unstable));
+            assert_eq!(decide(state, request, false, || Writers::None), None);
+        }
+    }
+
+    #[test]
+    fn driver_with_a_lock_directory_allows_only_a_command_while_it_is_stopped() {
+        let state = FileState::Plain(Journal::Rollback);
+        let occasion = Occasion::Routine { is_stable: true, is_overwritten: false };
+        let refused = Some(Refusal::LockDirectory);
+        assert_eq!(decide(state, Request { occasion, uses_lock_directory: true }, true, || Writers::None), refused);
+        assert_eq!(decide(state, Request::explicit(true), true, || Writers::Some), refused);
+        assert_eq!(decide(state, Request::explicit(true), true, || Writers::None), None);
+    }
+}

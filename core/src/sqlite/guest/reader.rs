@@ -1,0 +1,267 @@
+//! Reads snapshots of a database without a lock, and keeps each only if the file has stayed the same.
+//!
+//! The job of a snapshot may see torn pages. It must therefore have no effect other than its result.
+
+use std::io;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, ffi};
+
+use super::connection::GuestConnection;
+use super::files::{Files, Version};
+use super::gate::{self, Request};
+use super::session::{STEP, SchemaId, Session};
+use crate::platform;
+use crate::sqlite::connection::{self, FileIdentity, sidecar};
+use crate::sqlite::descriptors;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::journal::Journal;
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::stamp::FINE_GRANULARITY;
+
+/// How long snapshots may be discarded before one is read under SQLite's shared lock.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// An exclusive lock that lasts this long is not that of an ordinary commit.
+pub(crate) const LONG_LOCK: Duration = Duration::from_secs(1);
+
+/// The pause before a command repeats a snapshot.
+const RETRY: Duration = Duration::from_micros(500);
+
+/// The attempts under one shared lock. In WAL mode it still allows one checkpoint, or one restart of the WAL.
+const LOCKED_ATTEMPTS: usize = 4;
+
+/// The outcome of one snapshot.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Attempt<T> {
+    Kept(T),
+    Failed(Obstacle),
+}
+
+/// Why there is no snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// The file has changed under the snapshot, which was discarded.
+    Changed,
+    /// Another process has the exclusive lock. The number differs for its next transaction.
+    Locked { commits: u32 },
+    /// An interrupted transaction has not been rolled back.
+    HotJournal,
+}
+
+/// A connection in a read transaction, and the state of its file at the start.
+#[derive(Debug)]
+pub struct Snapshot<'a> {
+    conn: &'a Connection,
+    pub journal: Journal,
+    pub(crate) identity: FileIdentity,
+    pub(crate) schema: SchemaId,
+    /// Changes with each commit.
+    pub(crate) commits: u32,
+    /// Another process had a write transaction open, whose commit may have been announced already.
+    pub(crate) is_writing: bool,
+    /// The file is in WAL mode, and another process has it open.
+    pub(crate) is_shared: bool,
+    /// The last change of the database or of its WAL was no commit. It may be the first part of a restore.
+    pub(crate) is_overwritten: bool,
+}
+
+impl Deref for Snapshot<'_> {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.conn
+    }
+}
+
+/// Reads the database at one path. It creates, writes and deletes no file.
+#[derive(Debug)]
+pub struct GuestReader {
+    path: PathBuf,
+    session: Option<Session>,
+    /// The canonical path and the file whose descriptors are open.
+    opened: Option<(PathBuf, FileIdentity)>,
+    last_kept: Option<KeptState>,
+    /// The database file when it was last synced in WAL mode.
+    synced: Option<Version>,
+}
+
+/// The database file at the last snapshot that was kept.
+#[derive(Debug)]
+struct KeptState {
+    version: Version,
+    commits: u32,
+    is_overwritten: bool,
+}
+
+impl GuestReader {
+    /// The first snapshot opens the file.
+    pub fn new(path: &Path) -> Self {
+        Self { path: path.into(), session: None, opened: None, last_kept: None, synced: None }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.opened.is_some()
+    }
+
+    /// Runs `job` on one snapshot, without a lock.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be opened. An error of SQLite or of `job` is returned only if the snapshot was kept.
+    pub fn try_read<T>(&mut self, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
+        self.attempt(false, job)
+    }
+
+    /// Like [`try_read`](Self::try_read), but holds SQLite's shared lock meanwhile if the gate allows that.
+    pub(crate) fn try_read_locked<T>(
+        &mut self,
+        request: Request,
+        mut job: impl FnMut(&Snapshot<'_>) -> Result<T>,
+    ) -> Result<Attempt<T>> {
+        let is_allowed = matches!(gate::check(&self.path, request), Ok(None));
+        let lock = if is_allowed { GuestConnection::with_shared_lock(&self.path).ok() } else { None };
+        if lock.is_none() {
+            return self.try_read(job);
+        }
+        for _ in 1..LOCKED_ATTEMPTS {
+            match self.attempt(true, &mut job)? {
+                Attempt::Failed(Obstacle::Changed) => std::thread::sleep(RETRY),
+                other => return Ok(other),
+            }
+        }
+        self.attempt(true, job)
+    }
+
+    /// Repeats `job` until its snapshot is kept. It takes the shared lock only after [`PATIENCE`].
+    ///
+    /// # Errors
+    /// [`StoreError::Busy`] if the file stays locked. Also fails for a hot journal, and as [`Self::try_read`] does.
+    pub fn read<T>(&mut self, mut job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
+        let started = Instant::now();
+        let mut last = (Obstacle::Changed, started);
+        loop {
+            let attempt = if started.elapsed() < PATIENCE {
+                self.try_read(&mut job)?
+            } else {
+                self.try_read_locked(Request::explicit(false), &mut job)?
+            };
+            match attempt {
+                Attempt::Kept(result) => return Ok(result),
+                Attempt::Failed(obstacle) if obstacle != last.0 => last = (obstacle, Instant::now()),
+                Attempt::Failed(_) => {}
+            }
+            let (obstacle, since) = last;
+            match obstacle {
+                Obstacle::HotJournal if since.elapsed() >= LONG_LOCK => {
+                    return Err(StoreError::with_code(STEP, ffi::SQLITE_READONLY_ROLLBACK, "it has a hot journal"));
+                }
+                Obstacle::Locked { .. } if since.elapsed() >= PATIENCE => {
+                    let why = "it has the exclusive lock, or has left a .lock directory beside the file";
+                    return Err(StoreError::busy(STEP, why));
+                }
+                _ if started.elapsed() >= 3 * PATIENCE => return Err(StoreError::busy(STEP, "it never stops writing")),
+                _ => std::thread::sleep(RETRY),
+            }
+        }
+    }
+
+    fn attempt<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
+        let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
+        if self.session.is_none() {
+            connection::check_suitable(&path)?;
+        }
+        // These precede the header of the index, so that no commit is both finished and missing from the snapshot.
+        let shm = LockInspector::new(&sidecar(&path, "-shm"));
+        let is_writing_to_wal = shm.is_writing();
+        let is_index_live = shm.is_index_live();
+        let mut files = Files::open(&path).map_err(|error| explain(&error, &path))?;
+        if !files.version.is_reliable() && !has_lock {
+            std::thread::sleep(FINE_GRANULARITY);
+            files = Files::open(&path).map_err(|error| explain(&error, &path))?;
+        }
+        self.opened = Some((path, files.identity()));
+        if let Some(obstacle) = find_obstacle(&files, has_lock)? {
+            return Ok(Attempt::Failed(obstacle));
+        }
+
+        let journal = files.journal();
+        let is_wal = journal == Journal::Wal;
+        let identity = files.identity();
+        let commits = if is_wal { shm.header().commits } else { files.header.commits };
+        let is_writing = if is_wal { is_writing_to_wal } else { files.locks().is_reserved() };
+        let is_shared = is_wal && files.locks().is_connected();
+        let is_overwritten = !is_shared && self.is_overwritten(&files);
+        let files = Arc::new(files);
+        let attempt = Session::run(&mut self.session, &files, is_index_live, |conn, schema| {
+            job(&Snapshot { conn, journal, identity, schema, commits, is_writing, is_shared, is_overwritten })
+        });
+        let Some(result) = attempt else { return Ok(Attempt::Failed(Obstacle::Changed)) };
+        self.last_kept =
+            Some(KeptState { version: files.version.clone(), commits: files.header.commits, is_overwritten });
+        result.map(Attempt::Kept).map_err(|error| error.with_path(&self.path))
+    }
+
+    fn is_overwritten(&self, files: &Files) -> bool {
+        match (files.journal(), &self.last_kept) {
+            // SQLite writes no WAL without its index, unless it is in exclusive locking mode.
+            (Journal::Wal, _) => files.has_wal() && files.index().is_none(),
+            (Journal::Rollback, None) => false,
+            (Journal::Rollback, Some(kept)) if files.header.commits > kept.commits => false,
+            (Journal::Rollback, Some(kept)) => kept.is_overwritten || files.version.differs_from(&kept.version),
+        }
+    }
+
+    /// Brings every commit that a snapshot has shown to disk, whatever the `synchronous` setting of its writer.
+    pub(crate) fn sync(&mut self) -> Result<()> {
+        let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
+        Journal::Wal.sync(&path)?;
+        // By now, a checkpoint may have moved those commits into the database file.
+        let files = Files::open(&path).map_err(|error| explain(&error, &path))?;
+        let is_synced = self.synced.as_ref().is_some_and(|synced| files.version.is_same_as(synced));
+        if !is_synced {
+            Journal::Rollback.sync(&path)?;
+        }
+        self.synced = (files.journal() == Journal::Wal).then_some(files.version);
+        Ok(())
+    }
+
+    /// Closes the descriptors, which otherwise stay open for as long as the file exists. This process must have no
+    /// connection to the file other than through this module, because that connection would lose its locks.
+    pub(crate) fn close(&mut self) {
+        self.session = None;
+        if let Some((path, identity)) = self.opened.take() {
+            descriptors::close(path, identity);
+        }
+    }
+}
+
+fn find_obstacle(files: &Files, has_lock: bool) -> Result<Option<Obstacle>> {
+    let locked = Obstacle::Locked { commits: files.header.commits };
+    if files.is_locked() {
+        return Ok(Some(locked));
+    }
+    if files.has_hot_journal().map_err(|error| explain(&error, &files.path))? {
+        // The locks of another thread, such as that of an erasure, do not show.
+        let is_own = platform::is_written_by_this_process(&sidecar(&files.path, "-journal"));
+        return Ok(Some(if is_own { locked } else { Obstacle::HotJournal }));
+    }
+    let can_be_checked = files.version.is_reliable() || has_lock;
+    Ok(if can_be_checked { None } else { Some(Obstacle::Changed) })
+}
+
+/// Converts the error of opening a database or one of its sidecar files.
+pub(super) fn explain(error: &io::Error, database: &Path) -> StoreError {
+    let code = match error.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => return StoreError::missing_or_inaccessible(database),
+        io::ErrorKind::PermissionDenied => ffi::SQLITE_CANTOPEN,
+        _ => ffi::SQLITE_IOERR,
+    };
+    StoreError::with_code("open the database", code, &error.to_string()).with_path(database)
+}

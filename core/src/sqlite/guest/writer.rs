@@ -1,0 +1,205 @@
+//! Writes to a database that belongs to another program, in the gaps between its transactions and in any journal mode.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+
+use super::connection::GuestConnection;
+use super::gate::{self, Request};
+use crate::sqlite::connection::{self, Synchronous};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::journal::Journal;
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::writes::pacer::Pacer;
+use crate::sqlite::writes::yielder::Yielder;
+
+const COMMIT: &str = "commit to the application's file";
+
+/// How long a write waits for the readers of a database in rollback mode, after it has found no gap. New readers are
+/// locked out meanwhile.
+const READERS_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The pause between two checks of the locks.
+const POLL: Duration = Duration::from_micros(200);
+
+/// What a write does if the other program leaves no gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    /// It can be tried again later, so in rollback mode it gives up.
+    Optional,
+    /// It waits for a gap, and then competes for the lock.
+    Required,
+    /// Like `Required`, but waits longer, because a data migration can read for seconds before its first write.
+    DuringMigration,
+    /// Like `Required`, but nothing repeats it, so it waits longer for the lock, and also for the gate.
+    Command,
+}
+
+impl Urgency {
+    /// Returns how long to wait for a lock of another process.
+    fn lock_timeout(self) -> Duration {
+        Duration::from_secs(if self == Self::Command { 5 } else { 1 })
+    }
+
+    /// Returns how long to wait for a gap in rollback mode.
+    fn patience(self) -> Duration {
+        match self {
+            Self::Optional => Duration::from_millis(25),
+            Self::Required | Self::Command => Duration::from_secs(1),
+            Self::DuringMigration => Duration::from_secs(10),
+        }
+    }
+}
+
+/// Runs a series of write transactions, with a pause between two of them. The file stays open until this is dropped.
+#[derive(Debug)]
+pub(crate) struct GuestWriter {
+    path: PathBuf,
+    request: Request,
+    urgency: Urgency,
+    connection: Option<(GuestConnection, Journal)>,
+    pacer: Pacer,
+    /// How long the last transaction has held the lock, until the pause for it is over.
+    held: Option<Duration>,
+}
+
+impl GuestWriter {
+    /// The first use asks the gate, and opens the file.
+    pub(crate) fn new(path: &Path, request: Request, urgency: Urgency) -> Self {
+        Self { path: path.into(), request, urgency, connection: None, pacer: Pacer::default(), held: None }
+    }
+
+    /// Opens the file unless it is open, which rolls back a hot journal.
+    ///
+    /// # Errors
+    /// If the gate refuses: [`StoreError::Unsuitable`] for a command, and otherwise [`StoreError::Conflict`].
+    pub(crate) fn connect(&mut self) -> Result<&Connection> {
+        let opened = self.take_connection()?;
+        let (connection, _) = self.connection.insert(opened);
+        Ok(connection.conn())
+    }
+
+    fn take_connection(&mut self) -> Result<(GuestConnection, Journal)> {
+        if let Some(opened) = self.connection.take() {
+            return Ok(opened);
+        }
+        if self.urgency == Urgency::Command {
+            gate::wait(&self.path, self.request)?;
+        } else if let Some(refusal) = gate::check(&self.path, self.request)? {
+            return Err(StoreError::Conflict(refusal.to_string()));
+        }
+        let connection = GuestConnection::open(&self.path, self.urgency.lock_timeout())?;
+        // Asking SQLite would parse the schema under the shared lock, which fails the application's COMMIT. Some programs
+        // never recover from that, so the schema is parsed under the exclusive lock, where their transactions cannot begin.
+        if !LockInspector::new(&connection.path).database_header().is_wal {
+            return Ok((connection, Journal::Rollback));
+        }
+        // A sync under the write lock makes the application wait. A rollback journal is safe only with the default, FULL.
+        connection::set_synchronous(connection.conn(), Synchronous::Normal)?;
+        Ok((connection, Journal::Wal))
+    }
+
+    /// Runs `job` in a transaction. It may run more than once, and only its last run is committed.
+    ///
+    /// # Errors
+    /// [`StoreError::Busy`] if the lock was not to be had, and those of [`Self::connect`].
+    pub(crate) fn write<T>(&mut self, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
+        self.pause();
+        loop {
+            let (connection, journal) = self.take_connection()?;
+            let committed = match journal {
+                Journal::Wal => self.write_to_wal(&connection, &job)?,
+                Journal::Rollback => Some(self.write_exclusively(&connection, &job)?),
+            };
+            if let Some(result) = committed {
+                self.connection = Some((connection, journal));
+                return Ok(result);
+            }
+        }
+    }
+
+    /// Closes the file, and gives the writers that have waited for the last transaction their turn.
+    pub(crate) fn close_and_pause(mut self) {
+        self.connection = None;
+        self.pause();
+    }
+
+    fn pause(&mut self) {
+        if let Some(held) = self.held.take() {
+            std::thread::sleep(self.pacer.pause_after(held));
+        }
+    }
+
+    /// Brings the transactions to disk.
+    pub(crate) fn sync(&self) -> Result<()> {
+        self.connection.as_ref().map_or(Ok(()), |(connection, journal)| journal.sync(&connection.path))
+    }
+
+    /// Returns `None` if the gate has to be asked again.
+    fn write_to_wal<T>(
+        &mut self,
+        connection: &GuestConnection,
+        job: impl Fn(&Transaction<'_>) -> Result<T>,
+    ) -> Result<Option<T>> {
+        connection::set_busy_timeout(self.urgency.lock_timeout());
+        let yielder = Yielder::new(&connection.path);
+        if self.urgency == Urgency::DuringMigration {
+            yielder.schema_changed();
+        }
+        loop {
+            let tx = yielder.begin(connection.conn())?;
+            if connection.has_lost_peer() {
+                return Ok(None);
+            }
+            let started = Instant::now();
+            let result = job(&tx)?;
+            if yielder.may_commit(&tx)? {
+                connection.ensure_in_place()?;
+                tx.commit().step(COMMIT)?;
+                self.held = Some(started.elapsed());
+                return Ok(Some(result));
+            }
+        }
+    }
+
+    /// A transaction that reads beside ours would fail at its first write, whatever its busy timeout. One that finds the
+    /// file locked exclusively waits instead.
+    fn write_exclusively<T>(
+        &mut self,
+        connection: &GuestConnection,
+        job: impl Fn(&Transaction<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let tx = self.begin_exclusive(connection)?;
+        let started = Instant::now();
+        let result = job(&tx)?;
+        connection.ensure_in_place()?;
+        tx.commit().step(COMMIT)?;
+        self.held = Some(started.elapsed());
+        Ok(result)
+    }
+
+    fn begin_exclusive<'a>(&self, connection: &'a GuestConnection) -> Result<Transaction<'a>> {
+        const STEP: &str = "lock the application's file";
+        let begin = |timeout| {
+            connection::set_busy_timeout(timeout);
+            Transaction::new_unchecked(connection.conn(), TransactionBehavior::Exclusive).step(STEP)
+        };
+        let locks = LockInspector::new(&connection.path);
+        let deadline = Instant::now() + self.urgency.patience();
+        while Instant::now() < deadline {
+            if !locks.has_transaction() {
+                match begin(Duration::ZERO) {
+                    Err(StoreError::Busy(_)) => {}
+                    begun => return begun,
+                }
+            }
+            std::thread::sleep(POLL);
+        }
+        match self.urgency {
+            Urgency::Optional => Err(StoreError::busy(STEP, "it has a transaction open")),
+            Urgency::Required | Urgency::DuringMigration => begin(READERS_TIMEOUT),
+            Urgency::Command => begin(self.urgency.lock_timeout()),
+        }
+    }
+}
