@@ -27,6 +27,7 @@ fn benchmark_reports_every_measurement_beside_its_baseline() {
         "/statements/second_unique_index/connect/ratio_to_handwritten",
         "/lock_errors/transactions",
         "/latency/external/p99_ms",
+        "/latency/external_rollback/p99_ms",
         "/backlog/ratio_to_drain",
         "/comparison/full/ratio_to_select/deleted",
         "/comparison/tenth_with_text_key/peak_resident_mib",

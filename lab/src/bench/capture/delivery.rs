@@ -47,20 +47,24 @@ pub(super) fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         ctx.row(&format!("{name}, p50"), &format!("{p50:.2} ms"), &format!("p99 {p99:.2} ms"));
         (p50, json!({ "p50_ms": p50, "p99_ms": p99 }))
     };
-    let (external_p50, external) = report("from another file", change_latencies(ctx, CaptureKind::External, count)?);
-    let (_, inline) = report("capture add", change_latencies(ctx, CaptureKind::Inline, count)?);
+    let (external_p50, external) =
+        report("from another file", change_latencies(orders(ctx, CaptureKind::External)?, count)?);
+    let with_journal = orders(ctx, CaptureKind::External)?;
+    with_journal.execute("PRAGMA journal_mode = DELETE")?;
+    let (_, rollback) = report("with a rollback journal", change_latencies(with_journal, count)?);
+    let (_, inline) = report("capture add", change_latencies(orders(ctx, CaptureKind::Inline)?, count)?);
     let (outbox_p50, outbox) = report("event in the outbox", event_latencies(ctx, count)?);
     let overhead = external_p50 - outbox_p50;
     let is_met = overhead <= TARGET_OVERHEAD_MS;
     ctx.target_row("p50 above the event's", &format!("{overhead:.2} ms"), "at most 2 ms", is_met);
     Ok(json!({
-        "changes": count, "external": external, "inline": inline, "outbox": outbox, "p50_above_outbox_ms": overhead,
+        "changes": count, "external": external, "external_rollback": rollback, "inline": inline, "outbox": outbox,
+        "p50_above_outbox_ms": overhead,
     }))
 }
 
 /// Returns the sorted times from the return of each COMMIT to the stream's timestamp.
-fn change_latencies(ctx: &BenchContext<'_>, kind: CaptureKind, count: usize) -> Result<Vec<Duration>, LabError> {
-    let mut captured = orders(ctx, kind)?;
+fn change_latencies(mut captured: CapturedApplication, count: usize) -> Result<Vec<Duration>, LabError> {
     captured.fixture.node.start()?;
     let conn = application::open(&captured.database)?;
     let mut insert = conn.prepare(&insert_order()).map_err(cannot("prepare an INSERT"))?;
