@@ -5,6 +5,7 @@ mod copy;
 mod webhooks;
 
 use std::io::IsTerminal;
+use std::path::Path;
 use std::time::Duration;
 
 use rusqlite::Connection;
@@ -153,7 +154,7 @@ pub(super) fn of_tenants(all: &TenantSet) -> Status {
     let table = tenants::status::read_table(all);
     let now = context::now();
     let mut totals = table.totals(all.pattern(), now);
-    totals.orphaned_wals = orphaned_wals::list(totals.path.as_ref(), None);
+    totals.orphaned_wals = orphaned_wals::list(Path::new(&*totals.path), None);
     stopped(all.context(), &totals).with_tenants(table.status(now))
 }
 

@@ -21,6 +21,7 @@ pub(crate) mod timeline;
 pub(crate) mod webhook_test;
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -163,7 +164,7 @@ impl Services {
     pub(crate) async fn stats_for_status(&self) -> Result<DatabaseStats, StoreError> {
         let mut stats = (self.database.stats)().await?;
         let completed = tokio::task::spawn_blocking(move || {
-            stats.orphaned_wals = orphaned_wals::list(stats.path.as_ref(), stats.application.as_deref());
+            stats.orphaned_wals = orphaned_wals::list(Path::new(&*stats.path), stats.application.as_deref());
             stats
         });
         completed.await.map_err(|error| StoreError::Crashed(format!("while looking for WALs: {error}")))

@@ -9,7 +9,7 @@ use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::tenants::pattern::TenantPattern;
 
 /// Lists the WALs beside `database`, which is a file or a pattern, and beside the application's file. This blocks.
-pub(crate) fn list(database: &Path, application: Option<&ApplicationFile>) -> Vec<String> {
+pub(crate) fn list(database: &Path, application: Option<&ApplicationFile>) -> Box<[String]> {
     let mut found = match TenantPattern::parse(database) {
         Ok(Some(pattern)) => pattern.orphaned_wals(),
         Ok(None) | Err(_) => orphaned_wal::of_database(database),

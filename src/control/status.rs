@@ -392,12 +392,12 @@ impl Status {
                 ..InboxStatus::default()
             },
             database: DatabaseStatus {
-                path: path.clone(),
+                path: path.to_string(),
                 sizes: *sizes,
                 application: stats.application.clone(),
                 missing: missing.join(", "),
-                missing_objects: missing.clone(),
-                orphaned_wals: stats.orphaned_wals.clone(),
+                missing_objects: missing.to_vec(),
+                orphaned_wals: stats.orphaned_wals.to_vec(),
                 ..DatabaseStatus::default()
             },
             capture: CaptureStatus::new(captures),

@@ -40,7 +40,7 @@ pub use webhooks::{WebhookBacklog, WebhookCounts};
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DatabaseStats {
-    pub path: String,
+    pub path: Box<str>,
     pub counts: Counts,
     /// The number of published rows. May be up to a minute old.
     pub published: u64,
@@ -52,9 +52,9 @@ pub struct DatabaseStats {
     /// Present if a table handler writes to the database.
     pub copy: Option<Box<CopyStatus>>,
     /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
-    pub missing: Vec<String>,
+    pub missing: Box<[String]>,
     /// The WALs that were set aside. [`Self::read`] leaves this empty, because finding them means reading directories.
-    pub orphaned_wals: Vec<String>,
+    pub orphaned_wals: Box<[String]>,
 }
 
 /// Current row counts.
@@ -149,7 +149,7 @@ impl DatabaseStats {
         let application = captures.external.as_ref().map(|external| Path::new(&external.database));
         let coverage = CaptureCoverage::read(conn).ok().map(Box::new);
         Ok(Self {
-            path: path.display().to_string(),
+            path: path.display().to_string().into(),
             counts,
             published,
             sizes: sizes(path),
@@ -157,8 +157,8 @@ impl DatabaseStats {
             captures,
             coverage,
             copy: CopyStatus::read(conn, now)?.map(Box::new),
-            missing,
-            orphaned_wals: Vec::new(),
+            missing: missing.into(),
+            orphaned_wals: Box::default(),
         })
     }
 }

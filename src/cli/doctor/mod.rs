@@ -123,7 +123,8 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
         reading.add_to(&mut status);
     }
     if status.database.orphaned_wals.is_empty() {
-        status.database.orphaned_wals = orphaned_wals::list(context.database(), status.database.application.as_deref());
+        status.database.orphaned_wals =
+            orphaned_wals::list(context.database(), status.database.application.as_deref()).into();
     }
     let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.

@@ -96,7 +96,7 @@ impl TenantTable {
         now: Millis,
     ) {
         // The path follows from the name.
-        stats.path = String::new();
+        stats.path = Box::default();
         stats.counts.webhooks.shrink_to_fit();
         let tenants = &mut *self.lock();
         let profile = stats.coverage.take().map(|coverage| tenants.peers.profile(*coverage));
@@ -150,7 +150,7 @@ impl TenantTable {
     /// Returns the statistics of all files together.
     pub(crate) fn totals(&self, pattern: &TenantPattern, now: Millis) -> DatabaseStats {
         let stats = totals::sum(self.lock().entries.values().filter_map(|entry| entry.reading.as_deref()), now);
-        totals::with_disk(DatabaseStats { path: pattern.to_string(), ..stats }, pattern.root())
+        totals::with_disk(DatabaseStats { path: pattern.to_string().into(), ..stats }, pattern.root())
     }
 
     /// Returns a reader of [`totals`](Self::totals).
@@ -268,7 +268,7 @@ impl TenantTable {
         }
         tenants.add_webhooks(database);
         drop(tenants);
-        let stats = DatabaseStats { path: pattern.path(name).display().to_string(), ..stats };
+        let stats = DatabaseStats { path: pattern.path(name).display().to_string().into(), ..stats };
         let stats = totals::with_disk(stats, pattern.root());
         let status = Target::for_tenant(name).enter(|| Status::running(&live, &stats, stuck, now));
         Some(self.complete_status(name, status, now))

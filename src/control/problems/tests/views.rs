@@ -58,7 +58,7 @@ impl Scene {
         match kind {
             Stuck => scene.is_stuck = true,
             TablesDropped => database.dropped_tables = vec!["outbox_events"],
-            ObjectsMissing => stats.missing = vec!["view outboxd_emit".into()],
+            ObjectsMissing => stats.missing = ["view outboxd_emit".into()].into(),
             Halted => database.phase = DatabasePhase::Halted,
             Unwritable => database.problems.unwritable = why(),
             Locked => database.locked_since = Some(NOW - 2_000),
@@ -71,7 +71,7 @@ impl Scene {
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             WalKept => database.problems.wal_kept = why(),
-            WalOrphaned => stats.orphaned_wals = vec!["a.db.replaced-1-wal".into()],
+            WalOrphaned => stats.orphaned_wals = ["a.db.replaced-1-wal".into()].into(),
             Maintenance => database.phase = DatabasePhase::Maintenance,
             MaintenanceUnfinished => scene.is_unfinished = true,
             Paused => {
