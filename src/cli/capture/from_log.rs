@@ -47,8 +47,7 @@ pub(super) fn backfill(
         progress.advance(done.saturating_sub(std::mem::replace(&mut shown, done)));
         let status: Option<Status> = if has_daemon { context.ask(&Request::Status)? } else { None };
         let log = status.and_then(|status| status.capture.log);
-        let describe = |log: CaptureLog| if log.is_locked_out { CaptureLog::LOCKED_OUT.into() } else { log.problem };
-        let problem = log.map(describe).filter(|problem| !problem.is_empty());
+        let problem = log.and_then(CaptureLog::into_hindrance);
         if let Some(problem) = stall.lasting(problem, Instant::now()) {
             return Err(CliError::unavailable(problem));
         }

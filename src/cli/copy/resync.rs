@@ -18,6 +18,7 @@ use crate::control::operate::ResyncStep;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
+use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
 use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
@@ -175,7 +176,7 @@ impl<'a> Resync<'a> {
     fn check_reader(&self, stall: &mut Stall) -> Result<(), CliError> {
         const FIX: &str = "the daemon continues this table when it can; run the command again for the others";
         let problem = match self.context.ask::<Status>(&Request::Status) {
-            Ok(Some(status)) => status.capture.log.map(|log| log.problem).filter(|problem| !problem.is_empty()),
+            Ok(Some(status)) => status.capture.log.and_then(CaptureLog::into_hindrance),
             _ if lock_file::has_relay(self.context.database()) => None,
             _ => Some("the daemon has stopped".to_owned()),
         };

@@ -142,6 +142,10 @@ impl<'a> Sources<'a> {
             if tables.is_empty() || started.elapsed() > TIMEOUT || !lock_file::has_relay(&outbox_path(self.path)) {
                 return tables;
             }
+            // The daemon postpones its writes for a program that keeps reading the file, because that may be a backup.
+            if let Some(reader) = &source.application {
+                reader.borrow_mut().close();
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
     }

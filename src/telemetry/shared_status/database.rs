@@ -232,6 +232,14 @@ impl CaptureLog {
     /// Describes [`Self::is_locked_out`].
     pub(crate) const LOCKED_OUT: &str = "the application has locked its file exclusively, or has left a .lock \
         directory beside it; changes are read when the lock ends, which with locking_mode = EXCLUSIVE is at the close";
+
+    /// Returns what keeps the reader from reading, for a command that waits for it.
+    pub(crate) fn into_hindrance(self) -> Option<String> {
+        if self.is_locked_out {
+            return Some(Self::LOCKED_OUT.into());
+        }
+        Some(self.problem).filter(|problem| !problem.is_empty())
+    }
 }
 
 /// The current state of a database. Every status request clones it, so it must stay small.

@@ -299,7 +299,7 @@ fn resync_outlasts_a_lock_that_the_daemon_reports() {
     let application = open(&source);
     application.execute_batch("BEGIN EXCLUSIVE; INSERT INTO t VALUES (4, 4)").expect("locked");
     let resync = source.command(&["copy", "resync"]).stdout(Stdio::null()).spawn().expect("started");
-    await_status(&source, "the report of the lock", s(30), |status| has_problem(status, "capture_stopped"));
+    await_status(&source, "the report of the lock", s(30), |status| status["capture"]["log"]["locked"] == true);
     // The command looks at the daemon five times a second.
     std::thread::sleep(s(1));
     application.execute_batch("COMMIT").expect("committed");

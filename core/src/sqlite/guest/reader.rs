@@ -234,7 +234,7 @@ impl GuestReader {
 
     /// Closes the descriptors, which otherwise stay open for as long as the file exists. This process must have no
     /// connection to the file other than through this module, because that connection would lose its locks.
-    pub(crate) fn close(&mut self) {
+    pub fn close(&mut self) {
         self.session = None;
         if let Some((path, identity)) = self.opened.take() {
             descriptors::close(path, identity);

@@ -22,7 +22,7 @@ const LONG_TRANSACTION: Duration = Duration::from_millis(200);
 const MIGRATION_PAUSE: Duration = Duration::from_secs(1);
 const MAX_DATA_STEP: Duration = Duration::from_secs(10);
 
-/// The longest time for which a migration or a copy postpones a repair, or the pruning of a long log.
+/// The longest time for which a migration postpones a repair, and a migration or a copy the pruning of a long log.
 pub(super) const MAX_POSTPONEMENT: Duration = Duration::from_secs(60);
 
 /// How long the file stays open after a change.
@@ -211,10 +211,9 @@ impl Unsettled {
 
     /// Returns when the migration counts as finished, or when that is decided again.
     fn ends_at(self, seen: &Observation, now: Instant) -> Instant {
-        if seen.would_spoil_copy() {
-            return self.settles_at().max(now + MIGRATION_PAUSE);
-        }
-        (seen.changed_at + MIGRATION_PAUSE).clamp(self.settles_at(), self.stepped_at + MAX_DATA_STEP)
+        // An application that polls its database looks like a copy, so a copy gets no more time than commits do.
+        let used_at = if seen.would_spoil_copy() { now } else { seen.changed_at };
+        (used_at + MIGRATION_PAUSE).clamp(self.settles_at(), self.stepped_at + MAX_DATA_STEP)
     }
 }
 
@@ -357,8 +356,8 @@ impl Schedule {
         let is_disk_nearly_full = log.max_bytes() < PRUNE_BYTES;
         let due_at = match self.unsettled {
             _ if is_disk_nearly_full => return None,
+            _ if seen.would_spoil_copy() => now + COPY_RECHECK,
             Some(unsettled) => unsettled.ends_at(seen, now),
-            None if seen.would_spoil_copy() => now + COPY_RECHECK,
             None => return None,
         };
         Some(due_at.min(self.long_since? + MAX_POSTPONEMENT))

@@ -219,3 +219,11 @@ fn half_restored_files_are_not_compared() {
     assert_eq!(Schedule::default().decide(&seen, now), Action::Wait(LINGER));
     assert_eq!(Schedule::default().decide(&seen, now + LINGER), Action::Read { compare: true });
 }
+
+#[test]
+fn program_that_keeps_reading_postpones_a_repair_only_briefly() {
+    let mut schedule = Schedule::default();
+    let seen = Observation { plan: PlanState::Outdated, copy: CopyEvidence::Reading, is_shared: false, ..idle(1, 1) };
+    let mut decide = |second| schedule.decide(&seen, *START + Duration::from_secs(second));
+    assert_eq!((0..100).find(|second| matches!(decide(*second), Action::Repair { .. })), Some(10));
+}
