@@ -200,6 +200,15 @@ impl Node {
 
     /// Runs a CLI command to completion.
     pub fn cli<S: AsRef<OsStr>>(&self, arguments: &[S]) -> Result<CommandOutput, LabError> {
+        self.cli_with(arguments, |process| process.wait(COMMAND_TIMEOUT))
+    }
+
+    /// Like [`Self::cli`], but `wait` decides how to wait for the command's exit.
+    pub fn cli_with<S: AsRef<OsStr>>(
+        &self,
+        arguments: &[S],
+        wait: impl FnOnce(&mut Process) -> Result<ExitStatus, LabError>,
+    ) -> Result<CommandOutput, LabError> {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let n = COUNT.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| self.dir.join(format!("command-{n}.{kind}"));
@@ -209,7 +218,7 @@ impl Node {
         let mut command = self.command(arguments);
         command.stdin(Stdio::null()).stdout(create(&out)?).stderr(create(&err)?);
         let args: Vec<_> = arguments.iter().map(|a| a.as_ref().to_string_lossy().into_owned()).collect();
-        let status = Process::spawn(&mut command, &format!("outboxd {}", args.join(" ")))?.wait(COMMAND_TIMEOUT)?;
+        let status = wait(&mut Process::spawn(&mut command, &format!("outboxd {}", args.join(" ")))?)?;
         let take = |path: &Path| {
             let text = process::read_output(path);
             let _ = std::fs::remove_file(path);

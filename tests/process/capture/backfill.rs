@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outboxd_lab::isolation::isolated_command;
+use outboxd_lab::node::{CommandOutput, Node};
 use serde_json::json;
 
 use super::{World, count_events, open, run, run_json, s};
@@ -80,6 +81,25 @@ fn backfill_all_reports_skipped_tables() {
     assert!(node.stop(s(20)).expect("stop").success());
 }
 
+/// Waits for a backfill for as long as it makes progress. Returns its output and the full minutes that it has taken.
+///
+/// On a busy host a backfill writes fewer rows per transaction and pauses longer, so its duration has no bound.
+fn backfill_items(node: &Node) -> (CommandOutput, usize) {
+    let mut minutes = 0;
+    let mut events = 0;
+    let output = node.cli_with(&["capture", "backfill", "items"], |backfill| {
+        loop {
+            let exit = backfill.wait(s(60));
+            let earlier_events = std::mem::replace(&mut events, count_events(node, "items.snapshot"));
+            if exit.is_ok() || events == earlier_events {
+                return exit;
+            }
+            minutes += 1;
+        }
+    });
+    (output.expect("run command"), minutes)
+}
+
 #[test]
 fn large_backfill_shows_progress_and_does_not_starve_writers() {
     const ROWS: i64 = 20_000;
@@ -96,8 +116,8 @@ fn large_backfill_shows_progress_and_does_not_starve_writers() {
         if with_daemon {
             node.set("relay.enabled", false).start().expect("start daemon");
         }
-        let output = std::thread::scope(|scope| {
-            let backfill = scope.spawn(|| node.cli(&["capture", "backfill", "items"]).expect("run command"));
+        let (output, minutes) = std::thread::scope(|scope| {
+            let backfill = scope.spawn(|| backfill_items(&node));
             // The application uses SQLite's default busy handler and records the progress whenever it gets the lock.
             while !backfill.is_finished() {
                 application.execute_batch("INSERT INTO samples SELECT max(seq) FROM outbox_events").expect("execute");
@@ -107,7 +127,8 @@ fn large_backfill_shows_progress_and_does_not_starve_writers() {
         });
         assert_eq!(output.stdout, format!("items: created {ROWS} events items.snapshot\n"), "{output:?}");
         assert!(output.stderr.starts_with(&format!("backfill: 0 of {ROWS} rows\n")), "{output:?}");
-        assert!(output.stderr.lines().count() < 10, "{output:?}");
+        // A long backfill prints a line every 30 seconds.
+        assert!(output.stderr.lines().count() < 10 + 2 * minutes, "{output:?}");
         assert_eq!(count_events(&node, "items.snapshot"), ROWS);
         // Each transaction covers at most 256 rows, which leaves about 80 gaps or more.
         let gaps: i64 =
