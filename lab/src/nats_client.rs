@@ -78,6 +78,8 @@ impl Client {
             let config = consumer::pull::Config {
                 ack_policy: consumer::AckPolicy::None,
                 filter_subjects: subjects.to_vec(),
+                // By default, the server deletes the consumer if this process takes five seconds for one batch.
+                inactive_threshold: Duration::from_secs(120),
                 ..Default::default()
             };
             let reader = stream.create_consumer(config).await.map_err(cannot("create a consumer"))?;
@@ -98,6 +100,7 @@ impl Client {
                     format!("only {before} of the stream's {expected} messages could be read")
                 })?;
             }
+            stream.delete_consumer(&reader.cached_info().name).await.map_err(cannot("delete the consumer"))?;
             Ok(all)
         })
     }
