@@ -80,7 +80,7 @@ pub enum Refusal {
          the application, or run outboxd as the owner of the database"
     )]
     UseUnknown,
-    #[error("it has just been changed and is not locked, so a restore may be under way; wait a few seconds")]
+    #[error("it has just been changed and is not locked, so a restore may be in progress; wait a few seconds")]
     Unstable,
 }
 
