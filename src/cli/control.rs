@@ -18,6 +18,7 @@ use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::limits;
+use outboxd_core::capture::inline::sidecar;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
@@ -84,11 +85,15 @@ impl<'a> Session<'a> {
                 }
         );
         let path = self.context.database();
-        if is_series {
+        let mut outcome = if is_series {
             let yielder = self.yielder.get_or_insert_with(|| Yielder::new(&path.canonicalize().unwrap_or(path.into())));
-            return apply_yielding(self.context, conn, yielder, request);
+            apply_yielding(self.context, conn, yielder, request)?
+        } else {
+            apply_directly(self.context, conn, request)?
+        };
+        if request.adds_or_removes_capture() {
+            sidecar::save(conn);
         }
-        let mut outcome = apply_directly(self.context, conn, request)?;
         if let Outcome::Paused(paused) = &mut outcome {
             // A pause of all tenants waits for their files together.
             let timeout = if self.context.is_one_of_many() { Duration::ZERO } else { limits::PAUSE_WAIT };

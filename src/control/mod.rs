@@ -40,6 +40,7 @@ use crate::telemetry::recent_log;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
+use outboxd_core::capture::inline::sidecar;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
@@ -264,6 +265,19 @@ impl Services {
         if let Outcome::Paused(paused) = outcome {
             paused.obeyed = self.wait_for_pause(request).await;
         }
+        if request.adds_or_removes_capture() {
+            self.save_captures().await;
+        }
+    }
+
+    /// Uses the writer's connection, because a reader would parse all triggers again for each added table.
+    async fn save_captures(&self) {
+        let save = |tx: &Transaction<'_>| {
+            sidecar::save(tx);
+            Ok(())
+        };
+        // The capture monitor also saves them, after each change of the schema.
+        let _ = self.database.writer.write(JobKind::Operate, save).await;
     }
 
     /// Waits until every daemon on the database has paused. Returns `false` if that takes longer than

@@ -236,6 +236,11 @@ impl Request {
         action.at(webhook)
     }
 
+    /// Returns whether the sidecar file of the captures has to be saved once the request has committed.
+    pub(crate) fn adds_or_removes_capture(&self) -> bool {
+        matches!(self, Request::CaptureAdd { dry_run: false, .. } | Request::CaptureRemove { dry_run: false, .. })
+    }
+
     /// Returns how long the client waits for the reply. A write may wait for other processes' locks, and a reload for
     /// NATS.
     pub(crate) fn timeout(&self) -> Duration {

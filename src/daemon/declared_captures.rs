@@ -10,6 +10,7 @@ use crate::database::writer::JobKind;
 use crate::telemetry::routine;
 use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
 use outboxd_core::capture::inline::declared::{self, Differences};
+use outboxd_core::capture::inline::sidecar;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
@@ -33,6 +34,9 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
     }
     let declared = declarations.clone();
     let read = move |conn: &Connection| {
+        if !differences.tables.is_empty() {
+            sidecar::save(conn);
+        }
         Ok((Survey::read(conn)?.unwrap_or_default(), differences.changed_survey(conn, &declared)?))
     };
     if let (before, Some(survey)) = store.read_for_monitoring(read).await? {

@@ -78,7 +78,7 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
             schema::create(&tx, "")?;
         }
         for table in &survey.uncaptured {
-            capture::inline::add_on_trial(
+            capture::inline::add(
                 &tx,
                 "dev",
                 &CaptureOptions { table: table.clone(), ..CaptureOptions::default() },

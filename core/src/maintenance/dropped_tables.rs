@@ -132,6 +132,7 @@ mod tests {
             CaptureOptions { table: "orders".into(), aggregate_type, exclude, ..CaptureOptions::default() };
         capture::inline::add(&tx, "ann", &definition, false).unwrap();
         tx.commit().unwrap();
+        capture::inline::sidecar::save(&conn);
         conn.execute_batch(ORDER).unwrap();
         (path, conn)
     }

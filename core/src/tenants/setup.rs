@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::inspect::{COPY_PAUSE, last_write};
 use crate::capture;
 use crate::capture::declared::{Declarations, Survey};
-use crate::capture::inline::declared;
+use crate::capture::inline::{declared, sidecar};
 use crate::event::Millis;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::claim::{FileClaim, has_frames};
@@ -59,6 +59,7 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
         }
     }
     tx.commit().step("commit the new tables")?;
+    sidecar::save(&conn);
     let wal = claim.wal_identity();
     claim.close(conn, wal, true);
     Ok(Setup::Initialized)

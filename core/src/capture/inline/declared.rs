@@ -11,7 +11,7 @@ use crate::capture::backfill::BackfillKind;
 use crate::capture::declared::{Declarations, Setting, SkippedTable, Survey};
 use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
-use crate::capture::inline::{backfill, capture_of, install, record, sidecar};
+use crate::capture::inline::{backfill, capture_of, install, record};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::{self, CaptureResult, CaptureState, exclusion, identity, split_rejection, table};
@@ -142,7 +142,7 @@ fn check_identity(conn: &Connection, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Adds, changes or removes the capture of one table.
+/// Adds, changes or removes the capture of one table. Call [`super::sidecar::save`] after the commit.
 ///
 /// # Errors
 /// [`StoreError::Refused`] if the table cannot be captured. Nothing is changed
@@ -169,7 +169,6 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     if has_missed || (existing.is_none() && sends_existing_rows()?) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
     }
-    sidecar::save(tx);
     let state = if existing.is_some() { CaptureState::Refreshed } else { CaptureState::Captured };
     Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, state, String::new()))
 }

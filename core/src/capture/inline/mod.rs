@@ -65,24 +65,11 @@ pub struct CaptureGap {
 const STEP: &str = "change what is captured";
 
 /// Captures a table, or changes the options of its capture (`refresh`). Repeating a call refreshes the capture.
+/// Call [`sidecar::save`] after the commit.
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] with the reason, without changing anything.
 pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
-    let result = add_on_trial(tx, actor, options, dry_run)?;
-    if !dry_run {
-        complete_records(tx, actor)?;
-    }
-    Ok(result)
-}
-
-/// Like [`add`], for a transaction that will be rolled back. It leaves the sidecar file alone.
-pub(crate) fn add_on_trial(
-    tx: &Transaction<'_>,
-    actor: &str,
-    options: &CaptureOptions,
-    dry_run: bool,
-) -> Result<CaptureResult> {
     let columns = table::column_names(tx, &options.table)?;
     let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
     let base = match &existing {
@@ -135,6 +122,9 @@ pub(crate) fn add_on_trial(
     for aggregate_type in [&base.aggregate_type, &spec.aggregate_type].into_iter().filter(|_| !dry_run) {
         let unfinished = Exclusion::read(tx, aggregate_type)?.filter(|exclusion| exclusion.remaining.is_some());
         result.excluded = result.excluded.or(unfinished);
+    }
+    if !dry_run {
+        register(tx, actor)?;
     }
     Ok(result)
 }
@@ -299,7 +289,7 @@ pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
 }
 
 /// Removes a capture with its triggers, its record and its saved rows. Unless `forget_versions` is set, the version
-/// counters are kept so that a later capture continues from them.
+/// counters are kept so that a later capture continues from them. Call [`sidecar::save`] after the commit.
 ///
 /// # Errors
 /// Returns [`StoreError::NotFound`] if the table is not captured.
@@ -337,7 +327,6 @@ pub fn remove(
             versions::forget(tx, &spec.aggregate_type)?;
         }
         audit::write(tx, actor, "capture remove", &table, &detail)?;
-        sidecar::save(tx);
     }
     Ok(CaptureResult::new(&table, &spec.aggregate_type, CaptureState::Removed, detail))
 }

@@ -29,6 +29,9 @@ pub fn path(database: &Path) -> PathBuf {
 }
 
 /// Brings the sidecar file up to date. It keeps the captures that the database has lost.
+///
+/// A transaction that adds or removes a capture must have committed first. It may be rolled back and repeated, and the
+/// repetition would take a new capture for a lost one, whose rows have to be sent.
 pub fn save(conn: &Connection) {
     let (Some(database), Ok(recorded)) = (database_path(conn), record::recorded(conn)) else { return };
     let Ok(absent) = absent(conn, &recorded) else { return };

@@ -77,6 +77,7 @@ impl Shop {
 
     fn capture(&self, definition: CaptureOptions) {
         self.maintenance.change(&mut self.open(), |tx| capture::inline::add(tx, "test", &definition, false)).unwrap();
+        capture::inline::sidecar::save(&self.open());
     }
 
     fn prepare(&self, drop_triggers: bool) {

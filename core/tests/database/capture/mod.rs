@@ -81,6 +81,7 @@ impl TestDb {
         let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
         let answer = job(&tx)?;
         tx.commit().unwrap();
+        capture::inline::sidecar::save(&self.conn);
         Ok(answer)
     }
 

@@ -1,8 +1,9 @@
 //! Captures survive test tools that empty or drop tables, and those that a migration creates are registered.
 
+use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::inline::health::{self, CaptureFault};
-use outboxd_core::capture::inline::{backfill, sidecar};
-use outboxd_core::capture::{self, CaptureOptions, DriftState};
+use outboxd_core::capture::inline::{backfill, declared, sidecar};
+use outboxd_core::capture::{self, CaptureOptions, CaptureState, DriftState};
 use outboxd_core::maintenance::{self, InitReport, uninstall};
 use outboxd_core::schema::portable::migration_script;
 use rusqlite::Connection;
@@ -140,6 +141,36 @@ fn unreadable_record_is_reported_with_a_remedy_that_works() {
     file.run("DELETE FROM outboxd_captures");
     file.follow();
     file.assert_captured_as_before();
+}
+
+/// A transaction that yields to the application is rolled back and repeated.
+#[test]
+fn capture_that_was_rolled_back_is_not_taken_for_a_lost_one() {
+    let declarations = Declarations { tables: vec!["users".into()], ..Declarations::default() };
+    for is_declared in [false, true] {
+        let add = |tx: &rusqlite::Transaction<'_>| match is_declared {
+            true => declared::apply(tx, "", &declarations, "users"),
+            false => capture::inline::add(tx, "", &of("users"), false),
+        };
+        let mut file = file(USERS);
+        let tx = file.conn.transaction().unwrap();
+        add(&tx).unwrap();
+        tx.rollback().unwrap();
+        assert_eq!(file.faults(), []);
+        assert_eq!(file.change(add).unwrap().state, CaptureState::Captured);
+        assert_eq!(declared::owed_backfill(&file.conn).unwrap(), None);
+    }
+}
+
+#[test]
+fn lost_capture_outlasts_a_removal_that_was_rolled_back() {
+    let mut file = captured_users();
+    file.wipe();
+    file.init();
+    let tx = file.conn.transaction().unwrap();
+    capture::inline::remove(&tx, "", "users", false, false).unwrap();
+    tx.rollback().unwrap();
+    assert_eq!(file.faults(), [CaptureFault::Lost { table: "users".into() }]);
 }
 
 #[test]

@@ -189,6 +189,7 @@ fn with_capture() -> TenantFile {
     file.write(|tx| {
         capture::inline::add(tx, "ann", &CaptureOptions { table: "t".into(), ..Default::default() }, false)
     });
+    capture::inline::sidecar::save(&file.connect());
     assert_eq!(file.state().tasks, []);
     file
 }
