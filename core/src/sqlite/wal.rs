@@ -248,17 +248,15 @@ mod tests {
         let (_dir, writer, _) = two_connections();
         let path = std::path::PathBuf::from(writer.path().unwrap());
         let ours = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
-        // On a busy disk, a sync in the commit could outlast `MAX_GAP_WAIT`.
-        writer.execute_batch("PRAGMA synchronous = OFF; BEGIN IMMEDIATE; INSERT INTO t VALUES (2)").unwrap();
-        let try_truncate =
-            |is_writing: bool| truncate(&ours, Duration::from_millis(5), Box::new(move || is_writing), || ()).unwrap();
-        assert_eq!(try_truncate(false), TruncateResult::Busy, "without the exemption, the timeout expires");
-        let commits = std::thread::spawn(move || {
+        writer.execute_batch("BEGIN IMMEDIATE; INSERT INTO t VALUES (2)").unwrap();
+        assert_eq!(try_truncate(&ours), TruncateResult::Busy, "without the exemption, the timeout expires");
+        // The commit runs in the busy handler, because another thread may not be scheduled within `MAX_GAP_WAIT`.
+        let is_writing = move || {
             std::thread::sleep(Duration::from_millis(50));
-            writer.execute_batch("COMMIT").unwrap();
-        });
-        assert_eq!(try_truncate(true), TruncateResult::Truncated);
-        commits.join().unwrap();
+            writer.execute_batch("COMMIT").is_ok()
+        };
+        let result = truncate(&ours, Duration::from_millis(5), Box::new(is_writing), || ()).unwrap();
+        assert_eq!(result, TruncateResult::Truncated);
     }
 
     #[test]
