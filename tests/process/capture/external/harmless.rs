@@ -91,11 +91,13 @@ fn prunes_do_not_fail_transactions_that_read_before_they_write() {
     let shop = Shop::start();
     let conn = shop.connect();
     let first_seq = || conn.query_row("SELECT min(seq) FROM outboxd_changes", [], |row| row.get::<_, i64>(0));
-    let mut edits = 0;
+    let mut edits: usize = 0;
     while first_seq().expect("read the log") < 40 {
         conn.execute_batch(EDIT).unwrap_or_else(|error| panic!("edit {edits}: {error}"));
         edits += 1;
         assert!(edits < 1_000, "the log is not pruned\n{}", shop.node.log());
+        // On a busy host, the application would otherwise get a hundred megabytes ahead of the daemon.
+        shop.receiver.wait_for_accepted(edits.saturating_sub(40), TIMEOUT).expect("the earlier edits");
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
     shop.assert_replay_equals_table();

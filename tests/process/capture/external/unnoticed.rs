@@ -26,14 +26,14 @@ impl Shop {
         self.await_problem("capture_write_overdue", true);
     }
 
-    /// Runs `job` while the application updates a note without a pause, or with this one. No update may fail.
-    fn beside_writer(&self, conn: Connection, pause: Duration, job: impl FnOnce() + Send) {
+    /// Runs `job` while the application repeats `sql` with this pause. No statement may fail.
+    fn beside_writer(&self, conn: Connection, sql: &str, pause: Duration, job: impl FnOnce() + Send) {
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let is_done = &is_done;
             scope.spawn(move || {
                 while !is_done.load(Ordering::Relaxed) {
-                    conn.execute("UPDATE notes SET body = hex(randomblob(8))", []).expect("commit");
+                    conn.execute(sql, []).expect("commit");
                     std::thread::sleep(pause);
                 }
             });
@@ -49,7 +49,7 @@ fn application_without_a_busy_timeout_meets_no_lock_of_the_daemon_or_of_a_comman
     let shop = Shop::start();
     let conn = shop.connect();
     conn.execute_batch("PRAGMA synchronous = OFF; UPDATE notes SET body = ''; PRAGMA busy_timeout = 0").expect("write");
-    shop.beside_writer(conn, Duration::from_millis(20), || {
+    shop.beside_writer(conn, "UPDATE notes SET body = hex(randomblob(8))", Duration::from_millis(20), || {
         for command in ["status", "doctor", "capture list", "copy schema app.db", "db uninstall"] {
             shop.node.cli(&Vec::from_iter(command.split(' '))).expect("run command");
         }
@@ -64,7 +64,8 @@ fn events_flow_beside_a_writer_that_never_pauses() {
         let shop = Shop::start_in(journal_mode);
         let conn = shop.connect();
         conn.execute_batch("PRAGMA synchronous = OFF").expect("configure");
-        shop.beside_writer(conn, Duration::ZERO, || {
+        // The events of a single row would be delivered one at a time, each between two batches of the log.
+        shop.beside_writer(conn, "INSERT INTO notes (body) VALUES (hex(randomblob(8)))", Duration::ZERO, || {
             eventually("events", TIMEOUT, || if shop.events().len() > 100 { Ok(()) } else { Err(shop.node.log()) });
         });
     }
