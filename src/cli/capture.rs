@@ -22,6 +22,7 @@ use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
 use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::external::read_only;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::maintenance::direct;
 pub(super) use report::CaptureReport;
@@ -71,6 +72,19 @@ pub(super) fn dispatch(scope: &Scope, command: CaptureCommand) -> Result<Exit, C
             scope.run(LABEL, FileUse::Write, json, |context| change(context, &request, dry_run))
         }
     }
+}
+
+/// Refuses a command that would write the application's file, because no daemon has applied `capture.read_only` yet.
+pub(super) fn require_read_only_applied(context: &Context) -> Result<(), CliError> {
+    // The command reports an outbox that cannot be read.
+    let uses_triggers = || direct::read(context.database(), read_only::uses_triggers).unwrap_or(false);
+    if context.config().capture.read_only && uses_triggers() {
+        let message =
+            "capture.read_only is set, but the capture still uses triggers and a change log; nothing was changed";
+        let fix = format!("stop or restart the daemon, and {}", read_only::removal_advice());
+        return Err(CliError::config(message).fix(fix));
+    }
+    Ok(())
 }
 
 /// Captures one table. A dry run reports the triggers as an SQL script.

@@ -50,6 +50,7 @@ pub(super) struct EraseArgs {
 pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, CliError> {
     let context = Context::load_with(load, Presence::Optional)?.require_file()?.valid()?;
     let context = &maintenance::reject_during_maintenance(context)?;
+    crate::cli::capture::require_read_only_applied(context)?;
     let order = |dry_run| {
         let order = EraseOrder::new(args.aggregates.clone(), args.reason.clone(), args.force, dry_run);
         Ok::<_, CliError>(order.map_err(CliError::usage)?.with_related(args.related))

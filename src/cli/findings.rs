@@ -14,7 +14,7 @@ pub(crate) enum Format {
     Json,
     /// Text with a line for every check.
     All,
-    /// Text in which the checks that have passed are only counted.
+    /// Text in which the checks that have passed are only counted, unless they have advice.
     Problems,
 }
 
@@ -38,7 +38,8 @@ pub(super) fn show(findings: &[Finding], format: Format) -> Result<Exit, CliErro
 }
 
 fn text(findings: &[Finding], format: Format, colours: bool) -> String {
-    let shown = Vec::from_iter(findings.iter().filter(|f| format == Format::All || f.level != Level::Ok));
+    let shown =
+        Vec::from_iter(findings.iter().filter(|f| format == Format::All || f.level != Level::Ok || !f.fix.is_empty()));
     let width = shown.iter().map(|f| f.check.len()).max().unwrap_or(0);
     let mut text = String::new();
     for Finding { check, level, detail, fix } in shown {

@@ -16,6 +16,8 @@ use parking_lot::Mutex;
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
 use crate::cli::{CliError, Exit, render};
+use outboxd_core::capture::external::read_only;
+use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Maintenance;
 use outboxd_core::maintenance::session::Observer;
@@ -29,7 +31,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MaintenanceArgs {
-    /// Remove the capture triggers while COMMAND runs, for statements that fail with them
+    /// Remove the capture triggers while COMMAND runs, for statements that fail with them; for good if the capture is read-only
     #[arg(long)]
     drop_triggers: bool,
     /// Program to run and its arguments, executed without a shell
@@ -126,6 +128,9 @@ impl Steps<'_> {
     }
 
     fn prepare(&self, context: &Context, messages: &Messages<'_>) -> Result<(), StoreError> {
+        if self.drop_triggers && context.config().capture.read_only {
+            direct::write(context.database(), read_only::enable)?;
+        }
         maintenance_of(context).prepare(self.program, self.drop_triggers, messages)?;
         self.prepared.lock().insert(context.database().to_owned());
         Ok(())

@@ -28,6 +28,9 @@ pub(crate) struct RunArgs {
     /// Capture tables and custom events of this file from outside; the outbox is then in --database, by default outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<PathBuf>,
+    /// Find changes by comparison, without triggers, and never write or lock the file of --capture-from
+    #[arg(long)]
+    read_only: bool,
     /// Capture this table, or those that match a pattern with *; can be repeated
     #[arg(long, value_name = "TABLE", value_parser = NonEmptyStringValueParser::new())]
     capture: Vec<String>,
@@ -41,8 +44,9 @@ pub(crate) struct RunArgs {
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let RunArgs { grace, webhook, webhook_secret_file, capture_from, capture, copy, source_column } = args;
-    let load = LoadOptions { webhook, webhook_secret_file, capture_from, capture, copy, source_column, ..load };
+    let RunArgs { grace, webhook, webhook_secret_file, capture_from, read_only, capture, copy, source_column } = args;
+    let load =
+        LoadOptions { webhook, webhook_secret_file, capture_from, read_only, capture, copy, source_column, ..load };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     // The log is read in other directories.
     let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());

@@ -24,7 +24,6 @@ use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::application;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
@@ -131,8 +130,10 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
 /// Counts the changes that wait in the application's file, if that is captured from outside.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
-    let unread = application::read(report.application_path(), |snapshot| report.unread(snapshot))?;
-    Ok(unread.map(|unread| CaptureLog { unread, ..CaptureLog::default() }))
+    report.read_application(|snapshot| {
+        let Some(unread) = report.unread(snapshot)? else { return Ok(None) };
+        Ok(Some(CaptureLog { unread, ..report.unattended(snapshot)?.into() }))
+    })
 }
 
 /// Checks that no maintenance is running on the file, or on all tenants.

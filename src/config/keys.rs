@@ -685,6 +685,10 @@ keys! {
             "The application's database, to capture its tables from outside. It then gets only a change log and short \
              triggers, and database.path is outboxd's own file, which is created if it is missing. If empty, the \
              captured tables are in database.path.";
+        read_only: bool, Bool, "false", Restart,
+            "Find the changes in capture.database by comparing its tables after each write, without triggers. The file \
+             is neither written nor locked. Changes to a row between two comparisons merge into one event, and there \
+             are no old values and no custom events.";
         tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "The tables to capture, including those that appear later. In a pattern, * matches any text. Taking a table \
              out of the list removes its triggers. Captures made with `outboxd capture add` are left alone.";

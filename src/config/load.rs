@@ -42,6 +42,8 @@ pub struct LoadOptions {
     pub source_column: Option<String>,
     /// `--capture-from`: the value of `capture.database`.
     pub capture_from: Option<PathBuf>,
+    /// `--read-only`: sets `capture.read_only`.
+    pub read_only: bool,
     /// `--capture`: the value of `capture.tables`, unless it is empty.
     pub capture: Vec<String>,
     /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.

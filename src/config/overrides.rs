@@ -104,6 +104,9 @@ impl ConfigParser {
                 ),
             }
         }
+        if options.read_only {
+            self.read_key(&ValueSource::Argument("--read-only"), key("capture.read_only"), 0, &string("true"));
+        }
         if !options.capture.is_empty() {
             self.read_key(&ValueSource::Argument("--capture"), key("capture.tables"), 0, &list(&options.capture));
         }

@@ -12,6 +12,7 @@ use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
 use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
+use outboxd_core::capture::Image;
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 use outboxd_core::suggest;
 use outboxd_core::webhook::batch::BatchFormat;
@@ -126,6 +127,7 @@ fn errors(config: &Config) -> Vec<Violation> {
         violations.push((&["relay.subject", "stream.subjects", "relay.enabled", "source"], message));
     }
     tenant_errors(config, &mut violations);
+    read_only_errors(config, &mut violations);
     violations
         .extend(capture_error(config).map(|message| (&["capture.database", "database.path"][..], message.into())));
     let is_public = validate::address(&http.listen).ok().flatten().is_some_and(|address| !address.ip().is_loopback());
@@ -163,6 +165,29 @@ fn capture_error(config: &Config) -> Option<&'static str> {
         "capture.database and database.path are the same file; set database.path to a file for outboxd alone, or remove \
          capture.database to keep the outbox in the application's",
     )
+}
+
+fn read_only_errors(Config { capture, .. }: &Config, violations: &mut Vec<Violation>) {
+    if !capture.read_only {
+        return;
+    }
+    if capture.database.is_none() {
+        let message = "capture.read_only needs the application's file; set capture.database or pass --capture-from";
+        violations.push((&["capture.read_only", "capture.database"], message.into()));
+    }
+    if !capture.verify {
+        let message = "capture.verify = false would leave capture.read_only without events, because it finds all \
+             changes by comparison; remove one of them";
+        violations.push((&["capture.verify", "capture.read_only"], message.into()));
+    }
+    for table in capture.table.iter().filter(|table| table.image == Image::Both) {
+        let message = format!(
+            "image = \"both\" for the table {} needs triggers, because capture.read_only knows no old values; remove \
+             one of them",
+            table.name
+        );
+        violations.push((&["capture.read_only"], message));
+    }
 }
 
 fn tenant_errors(config: &Config, violations: &mut Vec<Violation>) {

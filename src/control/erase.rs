@@ -248,6 +248,8 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         let logged = logged.inspect_err(|error| self.report.fail(Failure::ChangeLog(chain(error)))).ok()??;
         let unread = logged.unread.iter().map(|(aggregate, rows)| ((aggregate.clone(), Undelivered::Change), *rows));
         inventory.undelivered.extend(unread);
+        let deleted = logged.deleted.iter().map(|aggregate| ((aggregate.clone(), Undelivered::Deletion), 1));
+        inventory.undelivered.extend(deleted);
         Some(logged)
     }
 

@@ -10,6 +10,7 @@ mod diagnosis;
 mod disks;
 mod facts;
 mod kind;
+mod read_only;
 #[cfg(test)]
 mod tests;
 

@@ -24,17 +24,19 @@ use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::CaptureLog;
+use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::read_only::Unattended;
 use outboxd_core::capture::external::reader::{LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind};
 use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::lock_file;
+use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
-use outboxd_core::{capture, suggest};
 
-/// How long the daemon's start waits for the triggers, so that the first changes after it have events.
+/// How long the daemon's start waits for the triggers or a read-only baseline, so that the first changes after it have events.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stop that takes longer than this is logged.
@@ -64,7 +66,12 @@ pub(super) struct LogCapture {
 /// Returns the reader's settings, if another file is captured.
 pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
-    Some(ReaderSettings { barrier: config.relay.barrier, verify: config.capture.verify, ..settings })
+    Some(ReaderSettings {
+        barrier: config.relay.barrier,
+        verify: config.capture.verify,
+        read_only: config.capture.read_only,
+        ..settings
+    })
 }
 
 /// Refuses `--capture-from` without a table, unless the file has custom events to deliver. A forgotten `--capture` would
@@ -72,6 +79,9 @@ pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings>
 pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), String> {
     let is_bare = load.capture_from.is_some() && config.capture.declarations().is_empty();
     let Some(application) = config.capture.database.as_ref().filter(|_| is_bare) else { return Ok(()) };
+    if config.capture.read_only {
+        return Err("no table is declared; add --capture TABLE, or --capture '*' for all".into());
+    }
     // The daemon creates an outbox that is missing, and reports one that it cannot open.
     let outbox = direct::open(&config.database.path).ok();
     report::require_only_emit_table(application, outbox.as_ref()).map_err(|error| chain(&error))
@@ -100,11 +110,12 @@ impl LogCapture {
         is_leader: watch::Receiver<bool>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(settings) = settings(config, context.store.path()) else {
-            if let Some(path) = context.store.read(capture::application_path).await? {
+            if let Captures::External(report) = context.store.read(Captures::read).await? {
+                let growth = if report.is_read_only() { "" } else { ", whose change log grows" };
                 let problem = format!(
-                    "this database captures {}, whose change log grows, but capture.database is not set; set it or pass \
+                    "this database captures {}{growth}, but capture.database is not set; set it or pass \
                      --capture-from, or stop the daemon and run `{}`",
-                    path.display(),
+                    report.application_path().display(),
                     suggest!(DbUninstall)
                 );
                 tracing::error!("{problem}");
@@ -139,6 +150,7 @@ impl LogCapture {
             opens,
             reader: None,
             overdue_write: None,
+            unattended: Unattended::default(),
             failing_since: None,
             problem: String::new(),
             served: None,
@@ -187,6 +199,8 @@ struct Worker {
     heartbeat: Heartbeat,
     /// The overdue write that has been logged.
     overdue_write: Option<OverdueWrite>,
+    /// What has been logged as unattended.
+    unattended: Unattended,
     failing_since: Option<Instant>,
     /// The problem that is being reported.
     problem: String,
@@ -315,7 +329,9 @@ impl Worker {
             tracing::warn!(database = %path.display(), why = overdue_write, "not writing to the application's file");
         }
         self.overdue_write = found.overdue_write;
-        let is_started = !problem.is_empty() || found.is_planned;
+        notices::log_unattended(found.unattended, self.unattended, &path);
+        self.unattended = found.unattended;
+        let is_started = !problem.is_empty() || found.is_planned && !found.lacks_baseline;
         let blocks_application = found.overdue_write.is_some_and(|write| write.kind == WriteKind::Unblock);
         let log = CaptureLog {
             problem: if blocks_application { overdue_write.clone() } else { problem.clone() },
@@ -323,6 +339,8 @@ impl Worker {
             is_stranded: found.has_pending_outbox && !self.is_served(&path),
             is_locked_out: found.is_locked_out,
             overdue_write,
+            delay_ms: found.delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+            ..CaptureLog::from(found.unattended)
         };
         self.context.shared_status.update(|status| status.capture_log = Some(log));
         self.started.send_if_modified(|started| is_started && !std::mem::replace(started, true));

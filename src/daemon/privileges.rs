@@ -36,6 +36,7 @@ pub(super) struct DaemonUser {
 impl DaemonUser {
     /// Switches to the owner of the database, if the process is root and the owner is not. For a pattern, that is
     /// the owner of the directory that holds the tenants, and with `capture.database` that of the application's file.
+    /// A read-only capture can run as any user, so it stays with the owner of an existing outbox.
     ///
     /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
     /// over other users' files either.
@@ -48,7 +49,11 @@ impl DaemonUser {
         }
         // A missing database is reported when it is opened.
         let pattern = config.tenant_pattern();
-        let database = config.capture.database.as_ref().filter(|path| path.exists()).unwrap_or(&config.database.path);
+        let has_own_user = config.capture.read_only && config.database.path.exists();
+        let database = match &config.capture.database {
+            Some(application) if application.exists() && !has_own_user => application,
+            _ => &config.database.path,
+        };
         let owned = pattern.as_ref().map_or(&**database, TenantPattern::root);
         let owner = std::fs::metadata(owned).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };

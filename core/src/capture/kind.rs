@@ -54,7 +54,7 @@ impl Captures {
     pub fn backfill_size(&self, outbox: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
         match self {
             Self::Inline => inline::backfill::remaining(outbox, table, kind),
-            Self::External(report) => report.backfill_size(table, kind),
+            Self::External(report) => report.backfill_size(outbox, table, kind),
         }
     }
 

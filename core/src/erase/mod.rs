@@ -95,6 +95,8 @@ pub enum Undelivered {
     InboundDeletion,
     /// A row of the change log that has no event yet.
     Change,
+    /// A deleted row that a read-only capture has not noticed yet.
+    Deletion,
     /// A row of the emit table that has no event yet.
     Emitted,
     /// A message that this durable consumer has not acknowledged.

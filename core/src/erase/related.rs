@@ -8,7 +8,6 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::FIND;
-use crate::capture::external::application;
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures};
 use crate::event::AggregateKey;
@@ -97,9 +96,11 @@ pub type Parents = BTreeMap<AggregateKey, Option<i64>>;
 
 impl References {
     pub fn read(outbox: &Connection, parents: &Parents) -> Result<Self> {
-        match capture::application_path(outbox)?.filter(|path| path.exists()) {
-            Some(path) => application::read(&path, |source| Self::read_from(source, outbox, parents)),
-            None => Self::read_from(outbox, outbox, parents),
+        match Captures::read(outbox)? {
+            Captures::External(report) if report.application_path().exists() => {
+                report.read_application(|source| Self::read_from(source, outbox, parents))
+            }
+            Captures::External(_) | Captures::Inline => Self::read_from(outbox, outbox, parents),
         }
     }
 

@@ -6,11 +6,15 @@
 //! `finish` can be interrupted at any point and repeated.
 
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::{application, prune, report};
+use crate::capture::external::job::Job;
+use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
+use crate::capture::external::store::Cursor;
+use crate::capture::external::{application, prune, read_only, report};
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::{self, baseline};
 use crate::capture::inline::sidecar;
@@ -78,7 +82,7 @@ impl Maintenance {
             if drop_triggers { capture::inline::drop_triggers(tx, &self.actor) } else { Ok(()) }
         })?;
         if drop_triggers {
-            drop_external_triggers(&conn)?;
+            self.drop_external_triggers(&mut conn, observer)?;
         }
         // The command may copy or replace the file, so this applies even if checkpoints are off. SQLite skips it while
         // a replicator is attached.
@@ -120,6 +124,40 @@ impl Maintenance {
         self.change(&mut conn, |tx| audit::write(tx, &self.actor, "maintenance", "database", "finished"))?;
         claim.delete()?;
         report_gaps(&conn, observer)
+    }
+
+    /// Drops the triggers in the file that this outbox captures from, if there is one. A read-only capture does not create
+    /// them again, so its log goes too.
+    fn drop_external_triggers(&self, own: &mut Connection, observer: &dyn Observer) -> Result<()> {
+        let Captures::External(report) = Captures::read(own)? else { return Ok(()) };
+        let path = report.application_path();
+        if !report.is_read_only() {
+            let Some(mut writer) = prune::writer_if_owned(own, path)? else { return Ok(()) };
+            return writer.write(report::drop_triggers);
+        }
+        if !report.has_unattended_triggers()? {
+            return Ok(());
+        }
+        self.read_rest_of_log(own, observer)?;
+        read_only::remove_triggers(own, path)?;
+        observer.info(&format!("removed the triggers and the change log from {}", path.display()));
+        Ok(())
+    }
+
+    /// Runs the reader of a read-only capture until it has left the log, unless a daemon has done that.
+    fn read_rest_of_log(&self, own: &mut Connection, observer: &dyn Observer) -> Result<()> {
+        let Some(settings) = ReaderSettings::stored(own, &self.database)? else { return Ok(()) };
+        let mut reader = LogReader::new(settings, maintenance::direct::open(&self.database)?);
+        while Cursor::read(own)?.follows_log() {
+            observer.check()?;
+            let mut write = |job: Job| self.change(own, |tx| job.run(tx));
+            let clock = crate::sqlite::orphaned_wal::system_time();
+            match reader.step(&mut write, false, Instant::now(), clock)? {
+                Next::Now => {}
+                Next::After(pause) | Next::Change(pause) => std::thread::sleep(pause),
+            }
+        }
+        Ok(())
     }
 
     /// Opens the database, and converts it back to WAL mode if necessary.
@@ -183,13 +221,6 @@ fn report_gaps(conn: &Connection, observer: &dyn Observer) -> Result<()> {
         ));
     }
     Ok(())
-}
-
-/// Drops the triggers in the file that this outbox captures from, if there is one.
-fn drop_external_triggers(own: &Connection) -> Result<()> {
-    let Captures::External(report) = Captures::read(own)? else { return Ok(()) };
-    let Some(mut writer) = prune::writer_if_owned(own, report.application_path())? else { return Ok(()) };
-    writer.write(report::drop_triggers)
 }
 
 #[cfg(test)]

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use crate::capture::Captures;
-use crate::capture::external::{LOG_TABLE, application, prune, report};
+use crate::capture::external::{LOG_TABLE, application, prune, read_only, report};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, emit_table, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::writer::GuestWriter;
-use crate::sqlite::guest::{Attempt, GuestReader, Obstacle, Snapshot};
+use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::suggest;
@@ -50,7 +50,9 @@ const FILE: &str = "file";
 pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPlan> {
     const STEP: &str = "remove outboxd's schema objects";
     // The ordinary connection reports a file that cannot be read.
-    if let Ok(Some(plan)) = application::read(path, |snapshot| plan_log_only(snapshot, path, force)) {
+    if let Ok(Some(plan)) =
+        application::read(path, Locking::AsLastResort, |snapshot| plan_log_only(snapshot, path, force))
+    {
         return uninstall_log(plan, path, execute);
     }
     let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
@@ -113,6 +115,14 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
     }
     let Captures::External(report) = Captures::read(conn)? else { return Ok(None) };
     let path = report.application_path();
+    if report.is_read_only() {
+        // A file that cannot be read is no reason to keep the outbox.
+        if report.has_unattended_triggers().unwrap_or(false) {
+            let advice = read_only::removal_advice();
+            plan.blockers.push(format!("{} still has triggers and a change log; {advice}", path.display()));
+        }
+        return Ok(None);
+    }
     let elsewhere = suggest!(DbUninstall, "--database", "FILE");
     if path.try_exists().is_ok_and(|exists| !exists) {
         let path = path.display();
@@ -129,7 +139,7 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
         }
         Ok(Some((report::objects(snapshot)?, keep_emit_table(snapshot, path)?, report.unread(snapshot)?)))
     };
-    let Some((objects, emit_table, unread)) = application::read(path, describe)? else {
+    let Some((objects, emit_table, unread)) = report.read_application(describe)? else {
         plan.keeps.push(format!(
             "the triggers in {}: they belong to another outbox; for a copy of that file, run `{elsewhere}`",
             path.display()

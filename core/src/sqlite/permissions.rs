@@ -91,6 +91,14 @@ pub(crate) fn diagnose_permissions(database: &Path) -> Option<String> {
     })
 }
 
+/// Like [`diagnose_permissions`], for a process that only reads the database.
+pub(crate) fn diagnose_reading(database: &Path) -> Option<String> {
+    let database = &database.canonicalize().or_else(|_| std::path::absolute(database)).ok()?;
+    let sidecars = ["-wal", "-journal"].map(|suffix| sidecar(database, suffix));
+    explain_denial(database, Access::READ_OK, "read it", None)
+        .or_else(|| sidecars.iter().find_map(|file| explain_denial(file, Access::READ_OK, "read it", Some(database))))
+}
+
 /// Explains why this process must not open another user's database: the -wal and -shm files that it creates would make
 /// that user's writes fail. Returns `None` if they would not.
 pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
@@ -144,6 +152,9 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
                 }
                 None if mode == 0 => {
                     "if systemd hides it, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
+                }
+                None if required == Access::READ_OK => {
+                    format!("run outboxd as {owner}, or in the group {group} after `chmod g+r {shown}`")
                 }
                 None if required == Access::EXEC_OK => format!("allow access with `chmod a+x {shown}`"),
                 None => format!(

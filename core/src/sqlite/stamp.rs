@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use crate::sqlite::connection::{FileIdentity, sidecar};
+use crate::sqlite::connection::{FileIdentity, parent_dir, sidecar};
 
 /// The granularity of timestamps that have a fraction. The kernel takes them from a clock that ticks every 1 to 10 ms.
 pub(crate) const FINE_GRANULARITY: Duration = Duration::from_millis(20);
@@ -56,9 +56,12 @@ impl Timestamp {
 
     /// Returns whether a write at or after `time` gets another timestamp. One in the future is as good as an old one.
     fn differs_from_writes_at(self, time: SystemTime) -> bool {
-        let granularity = if self.0 % Self::SECOND == 0 { COARSE_GRANULARITY } else { FINE_GRANULARITY };
         let time = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        time.abs_diff(u128::try_from(self.0).unwrap_or(0)) > granularity.as_nanos()
+        time.abs_diff(u128::try_from(self.0).unwrap_or(0)) > self.granularity().as_nanos()
+    }
+
+    fn granularity(self) -> Duration {
+        if self.0 % Self::SECOND == 0 { COARSE_GRANULARITY } else { FINE_GRANULARITY }
     }
 }
 
@@ -91,6 +94,19 @@ impl FileStamp {
     pub(crate) fn has_writes_since(&self, earlier: &Self) -> bool {
         let has_wal_writes = self.wal.is_some() && self.wal != earlier.wal;
         has_wal_writes || self.database != earlier.database || self.changed != earlier.changed
+    }
+
+    /// Returns for how long after a write another one can leave the stamp unchanged.
+    pub(crate) fn granularity(&self) -> Duration {
+        self.changed.granularity()
+    }
+
+    /// Returns whether the database was changed while it had no WAL, which SQLite never does in WAL mode. SQLite deletes a
+    /// WAL after its last checkpoint, and the directory is then at least as new as the database.
+    pub(crate) fn was_changed_without_wal(&self, path: &Path) -> bool {
+        let Ok(path) = path.canonicalize() else { return false };
+        let is_older = |directory: Metadata| Contents::new(&directory).modified.0 < self.changed.0;
+        !sidecar(&path, "-wal").exists() && parent_dir(&path).metadata().is_ok_and(is_older)
     }
 
     /// Returns whether every later write changes the stamp. `read_at` is the time just before the stamp was read.

@@ -32,6 +32,7 @@ pub(super) fn backfill(
     kind: BackfillKind,
     progress: &Progress,
 ) -> Result<(), CliError> {
+    super::require_read_only_applied(context)?;
     let database = context.database();
     direct::write(database, |tx| report::request_backfill(tx, &context::actor(), table, kind))?;
     let rows = |conn: &Connection| match Captures::read(conn)? {

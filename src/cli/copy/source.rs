@@ -16,7 +16,7 @@ use outboxd_core::outbox::reconcile;
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::FileIdentity;
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::{GuestReader, Snapshot};
+use outboxd_core::sqlite::guest::{GuestReader, Locking, Snapshot};
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
@@ -45,12 +45,12 @@ pub(super) fn outbox_path(source: &Path) -> PathBuf {
         let of_backup = || beside(source, &external::recorded_outbox(snapshot).ok()??);
         Ok(external::outbox_path(snapshot)?.or_else(of_backup))
     };
-    application::read(source, find).ok().flatten().unwrap_or_else(|| source.into())
+    application::read(source, Locking::Never, find).ok().flatten().unwrap_or_else(|| source.into())
 }
 
 /// Returns whether an outbox is a backup, which no command for the source must name.
 pub(super) fn is_backup(outbox: &Path) -> bool {
-    let is_marked = || application::read(outbox, |snapshot| reconcile::is_marked(snapshot));
+    let is_marked = || application::read(outbox, Locking::AsLastResort, |snapshot| reconcile::is_marked(snapshot));
     !lock_file::has_relay(outbox) && is_marked().unwrap_or(false)
 }
 
@@ -61,9 +61,11 @@ fn beside(backup: &Path, original: &Path) -> Option<PathBuf> {
     is_backup.then_some(path)
 }
 
-/// Returns the file with the tables of `outbox`, given the path that it has recorded.
-fn application_path(outbox: &Path, recorded: PathBuf) -> Result<PathBuf, CliError> {
-    let is_original = FileIdentity::from_path(&outbox_path(&recorded)) == FileIdentity::from_path(outbox);
+/// Returns the file with the tables of `outbox`.
+fn application_path(outbox: &Path, report: &external::Report) -> Result<PathBuf, CliError> {
+    let recorded = report.application_path().to_owned();
+    let original = report.read_only_outbox().map_or_else(|| outbox_path(&recorded), PathBuf::from);
+    let is_original = FileIdentity::from_path(&original) == FileIdentity::from_path(outbox);
     match beside(outbox, &recorded) {
         Some(backup) if !is_original => Ok(backup),
         _ if recorded.exists() => Ok(recorded),
@@ -91,16 +93,21 @@ impl SourceFiles {
         let is_plain = |snapshot: &Snapshot<'_>| {
             Ok(matches!(schema::require_current(snapshot, &path), Err(StoreError::NoTables { .. })))
         };
-        if tenant.is_none() && application::read(&path, is_plain).unwrap_or(false) {
+        if tenant.is_none() && application::read(&path, Locking::Never, is_plain).unwrap_or(false) {
             let capture = suggest!(Run, "--capture-from", path.display(), "--capture", "TABLE");
             return Err(CliError::unavailable(format!("no table of {} is captured yet", path.display())).fix(format!(
-                "start `{}`, and try again once it runs",
+                "start `{}`, and try again once it runs; for a read-only capture, pass its outbox as SOURCE",
                 Arc::new(Target::default()).enter(|| capture.to_string())
             )));
         }
         let outbox = open(&path, "pass the file that has the captured tables, or their outbox, as SOURCE")?;
-        let application = capture::application_path(&outbox)?.map(|recorded| application_path(&path, recorded));
-        let application = application.transpose()?.map(|path| RefCell::new(GuestReader::new(&path)));
+        let application = match capture::Captures::read(&outbox)? {
+            capture::Captures::Inline => None,
+            capture::Captures::External(report) => {
+                let file = application_path(&path, &report)?;
+                Some(RefCell::new(GuestReader::with_locking(&file, report.locking())))
+            }
+        };
         let source = identity::source(&outbox)?;
         let name = tenant.map(String::from).or(identity::tenant(&outbox)?).unwrap_or_else(|| source.clone());
         Ok(Self { outbox, application, identity: SourceIdentity { source, name } })

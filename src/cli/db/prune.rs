@@ -23,6 +23,7 @@ struct PrunedTable {
 
 /// Removes the expired rows. After each transaction it sleeps at least as long as it held the lock.
 pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> {
+    crate::cli::capture::require_read_only_applied(context)?;
     let now = context::now();
     let mut before = Vec::new();
     for (class, kept) in daemon::retention_policy(context.config()) {

@@ -36,6 +36,7 @@ struct OwedEvents {
 }
 
 pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uninstalled, CliError> {
+    crate::cli::capture::require_read_only_applied(context)?;
     let _lock = yes.then(|| super::exclude_daemon(context)).transpose()?;
     let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, has_successor, done } =
         uninstall::uninstall(context.database(), yes, force)?;

@@ -49,6 +49,9 @@ pub(super) struct DevArgs {
     /// Capture the tables of this file from outside; the outbox is then in --database, by default outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<std::path::PathBuf>,
+    /// Find changes by comparison, without triggers, and never write or lock the file of --capture-from
+    #[arg(long)]
+    read_only: bool,
     /// Post events to this URL instead of starting a nats-server
     #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
     webhook: Option<String>,
@@ -57,8 +60,13 @@ pub(super) struct DevArgs {
 /// Runs `dev` until it is interrupted or its output is closed.
 pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     // Nothing can connect to port 0, which stands in until the server has started.
-    let mut load =
-        LoadOptions { webhook: args.webhook, capture_from: args.capture_from, private_broker: Some(0), ..load };
+    let mut load = LoadOptions {
+        webhook: args.webhook,
+        capture_from: args.capture_from,
+        read_only: args.read_only,
+        private_broker: Some(0),
+        ..load
+    };
     let mut tables = args.capture;
     // The tables of another file are declared. Those of the outbox's own get a capture that outlasts this command.
     let is_external = Context::load_quietly(&load)

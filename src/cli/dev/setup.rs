@@ -13,6 +13,7 @@ use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::external;
 use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
+use outboxd_core::sqlite::guest::Locking;
 use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggest;
 
@@ -21,7 +22,8 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
     let database = context.database();
     let shown = shell_path(database);
     let application = context.config().capture.database.as_deref();
-    application.map(|path| external::application::read(path, |_| Ok(()))).transpose()?;
+    let locking = Locking::of_capture(context.config().capture.read_only);
+    application.map(|path| external::application::read(path, locking, |_| Ok(()))).transpose()?;
     if database.try_exists().is_ok_and(|exists| !exists) {
         if application.is_some() {
             return Ok(Survey::default());
@@ -94,7 +96,8 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     if let Some(application) = &config.capture.database {
         let from = shell_path(application);
         let into = shell_path(database);
-        print(|out| out.line(format!("{from}: gets a change log and triggers; the outbox is in {into}")))?;
+        let effect = if config.capture.read_only { "is only read" } else { "gets a change log and triggers" };
+        print(|out| out.line(format!("{from}: {effect}; the outbox is in {into}")))?;
         return Ok(additions);
     }
     if done.created_tables {

@@ -10,33 +10,34 @@ use outboxd_core::capture::external::report;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::reports::statistics::{ApplicationFile, Disk};
 use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::GuestReader;
+use outboxd_core::sqlite::guest::{GuestReader, Locking};
 use outboxd_core::sqlite::journal::Journal;
 
 const INTEGRITY: &str = "application integrity";
 
-pub(super) fn check(file: &ApplicationFile) -> Vec<Finding> {
+pub(super) fn check(file: &ApplicationFile, locking: Locking) -> Vec<Finding> {
     // The check of the change log reports a file that cannot be read.
-    let mut found = check_contents(Path::new(&file.path)).unwrap_or_default();
+    let mut found = check_contents(Path::new(&file.path), locking).unwrap_or_default();
     if !file.shares_disk {
         found.extend(describe_disk(file));
     }
     found
 }
 
-fn check_contents(path: &Path) -> Result<Vec<Finding>, StoreError> {
-    let mut reader = GuestReader::new(path);
+fn check_contents(path: &Path, locking: Locking) -> Result<Vec<Finding>, StoreError> {
+    let mut reader = GuestReader::with_locking(path, locking);
     let journal = reader.read(|snapshot| Ok(snapshot.journal))?;
     let integrity = match Integrity::of(&mut reader) {
         Ok(integrity) => describe_integrity(path, integrity, inspection::TIME_LIMIT),
         Err(error) => Finding::warn(INTEGRITY, report::describe_failure(&error, path), "run doctor again"),
     };
-    Ok(vec![describe_journal(journal), integrity])
+    Ok(vec![describe_journal(journal, locking), integrity])
 }
 
-fn describe_journal(journal: Journal) -> Finding {
+fn describe_journal(journal: Journal, locking: Locking) -> Finding {
     let detail = match journal {
         Journal::Wal => "wal",
+        Journal::Rollback if locking == Locking::Never => "rollback journal",
         Journal::Rollback => {
             "rollback journal: the daemon's rare writes also block readers, so the application needs a busy timeout"
         }

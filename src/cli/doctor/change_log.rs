@@ -8,7 +8,6 @@ use crate::control::status::Status;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::application;
 use outboxd_core::capture::external::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
@@ -27,7 +26,7 @@ pub(super) struct LogReading {
 pub(super) fn read(database: &Path) -> Option<LogReading> {
     let Ok(Captures::External(report)) = direct::read(database, Captures::read) else { return None };
     let path = report.application_path();
-    let log = match application::read(path, |snapshot| read_application(&report, snapshot)) {
+    let log = match report.read_application(|snapshot| read_application(&report, snapshot)) {
         Ok(reading) => return Some(reading),
         Err(StoreError::Busy(_)) => CaptureLog { is_locked_out: true, ..CaptureLog::default() },
         Err(error) => CaptureLog { problem: report::describe_failure(&error, path), ..CaptureLog::default() },
@@ -41,6 +40,8 @@ impl LogReading {
     pub(super) fn add_to(&self, status: &mut Status) {
         let log = status.capture.log.get_or_insert_default();
         log.unread = log.unread.max(self.log.unread);
+        log.has_unused_triggers |= self.log.has_unused_triggers;
+        log.has_ignored_events |= self.log.has_ignored_events;
         log.is_stranded |= self.log.is_stranded;
         if !self.log.problem.is_empty() {
             log.problem.clone_from(&self.log.problem);
@@ -51,22 +52,24 @@ impl LogReading {
 fn read_application(report: &Report, conn: &Connection) -> Result<LogReading, StoreError> {
     let path = report.application_path();
     let unread = report.unread(conn)?;
-    let mut findings = vec![describe(path, unread, &report.outdated(conn)?)];
-    for tool in migration_tools::find_for_log(conn)? {
+    let mut findings = vec![describe(report, unread, &report.outdated(conn)?)];
+    let tools = if report.is_read_only() { Vec::new() } else { migration_tools::find_for_log(conn)? };
+    for tool in tools {
         findings.push(Finding::ok("migration tool", format!("not checked; {tool}")));
     }
     let is_stranded = report::has_pending_events(conn) && !lock_file::has_relay(path);
-    let log = CaptureLog { unread: unread.unwrap_or(0), is_stranded, ..CaptureLog::default() };
+    let log = CaptureLog { unread: unread.unwrap_or(0), is_stranded, ..report.unattended(conn)?.into() };
     Ok(LogReading { log, findings })
 }
 
 /// `unread` is `None` if the log has a gap.
-fn describe(path: &Path, unread: Option<u64>, outdated: &[String]) -> Finding {
+fn describe(report: &Report, unread: Option<u64>, outdated: &[String]) -> Finding {
     let state = match unread {
+        _ if report.is_read_only() => "none is needed, because the capture is read-only".into(),
         Some(rows) => count(rows, "unread row"),
         None => "it has a gap, so the daemon compares the tables".into(),
     };
-    let mut detail = format!("{}: {state}", path.display());
+    let mut detail = format!("{}: {state}", report.application_path().display());
     if !outdated.is_empty() {
         detail += &format!("; the daemon has yet to follow {}", abridged(outdated));
     }

@@ -8,9 +8,8 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::telemetry::humanize::count;
-use outboxd_core::capture;
+use outboxd_core::capture::Captures;
 use outboxd_core::capture::connection_cost::ConnectionCost;
-use outboxd_core::capture::external::application;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema::frameworks::{self, Framework};
@@ -19,11 +18,15 @@ use outboxd_core::sqlite::error::StoreError;
 /// A higher cost matters to a program that connects for each request.
 const NOTICEABLE: Duration = Duration::from_millis(2);
 
+const REMEDY: &str = "if the application has to connect for each request, capture its file from outside and without \
+    triggers: set capture.read_only = true, or pass --read-only";
+
 /// Returns nothing without captures, or if the file cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Option<Finding> {
-    let measure_captured_file = |own: &Connection| match capture::application_path(own)? {
-        Some(path) => application::read(&path, |snapshot| measure(snapshot)),
-        None => measure(own),
+    let measure_captured_file = |own: &Connection| match Captures::read(own)? {
+        Captures::External(report) if report.is_read_only() => Ok(None),
+        Captures::External(report) => report.read_application(|snapshot| measure(snapshot)),
+        Captures::Inline => measure(own),
     };
     direct::read(database, measure_captured_file).unwrap_or_default()
 }
@@ -36,12 +39,14 @@ fn describe(cost: ConnectionCost, frameworks: &[Framework]) -> Finding {
     let tables = if cost.tables == 0 { "outboxd_emit".into() } else { count(cost.tables, "captured table") };
     let millis = cost.time.as_secs_f64() * 1000.0;
     let mut detail = format!("the triggers of {tables} add {millis:.1} ms to each new connection");
+    let mut fix = String::new();
     if cost.time > NOTICEABLE {
+        fix = REMEDY.into();
         for Framework { name, keep_open, .. } in frameworks {
             detail += &format!("; to keep the connections of {name} open: {keep_open}");
         }
     }
-    Finding::ok("connection cost", detail)
+    Finding { fix, ..Finding::ok("connection cost", detail) }
 }
 
 #[cfg(test)]
@@ -55,5 +60,8 @@ mod tests {
             |micros| describe(ConnectionCost { tables: 3, time: Duration::from_micros(micros) }, &general).detail;
         assert_eq!(detail(2_000), "the triggers of 3 captured tables add 2.0 ms to each new connection");
         assert!(detail(2_100).contains("PDO::ATTR_PERSISTENT"));
+        let fix = |micros| describe(ConnectionCost { tables: 3, time: Duration::from_micros(micros) }, &general).fix;
+        assert_eq!(fix(2_000), "");
+        assert!(fix(2_100).contains("capture.read_only"));
     }
 }

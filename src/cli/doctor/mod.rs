@@ -35,10 +35,12 @@ use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
 use crate::control::orphaned_wals;
 use crate::control::problems::{self, Diagnosis};
 use crate::control::status::Status;
+use outboxd_core::capture::external::read_only;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::guest::Locking;
 use outboxd_core::suggest;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
@@ -113,7 +115,10 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     let change_log = change_log::read(context.database());
     found.extend(change_log.iter().flat_map(|reading| reading.findings.clone()));
     found.extend(captures::check(context.database()));
-    found.extend(diagnostics.iter().flat_map(|diagnostics| &diagnostics.application).flat_map(application_file::check));
+    if let Some(file) = diagnostics.as_ref().and_then(|diagnostics| diagnostics.application.as_ref()) {
+        let uses_triggers = direct::read(context.database(), read_only::uses_triggers).unwrap_or(false);
+        found.extend(application_file::check(file, Locking::of_capture(!uses_triggers)));
+    }
     found.extend(connection_cost::check(context.database()));
     let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
     found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));

@@ -16,6 +16,9 @@ use outboxd_core::suggest;
 /// The most tables that are described one by one, among those that are skipped or have withheld columns.
 const TABLES_SHOWN: usize = 5;
 
+/// The delay of a read-only capture at which the remedy is shown.
+const LONG_DELAY_SECONDS: f64 = 5.0;
+
 /// A label and its text.
 type Line = (&'static str, String);
 
@@ -25,8 +28,17 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
     if let Some(external) = external {
         let tables = format!("{} of {}", count(external.tables, "table"), external.database);
         let log = log.as_ref().filter(|log| log.problem.is_empty());
-        let unread = log.map(|log| format!("{} in the change log", count(log.unread, "unread row")));
-        lines.push(("capture", join(&[&tables, &unread.unwrap_or_default()])));
+        let delay = log.and_then(CaptureLog::delay_seconds);
+        let state = match (delay, log) {
+            (Some(seconds), _) => format!("read-only, delay {}", duration(seconds)),
+            _ if external.is_read_only => "read-only".into(),
+            (None, Some(log)) => format!("{} in the change log", count(log.unread, "unread row")),
+            (None, None) => String::new(),
+        };
+        lines.push(("capture", join(&[&tables, &state])));
+        if delay.is_some_and(|seconds| seconds >= LONG_DELAY_SECONDS) {
+            lines.push(("note", format!("for a shorter delay, {}", CaptureLog::DELAY_REMEDY)));
+        }
         if log.is_some_and(|log| log.is_locked_out) {
             lines.push(("note", CaptureLog::LOCKED_OUT.into()));
         }

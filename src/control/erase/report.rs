@@ -78,6 +78,7 @@ impl Erasure {
                 }
                 Undelivered::InboundDeletion => count(*number, "unprocessed inbound deletion"),
                 Undelivered::Change => format!("{} in the change log", count(*number, "unread row")),
+                Undelivered::Deletion => "been deleted, which the read-only capture has yet to notice".into(),
                 Undelivered::Emitted => format!("{} in outboxd_emit", count(*number, "unsent row")),
                 Undelivered::AtConsumer(name) => {
                     format!("{} that the durable consumer {name} has not acknowledged", count(*number, "message"))

@@ -6,6 +6,7 @@
 use super::description::Description;
 use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 use super::kind::{Check, Policy, catalog};
+use super::read_only;
 use super::{ProblemLevel, ProblemTopic, custom_events, disks};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
@@ -40,6 +41,9 @@ const LARGE_WAL_BYTES: u64 = 256 << 20;
 
 /// The number of unread rows at which a change log is reported.
 const LONG_LOG_ROWS: u64 = 100_000;
+
+/// The delay at which a read-only capture is reported. A round over ten million rows takes less.
+const LONG_DELAY_SECONDS: f64 = 300.0;
 
 /// How long the first attempt to connect may take before it counts as an outage.
 pub(crate) const STARTUP_SECONDS: f64 = 10.0;
@@ -116,6 +120,15 @@ catalog! {
     /// The application's file cannot be written without risk to the application.
     CaptureWriteOverdue { why: &'a str } =>
         "capture_write_overdue", Capture, WARN, Check::new("capture writes", Warn), None;
+    /// The rounds of a read-only capture take very long, or make no progress.
+    CaptureDelayed { seconds: f64 } =>
+        "capture_delayed", Capture, WARN, Check::new("capture delay", Warn), None;
+    /// The capture has become read-only, and its triggers still fill the log.
+    TriggersUnused {} =>
+        "triggers_unused", Capture, WARN, Check::new("unused triggers", Warn), None;
+    /// The application writes custom events, but the capture is read-only.
+    EmitIgnored {} =>
+        "emit_ignored", Capture, WARN, Check::new("custom events", Warn), None;
     /// Tables that are declared by name, or that have been captured, are not.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
@@ -378,6 +391,15 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
             found.push(Problem::CaptureBehind { unread: log.unread });
         }
         found.extend(present(&log.overdue_write).map(|why| Problem::CaptureWriteOverdue { why }));
+        if let Some(seconds @ LONG_DELAY_SECONDS..) = log.delay_seconds() {
+            found.push(Problem::CaptureDelayed { seconds });
+        }
+        if log.has_unused_triggers {
+            found.push(Problem::TriggersUnused {});
+        }
+        if log.has_ignored_events {
+            found.push(Problem::EmitIgnored {});
+        }
     }
     if facts.skipped.iter().any(|table| table.is_named) {
         found.push(Problem::TablesSkipped { tables: facts.skipped });
@@ -561,6 +583,9 @@ impl Problem<'_> {
             Self::CaptureWriteOverdue { why } => Description::new("The application's file cannot be written safely", why)
                 .in_list(why)
                 .in_doctor(why, "remove the cause; the daemon keeps trying, and no change is lost"),
+            Self::CaptureDelayed { seconds } => read_only::describe_delay(seconds),
+            Self::TriggersUnused {} => read_only::describe_unused_triggers(),
+            Self::EmitIgnored {} => read_only::describe_ignored_events(),
             Self::TablesSkipped { tables } => {
                 let named = tables.iter().filter(|table| table.is_named);
                 let reasons = Vec::from_iter(named.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));

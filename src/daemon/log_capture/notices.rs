@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use outboxd_core::capture::external::read_only::{self, Unattended};
 use outboxd_core::capture::external::{Findings, Notice};
 use outboxd_core::suggest;
 
@@ -79,6 +80,17 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
     if !withheld.is_empty() {
         let columns = withheld.join(", ");
         tracing::warn!(columns, "columns that may hold a secret are withheld; see `{}`", suggest!(Status));
+    }
+}
+
+/// Logs what a read-only capture has `found`, unless it was `known`.
+pub(super) fn log_unattended(found: Unattended, known: Unattended, application: &Path) {
+    let database = application.display();
+    if found.has_triggers && !known.has_triggers {
+        tracing::warn!(%database, "the file still has triggers and a change log; {}", read_only::removal_advice());
+    }
+    if found.has_custom_events && !known.has_custom_events {
+        tracing::warn!(%database, "outboxd_emit has rows, which a read-only capture neither delivers nor deletes");
     }
 }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
+use outboxd_core::capture::external::read_only::Unattended;
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::CaptureHealth;
 use outboxd_core::event::Millis;
@@ -226,9 +227,32 @@ pub struct CaptureLog {
     /// Which write to the application's file is overdue, why, and what to do. Absent if none is.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub overdue_write: String,
+    /// About how long a change waits for its event at most. Present while a daemon runs a read-only capture.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay_ms: Option<u64>,
+    /// The capture is read-only, but the file still has its triggers or its log. Absent if false.
+    #[serde(rename = "unused_triggers", skip_serializing_if = "std::ops::Not::not")]
+    pub has_unused_triggers: bool,
+    /// The capture is read-only, and `outboxd_emit` has rows. Absent if false.
+    #[serde(rename = "ignored_events", skip_serializing_if = "std::ops::Not::not")]
+    pub has_ignored_events: bool,
+}
+
+impl From<Unattended> for CaptureLog {
+    fn from(found: Unattended) -> Self {
+        Self { has_unused_triggers: found.has_triggers, has_ignored_events: found.has_custom_events, ..Self::default() }
+    }
 }
 
 impl CaptureLog {
+    /// What to do about a long [delay](Self::delay_ms).
+    pub(crate) const DELAY_REMEDY: &str =
+        "capture fewer or smaller tables, or use triggers by removing capture.read_only or --read-only";
+
+    pub(crate) fn delay_seconds(&self) -> Option<f64> {
+        self.delay_ms.map(|millis| millis as f64 / 1000.0)
+    }
+
     /// Describes [`Self::is_locked_out`].
     pub(crate) const LOCKED_OUT: &str = "the application has locked its file exclusively, or has left a .lock \
         directory beside it; changes are read when the lock ends, which with locking_mode = EXCLUSIVE is at the close";

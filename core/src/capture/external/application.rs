@@ -10,7 +10,7 @@ use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::gate::{self, Refusal, Request};
 use crate::sqlite::guest::writer::{GuestWriter, Urgency};
-use crate::sqlite::guest::{GuestReader, Snapshot};
+use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
 use crate::sqlite::journal;
 
 /// The key in `outboxd_meta` that exists once a lock directory has been seen beside the application's file.
@@ -20,15 +20,34 @@ pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
 }
 
-/// Runs `job` on a snapshot of the file, without a lock. The job is repeated if the file changes meanwhile, so it must have
+/// Runs `job` on a snapshot of the file. The job is repeated if the file changes meanwhile, so it must have
 /// no effect other than its result.
-pub fn read<T>(path: &Path, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
-    GuestReader::new(path).read(job).map_err(|error| explain(error, path))
+pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
+    match GuestReader::with_locking(path, locking).read(job) {
+        Err(error) if locking == Locking::Never && journal::is_hot_journal(&error) => Err(needs_rollback(path)),
+        result => result.map_err(|error| explain(error, path)),
+    }
+}
+
+/// Returns the error for a hot journal that outboxd will not roll back.
+pub(super) fn needs_rollback(path: &Path) -> StoreError {
+    let why = "a crash has interrupted a transaction, which its -journal file must undo; start the application, and do \
+        not delete that file";
+    StoreError::Unsuitable { path: path.into(), why: why.into() }
 }
 
 /// Opens the file for the writes of a command, once the gate allows that. `own` is the file's outbox, if it has one.
 pub(crate) fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
-    let request = Request::explicit(own.map_or(Ok(false), uses_lock_directory)?);
+    let Some(own) = own else { return open_writer(path, false) };
+    if Source::read(own)?.is_some_and(|source| source.is_read_only()) {
+        let why = format!("the capture is read-only, so the application has to change {} itself", path.display());
+        return Err(StoreError::Refused(why));
+    }
+    open_writer(path, uses_lock_directory(own)?)
+}
+
+pub(super) fn open_writer(path: &Path, uses_lock_directory: bool) -> Result<GuestWriter> {
+    let request = Request::explicit(uses_lock_directory);
     let mut writer = GuestWriter::new(path, request, Urgency::Command);
     writer.connect().map_err(|error| explain(error, path))?;
     Ok(writer)
@@ -49,7 +68,7 @@ pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     if !uses_lock_directory(tx)? {
         return Ok(());
     }
-    let Some(source) = Source::read(tx)? else { return Ok(()) };
+    let Some(source) = Source::read(tx)?.filter(|source| !source.is_read_only()) else { return Ok(()) };
     if matches!(gate::check(&source.path, Request::explicit(true)), Ok(Some(Refusal::LockDirectory))) {
         return Ok(());
     }

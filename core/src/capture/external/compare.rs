@@ -51,6 +51,10 @@ pub(crate) struct Chunk {
     pub(crate) examined: usize,
     /// How many of them cannot have events, because another row has their id.
     pub(super) shadowed: u64,
+    /// How many of `rows` have no hash yet.
+    pub(super) unknown: u64,
+    /// The capture is read-only, so differences are its ordinary changes.
+    pub(super) is_read_only: bool,
     pub(super) end: ChunkEnd,
 }
 
@@ -164,6 +168,12 @@ impl Scanner {
         Ok(find.query_row(params_from_iter(key), has_same_id).optional()? == Some(true))
     }
 
+    /// Returns whether the table still has the row of a hash, given its id and its encoded key.
+    pub(super) fn has_row(&self, conn: &Connection, id: &[u8], key: &[u8]) -> Result<bool> {
+        let mut find = conn.prepare_cached(&self.find).step(STEP)?;
+        self.finds(&mut find, &row::decode_key(id, key).unwrap_or_default(), id).step(STEP)
+    }
+
     /// Removes the rows from `gone` that a lookup has missed, because the index of the key is in another order.
     fn remove_existing(&self, conn: &Connection, gone: &mut Vec<(Arc<Layout>, Row)>) -> rusqlite::Result<()> {
         if gone.is_empty() || self.plan.has_binary_key() {
@@ -191,13 +201,13 @@ impl Scanner {
         application: &Connection,
         own: &Connection,
         state: &State,
-        capture: i64,
+        (capture, comparison): (i64, &Comparison),
         changes: &Changes,
         size: ChunkSize,
     ) -> Result<Chunk> {
         let layout = state.records.get(&capture).and_then(|record| state.layouts.get(&record.layout));
-        let (Some(layout), Some(comparison)) = (layout, state.comparison(capture)) else {
-            return Err(StoreError::Conflict("the comparison has ended".into()));
+        let Some(layout) = layout else {
+            return Err(StoreError::Conflict("the capture has ended".into()));
         };
         let chunk = Chunk {
             capture,
@@ -206,6 +216,8 @@ impl Scanner {
             gone: Vec::new(),
             examined: 0,
             shadowed: 0,
+            unknown: 0,
+            is_read_only: state.source.is_read_only(),
             end: ChunkEnd::Finished,
         };
         let mut reader = ChunkReader { scanner: self, application, own, limit: size.rows, chunk };
@@ -287,6 +299,7 @@ impl ChunkReader<'_> {
             } else if is_nominated {
                 let needs_event = is_always_nominated || stored.is_some() || comparison.unknown.is_some();
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
+                self.chunk.unknown += u64::from(stored.is_none());
                 events += usize::from(needs_event);
                 self.chunk.rows.push(Row {
                     id: id.clone(),

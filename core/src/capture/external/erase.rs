@@ -7,15 +7,18 @@ use std::path::PathBuf;
 
 use rusqlite::Connection;
 
-use super::layout;
+use super::compare::Scanner;
 use super::log::{self, Continuity, FIRST_VALUE, STEP};
 use super::prune::{self, Remains, read_log};
 use super::row::Row;
 use super::store::{READ, State};
+use super::{application, layout, read_only};
+use crate::capture::cursor;
 use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout};
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::{GuestReader, Locking};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
@@ -31,6 +34,8 @@ pub struct LoggedRows {
     pub unread: BTreeMap<AggregateKey, u64>,
     /// The aggregates that have a hash, because their table had the row when it was last read.
     pub hashed: Vec<AggregateKey>,
+    /// Those whose rows are gone, which a read-only capture has yet to notice.
+    pub deleted: Vec<AggregateKey>,
     /// The aggregate types among them whose key is the rowid, which a rebuild or VACUUM can change.
     pub renumbered: BTreeSet<String>,
     /// Their events in an outbox that the application's file has of its own.
@@ -58,7 +63,39 @@ impl LoggedRows {
         }
         let searched =
             read_log(own, &state.source.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
-        Ok(Some(searched.unwrap_or(found)))
+        let mut found = searched.unwrap_or(found);
+        if state.source.is_read_only() {
+            if found.rows > 0 {
+                let advice = read_only::removal_advice();
+                return Err(StoreError::Refused(format!("the log and its triggers are no longer used; {advice}")));
+            }
+            found.deleted = found.find_deleted(own, &state)?;
+        }
+        Ok(Some(found))
+    }
+
+    fn find_deleted(&self, own: &Connection, state: &State) -> Result<Vec<AggregateKey>> {
+        const KEY: &str = "SELECT key FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
+        let mut deleted = Vec::new();
+        if application::is_missing_or_empty(&self.path) {
+            return Ok(deleted);
+        }
+        let mut reader = GuestReader::with_locking(&self.path, Locking::Never);
+        for (capture, record) in state.records.iter().filter(|(_, record)| record.definition.is_some()) {
+            for aggregate in self.hashed.iter().filter(|aggregate| *aggregate.kind == record.spec.aggregate_type) {
+                let key: Option<Vec<u8>> =
+                    own.fetch_optional(KEY, (capture, &*aggregate.id), |row| row.get(0)).step(READ)?;
+                let Some(key) = key else { continue };
+                let exists = reader.read(|snapshot| {
+                    cursor::substitute_collations(snapshot).step(STEP)?;
+                    Scanner::of(snapshot, record)?.has_row(snapshot, aggregate.id.as_bytes(), &key)
+                })?;
+                if !exists {
+                    deleted.push(aggregate.clone());
+                }
+            }
+        }
+        Ok(deleted)
     }
 
     fn search(mut self, snapshot: &Connection, state: &State, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {

@@ -6,7 +6,7 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, Transaction};
 
 use super::changes::{Change, Changes, Operation};
 use super::compare::{Chunk, ChunkEnd};
-use super::comparison::{Comparison, Pass, Priority, Purpose, Repair};
+use super::comparison::{Comparison, Findings, Pass, Priority, Purpose, Repair};
 use super::emit::intake::Intake;
 use super::emit::removal::{Deletion, FinishedRows};
 use super::event::{Draft, EventKind, EventWriter};
@@ -50,6 +50,10 @@ pub(crate) enum Work {
     ExpectFile,
     /// Turns changes and a chunk of a comparison into events. The time is that of the chunk.
     Batch(Changes, Option<Chunk>, Millis),
+    /// Writes the events of what a round of a read-only capture has found at this time.
+    Differences(Chunk, Millis),
+    /// Records that such a round has compared these captures, each with the number of its rows without a key.
+    EndRound(Vec<(i64, u64)>, Millis),
     /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
     Versions(String, VersionCounters),
     Revise(Box<Revision>),
@@ -119,6 +123,8 @@ impl Job {
                     cursor.schema = None;
                 }
             }
+            Work::Differences(chunk, at) => write_differences(tx, chunk, *at, &cursor)?,
+            Work::EndRound(captures, at) => notices = end_round(tx, captures, *at)?,
             Work::Versions(aggregate_type, counters) => {
                 counters.write(tx, aggregate_type)?;
                 reconcile::record_adoption(tx, aggregate_type, counters.total())?;
@@ -138,9 +144,10 @@ impl Job {
                 cursor.lose_mark();
             }
             Work::Fail(capture, why) => {
-                let mut comparison = store::comparison(tx, *capture)?;
-                comparison.iter_mut().for_each(|comparison| comparison.failure = Some(why.clone()));
-                store::save_comparison(tx, *capture, comparison.as_ref())?;
+                let stored = store::comparison(tx, *capture)?;
+                let mut comparison = stored.unwrap_or_else(|| Comparison::begin(Purpose::Verification, None));
+                comparison.failure = Some(why.clone());
+                store::save_comparison(tx, *capture, Some(&comparison))?;
                 notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.table, why: why.clone() });
             }
             Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
@@ -151,6 +158,26 @@ impl Job {
         cursor.write(tx)?;
         Ok(notices)
     }
+}
+
+fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &Cursor) -> Result<()> {
+    let hidden = HiddenColumns::new();
+    let mut batch = Batch::new(tx, &hidden).step(WRITE)?;
+    batch.write_differences(chunk, &mut Comparison::begin(Purpose::Verification, None), at, cursor)?;
+    batch.save_counts()
+}
+
+fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis) -> Result<Vec<Notice>> {
+    let mut notices = Vec::new();
+    for &(capture, without_key) in captures {
+        let previous = Verified::read(tx, capture)?;
+        if without_key > 0 && previous.without_key == 0 {
+            let findings = Findings { without_key, ..Findings::default() };
+            notices.push(Notice::Compared { table: store::record(tx, capture)?.table, findings });
+        }
+        Verified { at: Some(at), without_key, ..previous }.write(tx, capture)?;
+    }
+    Ok(notices)
 }
 
 /// Compares the tables whose changes were logged without values, and has the triggers replaced by ones that find them.
@@ -322,9 +349,7 @@ impl<'a> Batch<'a> {
     fn compare(&mut self, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Option<Notice>> {
         let Chunk { capture, layout, .. } = chunk;
         let Some((_, Some(mut comparison))) = store::find(self.tx, layout.aggregate_type())? else { return Ok(None) };
-        let log = cursor.position.unwrap_or_default().log;
-        let origin = row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes());
-        self.write_differences(chunk, &mut comparison, at, origin)?;
+        self.write_differences(chunk, &mut comparison, at, cursor)?;
         if let Some(pass) = self.next_pass(chunk, &mut comparison)? {
             comparison.pass = pass;
             store::save_comparison(self.tx, *capture, Some(&comparison))?;
@@ -340,24 +365,20 @@ impl<'a> Batch<'a> {
             restored::settle(self.tx, layout.aggregate_type())?;
             cursor.planned = cursor.revision;
         }
-        self.record_result(*capture, layout.table().into(), &comparison, at)
+        self.record_result(chunk, &comparison, at)
     }
 
     /// Records that a comparison has finished, and returns what is worth reporting.
-    fn record_result(
-        &self,
-        capture: i64,
-        table: String,
-        comparison: &Comparison,
-        at: Millis,
-    ) -> Result<Option<Notice>> {
+    fn record_result(&self, chunk: &Chunk, comparison: &Comparison, at: Millis) -> Result<Option<Notice>> {
+        let capture = chunk.capture;
+        let table = chunk.layout.table().into();
         let findings = comparison.findings;
         let mut verified = Verified::read(self.tx, capture)?;
         let has_new_rows_without_key = findings.without_key > verified.without_key;
         verified.at = Some(at);
         verified.without_key = findings.without_key;
         let notice = match comparison.priority {
-            Priority::Background if findings.events() > 0 => {
+            Priority::Background if findings.events() > 0 && !chunk.is_read_only => {
                 verified.unlogged += findings.events();
                 Some(Notice::Unlogged { table, findings })
             }
@@ -368,9 +389,17 @@ impl<'a> Batch<'a> {
         Ok(notice)
     }
 
-    fn write_differences(&mut self, chunk: &Chunk, comparison: &mut Comparison, at: Millis, origin: u64) -> Result<()> {
+    fn write_differences(
+        &mut self,
+        chunk: &Chunk,
+        comparison: &mut Comparison,
+        at: Millis,
+        cursor: &Cursor,
+    ) -> Result<()> {
         const STEP: &str = "write the event of a row that differs";
         let Chunk { capture, layout, .. } = chunk;
+        let log = cursor.position.unwrap_or_default().log;
+        let origin = row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes());
         for (former, row) in &chunk.gone {
             if self.forget(*capture, row)? {
                 // The image or the table's name may have changed since the row's last event.
@@ -404,6 +433,24 @@ impl<'a> Batch<'a> {
                 Some(_) => None,
             };
             let hidden = self.hidden(layout);
+            // No log reports this change, and its receivers may ignore the event of a backfill.
+            if let Some(kind @ (EventKind::Created | EventKind::Updated)) = differing
+                && chunk.is_read_only
+                && comparison.backfill.is_some_and(|backfill| backfill != kind)
+            {
+                let event = Draft {
+                    layout,
+                    hidden,
+                    kind,
+                    row,
+                    before: None,
+                    at,
+                    origin: row::digest(origin, b"change"),
+                    headers: None,
+                };
+                self.events.write(&event).step(STEP)?;
+                comparison.findings.count(kind);
+            }
             if let Some(kind) = comparison.backfill.or(differing) {
                 let is_current_state = kind == EventKind::Snapshot || comparison.backfill.is_some();
                 let before = if is_current_state { Some(&row.values[..]) } else { None };

@@ -69,7 +69,7 @@ pub(super) fn logged_columns(plan: &TriggerPlan) -> Vec<&String> {
 }
 
 impl Layout {
-    pub(super) fn of(plan: &TriggerPlan) -> Self {
+    pub(super) fn of(plan: &TriggerPlan, is_read_only: bool) -> Self {
         let logged = logged_columns(plan);
         let mut formulas = Vec::new();
         let mut has_hidden_input = false;
@@ -79,6 +79,10 @@ impl Layout {
             formulas.push((index, digest(0, normalize(expression).as_bytes()).cast_signed()));
             let mut hidden = plan.all_columns.iter().filter(|column| !logged.contains(column));
             has_hidden_input |= hidden.any(|column| mentions(expression, column));
+        }
+        // Without a trigger, only the value shows that a hidden input has changed.
+        if is_read_only && has_hidden_input {
+            formulas.clear();
         }
         Self::new(Definition {
             table: plan.table.clone(),

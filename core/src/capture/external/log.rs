@@ -44,6 +44,11 @@ impl Position {
     pub(crate) fn start(log: i64) -> Self {
         Self { log, seq: 1, fingerprint: log }
     }
+
+    /// Returns the position of a read-only capture, which no log continues. Event ids are derived from the random number.
+    pub(crate) fn without_log(random: i64) -> Self {
+        Self { log: random, seq: 0, fingerprint: 0 }
+    }
 }
 
 /// Who reads a log.

@@ -1,5 +1,5 @@
 //! Capture from another file: short triggers log raw changes in the application's database, and the daemon turns them
-//! into events in its own.
+//! into events in its own. A read-only capture has neither triggers nor a log, and finds all changes by comparison.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -15,6 +15,7 @@
 //! | `job` | The transactions on outboxd's file |
 //! | `application` | How commands read and write the application's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
+//! | `read_only` | What a read-only capture cannot deal with, and the removal of earlier triggers |
 //! | `restored` | Make a restored outbox send the rows that have had later events |
 //! | `report` | What commands show, and what they request |
 //! | `inspection` | The integrity of the application's file, for `doctor` |
@@ -32,6 +33,8 @@
 //! - L7: The application's file keeps its journal mode.
 //! - L8: Every write to the application's file is followed by a comparison of all tables, unless that is switched off.
 //! - L9: Nothing that a discarded snapshot has shown has an effect.
+//! - L10: A read-only capture neither writes nor locks the application's file, except to remove its former triggers on
+//!   request.
 
 pub mod application;
 mod bulk_insert;
@@ -52,6 +55,7 @@ pub(crate) mod log;
 mod newcomers;
 pub(crate) mod plan;
 pub mod prune;
+pub mod read_only;
 #[cfg(feature = "daemon")]
 pub mod reader;
 pub mod report;

@@ -177,7 +177,9 @@ impl Plan {
             installation: Installation::new(schema.version),
             notices: Vec::new(),
         };
-        planner.add_emit_table();
+        if !state.source.is_read_only() {
+            planner.add_emit_table();
+        }
         let declared = tables.iter().filter_map(|name| Some((name, given.declarations.options_of(name)?)));
         // A table keeps its aggregate type if a new one asks for it too.
         let (known, new): (Vec<_>, Vec<_>) =
@@ -386,8 +388,18 @@ impl<'a> Planner<'a> {
             |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
         let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
         let integer_ids = &table::integer_ids(self.conn, name, spec)?;
-        let policy = ColumnPolicy { accepts: spec.follow || !objects.is_captured(), screens: true, integer_ids };
-        Ok(columns::follow(spec, name, &table::column_names(self.conn, name)?, &last_names, policy).0)
+        let is_rebuilt = self.state.cursor.follows_log() && !objects.is_captured();
+        let policy = ColumnPolicy { accepts: spec.follow || is_rebuilt, screens: true, integer_ids };
+        let current = table::column_names(self.conn, name)?;
+        let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
+        if !self.state.cursor.follows_log() {
+            for suspect in columns::in_place_of_hidden(spec, &current) {
+                if followed.publishes(&suspect) {
+                    followed.withheld.push(suspect);
+                }
+            }
+        }
+        Ok(followed)
     }
 
     fn resolve(
@@ -414,7 +426,9 @@ impl<'a> Planner<'a> {
                 spec.aggregate_type, other.table
             )));
         }
-        triggers::check_width(&plan, self.state.source.has_long_names)?;
+        if !self.state.source.is_read_only() {
+            triggers::check_width(&plan, self.state.source.has_long_names)?;
+        }
         Scanner::new(self.conn, plan.clone())?;
         Ok((spec, plan))
     }
@@ -434,15 +448,11 @@ impl<'a> Planner<'a> {
     fn capture(&mut self, previous: Option<(i64, &Record)>, spec: CaptureSpec, plan: &TriggerPlan, changes_key: bool) {
         let table = &plan.table;
         let objects = self.schema.of(&plan.table);
-        let layout = Layout::of(plan);
-        let triggers =
-            triggers::generate(plan, &layout, objects.has_other_triggers(), self.state.source.has_long_names);
-        let keeps_triggers = previous.is_some_and(|(_, former)| self.is_upgraded_as_is(former, &spec, plan, &layout));
-        let needs_triggers = !keeps_triggers && !objects.has_exactly(&triggers);
-        if needs_triggers {
-            self.installation.replace(table, triggers);
-        }
+        let is_read_only = self.state.source.is_read_only();
+        let layout = Layout::of(plan, is_read_only);
         let (id, former) = previous.unzip();
+        let keeps_triggers = former.is_some_and(|former| self.is_upgraded_as_is(former, &spec, plan, &layout));
+        let needs_triggers = if is_read_only || keeps_triggers { false } else { self.plan_triggers(plan, &layout) };
         // An attempt that has failed has announced nothing.
         let announced = former.filter(|former| former.has_begun && !former.is_undeclared);
         self.announce(table, announced, &spec, needs_triggers);
@@ -461,6 +471,17 @@ impl<'a> Planner<'a> {
             Some((id, former)) => self.next_comparison(id, former, &record, &layout, changes_key),
         };
         self.captures.push(Capture { id, record, layout: Some(Arc::new(layout)), comparison });
+    }
+
+    /// Adds the table's triggers to the installation, and returns true, unless they are in place.
+    fn plan_triggers(&mut self, plan: &TriggerPlan, layout: &Layout) -> bool {
+        let objects = self.schema.of(&plan.table);
+        let triggers = triggers::generate(plan, layout, objects.has_other_triggers(), self.state.source.has_long_names);
+        if objects.has_exactly(&triggers) {
+            return false;
+        }
+        self.installation.replace(&plan.table, triggers);
+        true
     }
 
     /// Returns whether the triggers of an earlier release still do their job. They may be longer than ours, but an
@@ -503,7 +524,9 @@ impl<'a> Planner<'a> {
         changes_key: bool,
     ) -> Option<Comparison> {
         let unfinished = self.state.comparison(id);
-        let has_gap = self.given.has_gap || !self.schema.of(&record.table).is_captured() || former.definition.is_none();
+        let is_read_only = self.state.source.is_read_only();
+        let lacks_triggers = !is_read_only && !self.schema.of(&record.table).is_captured();
+        let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none();
         let is_untouched = !has_gap
             && former.definition == self.schema.definition(&record.table)
             && unfinished.is_none_or(|unfinished| unfinished.priority == Priority::Background);
@@ -511,13 +534,13 @@ impl<'a> Planner<'a> {
         let has_former_hashes = self.state.source.rules < RULES && layout.has_virtual_columns();
         let purpose = if has_former_hashes && is_untouched && has_same_columns && !changes_key {
             Purpose::Conversion
-        } else if has_gap || former.definition != record.definition {
+        } else if has_gap || former.definition != record.definition || former.layout != record.layout {
             Purpose::Repair(Repair {
                 has_gap: has_gap && former.has_begun,
                 has_new_key: changes_key,
                 has_new_columns: !has_same_columns,
             })
-        } else if self.state.cursor.schema != Some(self.schema.fingerprint) {
+        } else if !is_read_only && self.state.cursor.schema != Some(self.schema.fingerprint) {
             // Triggers that were dropped and created again can look untouched.
             Purpose::Verification
         } else {
@@ -606,10 +629,12 @@ impl<'a> Planner<'a> {
                 |capture: &Capture| capture.layout.is_some() && capture.record.table.eq_ignore_ascii_case(table);
             contains(&deferred, table) || captures.iter().any(is_captured) || has_emit_table && table == EMIT_TABLE
         };
-        installation.drop_others(self.schema, is_kept);
-        let triggers = self.schema.triggers_on_log();
-        if !triggers.is_empty() {
-            notices.push(Notice::DroppedFromLog { triggers });
+        if !state.source.is_read_only() {
+            installation.drop_others(self.schema, is_kept);
+            let triggers = self.schema.triggers_on_log();
+            if !triggers.is_empty() {
+                notices.push(Notice::DroppedFromLog { triggers });
+            }
         }
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
         installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
@@ -618,7 +643,7 @@ impl<'a> Planner<'a> {
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
-        if given.has_gap && state.cursor.position.is_some() && !state.records.is_empty() {
+        if given.has_gap && state.cursor.follows_log() && !state.records.is_empty() {
             notices.push(Notice::Gap);
         }
         if given.is_takeover {

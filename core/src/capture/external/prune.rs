@@ -33,9 +33,9 @@ enum Progress {
 }
 
 /// Deletes the rows that have become events, and returns their number. Returns `None` unless the database captures from
-/// another file.
+/// another file with triggers.
 pub fn read_rows(own: &Connection) -> Result<Option<u64>> {
-    let Some(state) = State::read(own, None)? else { return Ok(None) };
+    let Some(state) = State::read(own, None)?.filter(|state| !state.source.is_read_only()) else { return Ok(None) };
     let Some(position) = state.cursor.position else { return Ok(Some(0)) };
     let path = &state.source.path;
     let find_end = |snapshot: &Connection| log::last_finished_statement(snapshot, position);
@@ -86,11 +86,20 @@ fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, remains: Remai
 /// Deletes the rows of the emit table whose events are finished, and returns their number. Returns `None` unless the
 /// captured file has that table.
 pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
-    let Some(source) = Source::read(own)?.filter(|source| source.has_emit_table) else { return Ok(None) };
+    let Some(source) = Source::read(own)?.filter(|source| source.has_emit_table && !source.is_read_only()) else {
+        return Ok(None);
+    };
     if !emit::store::exists(own)? {
         return Ok(Some(0));
     }
     let Some(mut writer) = writer_if_owned(own, &source.path)? else { return Ok(Some(0)) };
+    delete_finished_events(own, &mut writer).map(Some)
+}
+
+pub(super) fn delete_finished_events(own: &Connection, writer: &mut GuestWriter) -> Result<u64> {
+    if !emit::store::exists(own)? {
+        return Ok(0);
+    }
     let mut total = 0;
     let mut next = Some(FinishedRows::first(own)?);
     while let Some(finished) = next.filter(|finished| !finished.is_empty()) {
@@ -100,7 +109,7 @@ pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
         next = finished.next(own)?;
     }
     writer.sync()?;
-    Ok(Some(total))
+    Ok(total)
 }
 
 /// Like [`read_if_owned`], unless the file has no log.
@@ -116,7 +125,7 @@ pub(super) fn read_if_owned<T>(
     job: impl Fn(&Connection) -> Result<T>,
 ) -> Result<Option<T>> {
     let Some(report) = report_if_present(own, path)? else { return Ok(None) };
-    application::read(path, |snapshot| report.owns(own, snapshot)?.then(|| job(snapshot)).transpose())
+    report.read_application(|snapshot| report.owns(own, snapshot)?.then(|| job(snapshot)).transpose())
 }
 
 /// Opens the application's file for writing, unless it is gone or is captured by another outbox.

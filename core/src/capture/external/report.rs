@@ -14,6 +14,7 @@ use super::emit::table::{EmitTable, LOG_OP};
 use super::event::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
+use super::read_only::Unattended;
 use super::store::{self, Record, State};
 use super::verified::Verified;
 use super::{application, emit, layout, returned};
@@ -28,7 +29,7 @@ use crate::event::time;
 use crate::outbox::audit;
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::guest::GuestReader;
+use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -41,6 +42,9 @@ use crate::text::count_with;
 pub struct ExternalCaptures {
     /// The application's file.
     pub database: String,
+    /// The capture has no triggers, and finds changes by comparison. Absent if false.
+    #[serde(rename = "read_only", skip_serializing_if = "std::ops::Not::not")]
+    pub is_read_only: bool,
     /// The number of its tables that are captured.
     pub tables: u64,
     /// The tables that are being compared with their last events, or wait for that.
@@ -136,7 +140,7 @@ pub fn has_pending_events(application: &Connection) -> bool {
 pub fn require_only_emit_table(application: &Path, outbox: Option<&Connection>) -> Result<()> {
     let refused = |why: String| Err(StoreError::Refused(format!("no table is declared, {why}")));
     let schema = if application.exists() {
-        application::read(application, |snapshot| Schema::read(snapshot))?
+        application::read(application, Locking::AsLastResort, |snapshot| Schema::read(snapshot))?
     } else {
         Schema::default()
     };
@@ -185,6 +189,35 @@ impl Report {
         &self.state.source.path
     }
 
+    pub fn is_read_only(&self) -> bool {
+        self.state.source.is_read_only()
+    }
+
+    /// Returns the path at which the outbox of a read-only capture was last used.
+    pub fn read_only_outbox(&self) -> Option<&Path> {
+        self.state.source.read_only_outbox.as_deref()
+    }
+
+    pub fn locking(&self) -> Locking {
+        self.state.source.locking()
+    }
+
+    /// See [`application::read`].
+    pub fn read_application<T>(&self, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
+        application::read(self.application_path(), self.locking(), job)
+    }
+
+    pub fn unattended(&self, application: &Connection) -> Result<Unattended> {
+        Unattended::read(application, &Schema::read(application)?, &self.state.source)
+    }
+
+    pub(crate) fn has_unattended_triggers(&self) -> Result<bool> {
+        if application::is_missing_or_empty(self.application_path()) {
+            return Ok(false);
+        }
+        Ok(self.read_application(|snapshot| self.unattended(snapshot))?.has_triggers)
+    }
+
     fn progress(&self, own: &Connection, id: i64, comparison: &Comparison) -> Result<ComparisonProgress> {
         let known = store::known_rows(own, id)?.unsigned_abs();
         let findings = comparison.findings;
@@ -213,14 +246,12 @@ impl Report {
 
     pub fn summary(&self, own: &Connection) -> Result<ExternalCaptures> {
         let is_active = |record: &Record| record.definition.is_some();
-        let goes_on = |(id, comparison): &&(i64, Comparison)| {
-            comparison.failure.is_none() && self.state.records.get(id).is_some_and(is_active)
-        };
-        let comparing = self.state.comparisons.iter().filter(goes_on);
+        let comparing = self.state.active_comparisons();
         let active = self.state.sorted().into_iter().filter(|(_, record)| is_active(record));
         let verified = active.map(|(id, record)| self.verification(own, id, record)).collect::<Result<Vec<_>>>()?;
         Ok(ExternalCaptures {
             database: self.application_path().display().to_string(),
+            is_read_only: self.is_read_only(),
             tables: verified.len() as u64,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
             verified,
@@ -362,12 +393,12 @@ impl Report {
     /// Returns a warning for each table that publishes what may be a secret, and for each
     /// omitted index. A column is withheld only if it looks like a secret when it is first captured.
     pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
-        let mut reader = GuestReader::new(self.application_path());
+        let mut reader = GuestReader::with_locking(self.application_path(), self.locking());
         let mut all = Vec::new();
         for Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
             let found = reader.read(|snapshot| {
                 let Ok(plan) = table::trigger_plan(snapshot, table, spec) else { return Ok(Vec::new()) };
-                let mut found = warnings::about_indexes(&plan);
+                let mut found = if self.is_read_only() { Vec::new() } else { warnings::about_indexes(&plan) };
                 found.extend(warnings::about_secrets(snapshot, spec, &plan));
                 Ok(found)
             })?;
@@ -378,6 +409,9 @@ impl Report {
 
     /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
     pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
+        if self.is_read_only() && !self.state.cursor.follows_log() {
+            return Ok(Some(0));
+        }
         let position = self.state.cursor.position;
         Ok(match (log::continuity(application, position)?, position) {
             (Continuity::Missing, _) if Schema::read(application)?.is_blank() => Some(0),
@@ -432,15 +466,25 @@ impl Report {
     }
 
     /// Counts the rows that a backfill of `table` would write.
-    pub(in crate::capture) fn backfill_size(&self, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+    pub(in crate::capture) fn backfill_size(
+        &self,
+        own: &Connection,
+        table: &str,
+        kind: BackfillKind,
+    ) -> Result<BackfillProgress> {
         const STEP: &str = "count the rows of a captured table";
-        let (_, Record { table, spec, .. }) = self.find(table)?;
-        application::read(self.application_path(), |application| {
+        let (id, Record { table, spec, .. }) = self.find(table)?;
+        self.read_application(|application| {
             let plan = table::trigger_plan(application, table, spec)?;
             cursor::substitute_collations(application).step(STEP)?;
             let sql =
                 format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
-            let rows = application.query_row(&sql, [], |row| row.get(0)).step(STEP)?;
+            // Without a lock, the count of a large table may never fit between two commits.
+            let rows = if self.is_read_only() {
+                store::known_rows(own, id)?
+            } else {
+                application.query_row(&sql, [], |row| row.get(0)).step(STEP)?
+            };
             Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
         })
     }

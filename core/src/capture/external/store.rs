@@ -19,6 +19,7 @@ use crate::capture::exclusion;
 use crate::capture::spec::CaptureSpec;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::Locking;
 use crate::sqlite::statements::CachedStatements;
 
 pub(super) const READ: &str = "read the state of the captures";
@@ -50,6 +51,10 @@ pub(crate) struct Source {
     /// The file has an emit table that can be read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_emit_table: bool,
+    /// Present if the capture is read-only: the path of this outbox. It tells a copy from the original, as the log's marker
+    /// does otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) read_only_outbox: Option<PathBuf>,
 }
 
 /// How far the reader has come. Every transaction of the reader writes it.
@@ -123,6 +128,14 @@ fn to_json(value: &impl Serialize) -> String {
 }
 
 impl Source {
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only_outbox.is_some()
+    }
+
+    pub(crate) fn locking(&self) -> Locking {
+        Locking::of_capture(self.is_read_only())
+    }
+
     /// Returns `None` unless the database captures from another file.
     pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
         schema::meta_get(conn, SOURCE_KEY)?.as_deref().map(parse).transpose()
@@ -134,6 +147,11 @@ impl Source {
 }
 
 impl Cursor {
+    /// Returns false before the first plan, and after that of a read-only capture.
+    pub(crate) fn follows_log(&self) -> bool {
+        self.position.is_some_and(|position| position.seq > 0)
+    }
+
     pub(crate) fn read(conn: &Connection) -> Result<Self> {
         schema::meta_get(conn, CURSOR_KEY)?.as_deref().map_or(Ok(Self::default()), parse)
     }
@@ -180,6 +198,13 @@ impl State {
 
     pub(super) fn comparison(&self, id: i64) -> Option<&Comparison> {
         self.comparisons.iter().find(|(capture, _)| *capture == id).map(|(_, comparison)| comparison)
+    }
+
+    /// Returns the comparisons that were not set aside, and whose tables are captured.
+    pub(super) fn active_comparisons(&self) -> impl Iterator<Item = &(i64, Comparison)> {
+        self.comparisons.iter().filter(|(id, comparison)| {
+            comparison.failure.is_none() && self.records.get(id).is_some_and(|record| record.definition.is_some())
+        })
     }
 
     /// Returns the columns that must not reach an event. The log is read before new declarations are applied, and can
@@ -279,6 +304,12 @@ pub(super) fn find(conn: &Connection, aggregate_type: &str) -> Result<Option<(i6
 /// Returns the number of rows that have a hash.
 pub(super) fn known_rows(conn: &Connection, id: i64) -> Result<i64> {
     conn.fetch_one("SELECT known_rows FROM outboxd_log_captures WHERE id = ?1", [id], |row| row.get(0)).step(READ)
+}
+
+/// Returns the ids of all captures, by the number of their rows.
+pub(super) fn largest_first(conn: &Connection) -> Result<Vec<i64>> {
+    const SQL: &str = "SELECT id FROM outboxd_log_captures ORDER BY known_rows DESC, id DESC";
+    conn.fetch_all(SQL, [], |row| row.get(0)).step(READ)
 }
 
 /// Removes a capture with its hashes. The version counters stay.

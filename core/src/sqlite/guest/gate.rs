@@ -66,7 +66,7 @@ pub enum Refusal {
     LostLocks,
     #[error(
         "the application locks it with a .lock directory, which outboxd's own locks would ignore; stop the application, run \
-         `{prune}` and `{maintenance}`, and prefer a driver with SQLite's usual locks",
+         `{prune}` and `{maintenance}`, and prefer capture.read_only, which needs no writes",
         prune = suggest!(DbPrune), maintenance = suggest!(Maintenance, "--", "true")
     )]
     LockDirectory,
@@ -253,15 +253,20 @@ pub(super) fn wait(database: &Path, request: Request) -> Result<()> {
 pub(crate) fn check_access(database: &Path) -> Result<()> {
     let canonical = database.canonicalize().map_err(|error| explain(&error, database))?;
     // SQLite would delete the WAL or the journal of an empty file, although the database may be copied next.
-    if canonical.metadata().is_ok_and(|file| file.len() == 0) {
-        return Err(StoreError::Unsuitable { path: database.into(), why: "it is empty; start the application".into() });
-    }
+    check_not_empty(database)?;
     // The application must be able to write the files that SQLite creates beside the database.
     let denial = permissions::diagnose_foreign_sidecars(&canonical);
     match denial.or_else(|| permissions::diagnose_permissions(&canonical)) {
         Some(why) => Err(StoreError::NoAccess { why }),
         None => Ok(()),
     }
+}
+
+pub(crate) fn check_not_empty(database: &Path) -> Result<()> {
+    if database.metadata().is_ok_and(|file| file.len() == 0) {
+        return Err(StoreError::Unsuitable { path: database.into(), why: "it is empty; start the application".into() });
+    }
+    Ok(())
 }
 
 /// Returns the time since the last change of the database, its WAL or its journal. A restore cannot set the ctime back.

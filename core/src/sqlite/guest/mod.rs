@@ -22,6 +22,6 @@ pub(crate) mod writer;
 
 pub use files::lock_directory;
 pub use gate::Refusal;
-pub use reader::{Attempt, GuestReader, Obstacle, Snapshot};
+pub use reader::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 pub(crate) use reader::{LONG_LOCK, PATIENCE};
 pub(crate) use session::SchemaId;

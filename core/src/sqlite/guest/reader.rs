@@ -16,11 +16,11 @@ use super::gate::{self, Request};
 use super::session::{STEP, SchemaId, Session};
 use crate::platform;
 use crate::sqlite::connection::{self, FileIdentity, sidecar};
-use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::stamp::FINE_GRANULARITY;
+use crate::sqlite::{descriptors, permissions};
 
 /// How long snapshots may be discarded before one is read under SQLite's shared lock.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
@@ -33,6 +33,19 @@ const RETRY: Duration = Duration::from_micros(500);
 
 /// The attempts under one shared lock. In WAL mode it still allows one checkpoint, or one restart of the WAL.
 const LOCKED_ATTEMPTS: usize = 4;
+
+/// Whether a read that makes no progress may take SQLite's shared lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locking {
+    AsLastResort,
+    Never,
+}
+
+impl Locking {
+    pub fn of_capture(is_read_only: bool) -> Self {
+        if is_read_only { Self::Never } else { Self::AsLastResort }
+    }
+}
 
 /// The outcome of one snapshot.
 #[derive(Debug, PartialEq, Eq)]
@@ -81,6 +94,7 @@ impl Deref for Snapshot<'_> {
 #[derive(Debug)]
 pub struct GuestReader {
     path: PathBuf,
+    locking: Locking,
     session: Option<Session>,
     /// The canonical path and the file whose descriptors are open.
     opened: Option<(PathBuf, FileIdentity)>,
@@ -100,11 +114,19 @@ struct KeptState {
 impl GuestReader {
     /// The first snapshot opens the file.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.into(), session: None, opened: None, last_kept: None, synced: None }
+        Self::with_locking(path, Locking::AsLastResort)
+    }
+
+    pub fn with_locking(path: &Path, locking: Locking) -> Self {
+        Self { path: path.into(), locking, session: None, opened: None, last_kept: None, synced: None }
     }
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(crate) fn locking(&self) -> Locking {
+        self.locking
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -125,7 +147,7 @@ impl GuestReader {
         request: Request,
         mut job: impl FnMut(&Snapshot<'_>) -> Result<T>,
     ) -> Result<Attempt<T>> {
-        let is_allowed = matches!(gate::check(&self.path, request), Ok(None));
+        let is_allowed = self.locking == Locking::AsLastResort && matches!(gate::check(&self.path, request), Ok(None));
         let lock = if is_allowed { GuestConnection::with_shared_lock(&self.path).ok() } else { None };
         if lock.is_none() {
             return self.try_read(job);
@@ -173,6 +195,19 @@ impl GuestReader {
     }
 
     fn attempt<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
+        let attempt = self.read_once(has_lock, job);
+        let is_denied = matches!(attempt, Err(StoreError::NoAccess { .. }));
+        // The usual advice asks for permission to write.
+        if is_denied
+            && self.locking == Locking::Never
+            && let Some(why) = permissions::diagnose_reading(&self.path)
+        {
+            return Err(StoreError::NoAccess { why });
+        }
+        attempt
+    }
+
+    fn read_once<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
         let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
         if self.session.is_none() {
             connection::check_suitable(&path)?;

@@ -102,6 +102,11 @@ impl Scene {
                 let overdue_write = "the change log cannot be pruned".into();
                 database.capture_log = Some(CaptureLog { overdue_write, ..Default::default() });
             }
+            CaptureDelayed => database.capture_log = Some(CaptureLog { delay_ms: Some(300_000), ..Default::default() }),
+            TriggersUnused => {
+                database.capture_log = Some(CaptureLog { has_unused_triggers: true, ..Default::default() })
+            }
+            EmitIgnored => database.capture_log = Some(CaptureLog { has_ignored_events: true, ..Default::default() }),
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
             TablesSkipped => stats.captures.skipped = [SkippedTable { is_named: true, ..Default::default() }].into(),
             CaptureOutdated => database.problems.capture_drift = why(),

@@ -144,7 +144,7 @@ impl EmitTable {
         Ok(self.row(conn, number)?.map(|row| row.hash))
     }
 
-    pub(super) fn has_rows_from(&self, conn: &Connection, number: i64) -> Result<bool> {
+    pub(crate) fn has_rows_from(&self, conn: &Connection, number: i64) -> Result<bool> {
         const SQL: &str = "SELECT 1 FROM outboxd_emit WHERE _rowid_ >= ?1";
         Ok(self.is_usable() && conn.exists(SQL, [number]).step(STEP)?)
     }

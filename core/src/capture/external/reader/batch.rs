@@ -21,14 +21,21 @@ pub(super) struct Batch {
 /// Reads at most `limit` rows of the log, with the rows of the emit table that belong among them.
 pub(super) fn read_changes(
     snapshot: &Connection,
-    Context { settings, state, .. }: Context<'_>,
+    context: Context<'_>,
     schema: &Schema,
     limit: usize,
 ) -> Result<Changes> {
+    let Context { settings, state, .. } = context;
     let position = state.cursor.position.unwrap_or_default();
+    let hidden = state.hidden_by(&settings.declarations);
+    if !context.reads_log() {
+        let mut none = Changes { position, is_complete: true, hidden, ..Changes::default() };
+        none.emitted.mark = state.cursor.emitted;
+        return Ok(none);
+    }
     let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emitted, limit)?;
     let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
-    changes.hidden = state.hidden_by(&settings.declarations);
+    changes.hidden = hidden;
     changes.remove_valueless(|layout| {
         let mut records = state.records.iter();
         records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
@@ -71,7 +78,7 @@ impl Batch {
 }
 
 /// Records that a table cannot be compared. The next step reads the changes of its batch again.
-fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError) -> Result<()> {
+pub(super) fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError) -> Result<()> {
     outbox.commit(Work::Fail(capture, describe_table_error(&error)))?;
     if error.is_corruption() { Err(error) } else { Ok(()) }
 }

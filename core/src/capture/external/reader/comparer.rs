@@ -3,6 +3,7 @@
 //! A chunk has a snapshot of its own, so that the log is still read while the chunk's snapshots are discarded.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::batch::{self, Batch};
 use super::context::{Context, Outbox};
@@ -60,16 +61,26 @@ impl Comparer {
     pub(super) fn begin_round(
         &mut self,
         file: &ApplicationFile,
-        Context { state, now, .. }: Context<'_>,
+        context: Context<'_>,
         outbox: &mut Outbox<'_>,
     ) -> Result<()> {
-        let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());
-        let captures = captured.map(|(id, _)| *id).collect();
+        let now = context.now;
+        let captures = verified_captures(context).collect();
         let changed_at = file.changed_at(now);
         let stamp = if Rounds::can_notice_writes(changed_at, now) { file.stamp } else { None };
         outbox.commit(Work::Verify(captures, stamp))?;
         self.rounds.begin(changed_at, now);
+        if context.settings.read_only {
+            // These tables have no events meanwhile, so the attempts must not space out.
+            self.rounds.record_finding();
+        }
         Ok(())
+    }
+
+    /// Returns when the next round of verification is due, if one is.
+    pub(super) fn verify_at(&self, context: Context<'_>) -> Option<Instant> {
+        let is_needless = context.settings.read_only && verified_captures(context).next().is_none();
+        if context.settings.verify && !is_needless { self.rounds.due_at() } else { None }
     }
 
     /// Reads the rest of the log and the next chunk in one snapshot (L5). Returns `None` if that was discarded.
@@ -81,15 +92,18 @@ impl Comparer {
         Runnable { capture, priority }: Runnable,
     ) -> Result<Option<Batch>> {
         let Context { settings, state, now, .. } = context;
-        let size =
-            ChunkSize { rows: self.progress.limit(settings.chunk_rows, now), may_count: self.progress.has_time() };
-        let needs_lock = self.progress.needs_lock(now);
+        let needs_lock = !settings.read_only && self.progress.needs_lock(now);
+        let size = ChunkSize {
+            rows: self.progress.limit(settings.chunk_rows, needs_lock),
+            may_count: self.progress.has_time(),
+        };
         let may_be_overwritten = file.restore_ends_at(now).is_some();
         let read = |snapshot: &Snapshot<'_>| {
             let is_intact = matches!(log::continuity(snapshot, state.cursor.position)?, Continuity::Intact { .. });
-            if !is_intact || snapshot.schema != view.schema_id || snapshot.is_overwritten && !may_be_overwritten {
-                return Err(StoreError::Conflict("the file has changed since the step began".into()));
+            if context.reads_log() && !is_intact {
+                return Err(StoreError::Conflict("the log has changed since the step began".into()));
             }
+            view.require_same_file(snapshot, may_be_overwritten)?;
             let changes = batch::read_changes(snapshot, context, &view.schema, settings.batch_rows)?;
             if !batch::allows_chunk(&changes) {
                 return Ok((changes, None));
@@ -119,6 +133,13 @@ impl Comparer {
     }
 }
 
+/// A read-only capture [compares](super::scan) its tables anyway, so it only retries those that were set aside.
+fn verified_captures(Context { settings, state, .. }: Context<'_>) -> impl Iterator<Item = i64> {
+    let is_set_aside = |capture| state.comparison(capture).is_some_and(|comparison| comparison.failure.is_some());
+    let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());
+    captured.map(|(id, _)| *id).filter(move |id| !settings.read_only || is_set_aside(*id))
+}
+
 fn read_chunk(
     snapshot: &Snapshot<'_>,
     Context { own, state, .. }: Context<'_>,
@@ -132,11 +153,13 @@ fn read_chunk(
         Some(known) if known.key == key => known.clone(),
         _ => TableScanner { key, queries: Arc::new(Scanner::of(snapshot, &state.records[&capture])?) },
     };
-    let chunk = scanner.queries.read(snapshot, own, state, capture, changes, size)?;
+    let comparison =
+        state.comparison(capture).ok_or_else(|| StoreError::Conflict("the comparison has ended".into()))?;
+    let chunk = scanner.queries.read(snapshot, own, state, (capture, comparison), changes, size)?;
     Ok((chunk, scanner))
 }
 
 /// Returns whether the other tables and the log may be readable despite this error of a comparison.
-fn concerns_one_table(error: &StoreError) -> bool {
+pub(super) fn concerns_one_table(error: &StoreError) -> bool {
     matches!(error, StoreError::Refused(_) | StoreError::Sqlite(_) | StoreError::Corrupt(_))
 }

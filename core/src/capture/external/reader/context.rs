@@ -23,6 +23,13 @@ pub(super) struct Context<'a> {
     pub(super) clock: Millis,
 }
 
+impl Context<'_> {
+    /// A capture that has become read-only reads the rest of its log, up to its first plan.
+    pub(super) fn reads_log(&self) -> bool {
+        !self.settings.read_only || self.state.cursor.follows_log()
+    }
+}
+
 /// Commits the transactions of one step to outboxd's file.
 pub(super) struct Outbox<'a> {
     write: WriteFn<'a>,

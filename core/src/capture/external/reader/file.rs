@@ -11,7 +11,7 @@ use crate::capture::external::application;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::gate::{self, Occasion, Request, STABLE};
-use crate::sqlite::guest::{Attempt, GuestReader, Obstacle, Snapshot};
+use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::stamp::FileStamp;
 
@@ -22,6 +22,8 @@ pub(super) struct ApplicationFile {
     /// The stamp at the last step, and whether every later write changes it.
     pub(super) stamp: Option<FileStamp>,
     pub(super) is_stamp_settled: bool,
+    /// The file was in WAL mode, and its last change was no checkpoint. A restore may bring a WAL next.
+    is_copied_over: bool,
     /// The stamp of the last hot journal.
     journal_stamp: Option<FileStamp>,
     /// The time of the last write, or else that of the first step.
@@ -40,12 +42,13 @@ struct LastSnapshot {
 }
 
 impl ApplicationFile {
-    pub(super) fn new(path: &Path) -> Self {
+    pub(super) fn new(path: &Path, locking: Locking) -> Self {
         Self {
-            reader: GuestReader::new(path),
+            reader: GuestReader::with_locking(path, locking),
             copying: Copying::default(),
             stamp: None,
             is_stamp_settled: false,
+            is_copied_over: false,
             journal_stamp: None,
             changed_at: None,
             last_seen: None,
@@ -73,11 +76,21 @@ impl ApplicationFile {
         if is_written || previous.is_none() {
             self.record_change(now);
         }
+        let is_wal = self.last_seen.is_some_and(|seen| seen.journal == Journal::Wal);
         // The caller cannot watch a WAL before it exists, so it may have missed this write.
-        if is_written && self.last_seen.is_some_and(|seen| seen.journal == Journal::Wal) {
+        if is_written && is_wal {
             self.copying.record(FileUse::Other, now);
         }
+        // With triggers, the gap in the log shows such a restore.
+        if is_written && self.reader.locking() == Locking::Never {
+            self.is_copied_over = is_wal && current.is_some_and(|stamp| stamp.was_changed_without_wal(self.path()));
+        }
         is_written
+    }
+
+    /// Returns whether any later write changes the stamp.
+    pub(super) fn can_notice_writes(&self, now: Instant) -> bool {
+        self.stamp.is_some_and(|stamp| self.changed_at(now) + stamp.granularity() <= now)
     }
 
     pub(super) fn record_change(&mut self, now: Instant) {
@@ -89,7 +102,7 @@ impl ApplicationFile {
     }
 
     fn is_overwritten(&self) -> bool {
-        self.last_seen.is_some_and(|seen| seen.is_overwritten)
+        self.is_copied_over || self.last_seen.is_some_and(|seen| seen.is_overwritten)
     }
 
     /// Returns when the files count as stable, if their last change was no commit. Until then, they may be a mixture of two
@@ -109,9 +122,10 @@ impl ApplicationFile {
         let is_quiet = self.changed_at(context.now) + STABLE <= context.now;
         let is_only_committing = !is_overwritten && self.obstacle.is_none();
         let is_stable = is_quiet || is_overdue && is_only_committing;
-        let occasion = match context.state.cursor.position {
-            None => Occasion::Explicit,
-            Some(_) => Occasion::Routine { is_stable, is_overwritten },
+        let occasion = if context.state.cursor.follows_log() {
+            Occasion::Routine { is_stable, is_overwritten }
+        } else {
+            Occasion::Explicit
         };
         Ok(Request { occasion, uses_lock_directory: application::uses_lock_directory(context.own)? })
     }
@@ -124,8 +138,10 @@ impl ApplicationFile {
         needs_lock: bool,
         job: impl Fn(&Snapshot<'_>) -> Result<T>,
     ) -> Result<Attempt<T>> {
-        // Reading needs less, but the triggers and the log cannot be kept without these rights.
-        if !self.reader.is_open() {
+        if context.settings.read_only {
+            gate::check_not_empty(self.path())?;
+        } else if !self.reader.is_open() {
+            // Reading needs less, but the triggers and the log cannot be kept without these rights.
             gate::check_access(self.path())?;
         }
         let job = |snapshot: &Snapshot<'_>| {

@@ -12,6 +12,7 @@
 //! | `schedule`, `copying` | Decide what to do next |
 //! | `batch` | Turn a snapshot into events |
 //! | `comparer`, `rounds`, `pace` | Compare the tables |
+//! | `scan`, `scan_timer` | Compare them after each write, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
 //! | `owner`, `original` | Keep one application's file and one outbox together |
 
@@ -28,6 +29,8 @@ mod pace;
 mod progress;
 mod repair;
 mod rounds;
+mod scan;
+mod scan_timer;
 mod schedule;
 mod stability;
 mod steps;
@@ -44,10 +47,11 @@ use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::changes::BATCH_ROWS;
 use crate::capture::external::compare::CHUNK_ROWS;
 use crate::capture::external::job::{Job, Work};
+use crate::capture::external::read_only::Unattended;
 use crate::capture::external::store::{Cursor, Source, State};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest;
+use crate::sqlite::guest::{self, Locking};
 use context::{Context, Outbox};
 pub use copying::FileUse;
 pub use original::Original;
@@ -67,6 +71,8 @@ pub struct ReaderSettings {
     pub barrier: bool,
     /// Whether the tables are also compared while there is no sign of a gap.
     pub verify: bool,
+    /// Whether changes are found by comparison alone, without writing or locking the application's file.
+    pub read_only: bool,
     /// The most log rows in a batch, and the most rows in a chunk of a comparison.
     pub batch_rows: usize,
     pub chunk_rows: usize,
@@ -80,17 +86,25 @@ impl ReaderSettings {
             declarations,
             barrier: true,
             verify: true,
+            read_only: false,
             batch_rows: BATCH_ROWS,
             chunk_rows: CHUNK_ROWS,
         }
+    }
+
+    fn locking(&self) -> Locking {
+        Locking::of_capture(self.read_only)
     }
 
     /// Returns the settings with which a daemon has last captured into this outbox, if one has. Verifying is left
     /// to the daemon.
     pub fn stored(own: &Connection, outbox: &Path) -> Result<Option<Self>> {
         let outbox = outbox.canonicalize().unwrap_or_else(|_| outbox.into());
-        Ok(Source::read(own)?
-            .map(|source| Self { verify: false, ..Self::new(source.path, outbox, source.declarations) }))
+        Ok(Source::read(own)?.map(|source| Self {
+            verify: false,
+            read_only: source.is_read_only(),
+            ..Self::new(source.path, outbox, source.declarations)
+        }))
     }
 }
 
@@ -110,6 +124,11 @@ pub struct ReaderStatus {
     pub unread: u64,
     /// The triggers match the schema and the declarations.
     pub is_planned: bool,
+    /// A read-only capture is reading a table for the first time, and takes a change to it for an existing row.
+    pub lacks_baseline: bool,
+    /// About how long a change waits for its event at most, in a read-only capture.
+    pub delay: Option<Duration>,
+    pub unattended: Unattended,
     /// The application's file has an outbox of its own with pending events.
     pub has_pending_outbox: bool,
     /// The application keeps its exclusive lock, so nothing can be read.
@@ -140,13 +159,13 @@ fn random() -> i64 {
 impl LogReader {
     /// `own` is a read connection to the outbox of `settings`.
     pub fn new(settings: ReaderSettings, own: Connection) -> Self {
-        let steps = Steps::new(&settings.application);
+        let steps = Steps::new(&settings);
         Self { settings, own, state: None, steps, has_seen_lock_directory: false, notices: Vec::new() }
     }
 
     pub fn reconfigure(&mut self, settings: ReaderSettings) {
-        if settings.application != self.settings.application {
-            self.steps = Steps::new(&settings.application);
+        if settings.application != self.settings.application || settings.read_only != self.settings.read_only {
+            self.steps = Steps::new(&settings);
         }
         self.settings = settings;
         self.steps.reconsider();
@@ -183,6 +202,7 @@ impl LogReader {
             Err(StoreError::Conflict(_)) => Ok(Next::After(Duration::from_millis(1))),
             Err(error) => {
                 self.close();
+                self.steps.scan.timer.record_outage(now);
                 Err(error)
             }
         }
@@ -208,11 +228,13 @@ impl LogReader {
         if self.has_seen_lock_directory && application::uses_lock_directory(&self.own)? {
             self.has_seen_lock_directory = false;
         }
+        let read_only_outbox =
+            self.settings.read_only.then(|| self.settings.outbox.to_string_lossy().into_owned().into());
         let work = match State::read(&self.own, self.state.take())? {
-            None => Work::Begin(Source { path: path.clone(), owner: random(), ..Source::default() }),
-            Some(state) if state.source.path != *path => {
+            None => Work::Begin(Source { path: path.clone(), owner: random(), read_only_outbox, ..Source::default() }),
+            Some(state) if state.source.path != *path || state.source.read_only_outbox != read_only_outbox => {
                 owner::check_move(&self.settings, &state.source)?;
-                Work::Begin(Source { path: path.clone(), ..state.source })
+                Work::Begin(Source { path: path.clone(), read_only_outbox, ..state.source })
             }
             Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(_) if self.has_seen_lock_directory => Work::RememberLockDirectory,

@@ -16,11 +16,12 @@ use crate::capture::external::changes::Changes;
 use crate::capture::external::emit::scan;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
+use crate::capture::external::read_only::Unattended;
 use crate::capture::external::report;
 use crate::capture::external::store::{RULES, State};
 use crate::capture::identity::Hold;
 use crate::sqlite::disk_space::DiskSpace;
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, SchemaId, Snapshot};
 use crate::sqlite::journal::Journal;
 
@@ -44,6 +45,7 @@ pub(super) struct View {
     pub(super) has_unread_emitted: bool,
     pub(super) has_correction: bool,
     pub(super) has_pending_outbox: bool,
+    pub(super) unattended: Unattended,
     /// These four are those of the [`Snapshot`].
     pub(super) journal: Journal,
     pub(super) commits: u32,
@@ -52,6 +54,14 @@ pub(super) struct View {
 }
 
 impl View {
+    /// Fails if a later snapshot of the step shows another schema, or the start of a restore.
+    pub(super) fn require_same_file(&self, snapshot: &Snapshot<'_>, may_be_overwritten: bool) -> Result<()> {
+        if snapshot.schema != self.schema_id || snapshot.is_overwritten && !may_be_overwritten {
+            return Err(StoreError::Conflict("the file has changed since the step began".into()));
+        }
+        Ok(())
+    }
+
     /// Returns `None` if the log has a gap, or if the file has no table yet.
     pub(super) fn log(&self, context: Context<'_>) -> Option<LogRange> {
         let Continuity::Intact { first, last, .. } = self.continuity else { return None };
@@ -66,9 +76,10 @@ impl View {
         let Self { schema, continuity, .. } = self;
         // A blank file gets its log with its first table.
         let has_usable_log = matches!(continuity, Continuity::Intact { .. }) || schema.is_blank();
-        if !schema.triggers_on_log().is_empty() {
+        let has_triggers = !settings.read_only;
+        if has_triggers && !schema.triggers_on_log().is_empty() {
             PlanState::Blocking
-        } else if has_usable_log && state.cursor.schema == Some(schema.fingerprint) {
+        } else if (has_usable_log || !has_triggers) && state.cursor.schema == Some(schema.fingerprint) {
             let is_applied = state.source.declarations == settings.declarations
                 && state.source.rules == RULES
                 && continuity.marker().is_none_or(|marker| !owner::has_moved(settings, marker));
@@ -76,7 +87,7 @@ impl View {
         } else if state.survey.is_none() {
             // The first capture of an existing file begins at once, so that no early change is taken for an old row.
             PlanState::Redeclared
-        } else if *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
+        } else if has_triggers && *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
             PlanState::Blocking
         } else {
             PlanState::Outdated
@@ -104,8 +115,8 @@ pub(super) struct Observer {
 impl Observer {
     pub(super) fn observe(&mut self, file: &mut ApplicationFile, context: Context<'_>) -> Result<Attempt<View>> {
         let Self { history, progress } = self;
-        let limit = progress.limit(context.settings.batch_rows, context.now);
-        let needs_lock = progress.needs_lock(context.now);
+        let needs_lock = !context.settings.read_only && progress.needs_lock(context.now);
+        let limit = progress.limit(context.settings.batch_rows, needs_lock);
         let may_measure = needs_lock || progress.has_time();
         let read = |snapshot: &Snapshot<'_>| history.read(snapshot, context, limit, may_measure);
         let (view, corrections) = match file.read(context, progress, needs_lock, read)? {
@@ -132,7 +143,8 @@ impl History {
         may_measure: bool,
     ) -> Result<(View, Corrections)> {
         let cursor = context.state.cursor;
-        let continuity = log::continuity(snapshot, cursor.position)?;
+        let reads_log = context.reads_log();
+        let continuity = if reads_log { log::continuity(snapshot, cursor.position)? } else { Continuity::Missing };
         if let Some(marker) = continuity.marker() {
             owner::check(context, marker, self.has_owned_log)?;
         }
@@ -142,8 +154,8 @@ impl History {
         };
         let mut corrections = self.corrections.clone();
         let has_correction =
-            corrections.check(context.own, snapshot, &schema.emit_table, cursor.emitted, context.now)?;
-        let has_unread_emitted = scan::is_due(snapshot, &schema.emit_table, cursor.emitted)?;
+            reads_log && corrections.check(context.own, snapshot, &schema.emit_table, cursor.emitted, context.now)?;
+        let has_unread_emitted = reads_log && scan::is_due(snapshot, &schema.emit_table, cursor.emitted)?;
         let mut read_bytes = None;
         let mut changes = None;
         if let (&Continuity::Intact { first, last, .. }, Some(position)) = (&continuity, cursor.position) {
@@ -154,6 +166,7 @@ impl History {
         }
         let view = View {
             has_pending_outbox: schema.has_outbox() && report::has_pending_events(snapshot),
+            unattended: Unattended::read(snapshot, &schema, &context.state.source)?,
             schema,
             schema_id: snapshot.schema,
             continuity,

@@ -15,6 +15,7 @@ use crate::capture::external::store::Source;
 use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::Locking;
 use crate::sqlite::lock_file;
 
 /// The capture from which one or both files were copied.
@@ -26,29 +27,31 @@ pub struct Original {
     source: String,
 }
 
-fn marker(database: &Path) -> Result<Option<Marker>> {
-    let found = application::read(database, |snapshot| log::marker(snapshot))?;
+fn marker(database: &Path, locking: Locking) -> Result<Option<Marker>> {
+    let found = application::read(database, locking, |snapshot| log::marker(snapshot))?;
     Ok(found.map(|(marker, _)| marker))
 }
 
 impl Original {
     /// Returns `None` once the outbox has captured the file of `settings`, because that then has a log of its own.
     pub fn find(own: &Connection, settings: &ReaderSettings) -> Result<Option<Self>> {
-        let former = Source::read(own)?.map(|source| source.path);
+        let (former, read_only_outbox) =
+            Source::read(own)?.map(|source| (source.path, source.read_only_outbox)).unzip();
         let is_other = |path: &PathBuf| !is_same_file(path, &settings.application) && !is_missing_or_empty(path);
         if former.as_ref().is_some_and(|path| !is_other(path)) {
             return Ok(None);
         }
-        let copied = marker(&settings.application).unwrap_or_default();
+        let copied = marker(&settings.application, settings.locking()).unwrap_or_default();
         let application = former.clone().or_else(|| copied.as_ref().map(|marker| marker.application.clone()));
         let Some(application) = application.filter(is_other) else { return Ok(None) };
         // This user may not be allowed to read the original.
-        let current = marker(&application).unwrap_or(copied);
-        let Some(Marker { outbox, .. }) = current else { return Ok(None) };
+        let named_by_log = || marker(&application, settings.locking()).unwrap_or(copied).map(|marker| marker.outbox);
+        let Some(outbox) = read_only_outbox.flatten().or_else(named_by_log) else { return Ok(None) };
         if is_same_file(&outbox, &settings.outbox) || is_missing_or_empty(&outbox) {
             return Ok(None);
         }
-        let stored_source = || application::read(&outbox, |snapshot| origin::source(snapshot)).ok();
+        let stored_source =
+            || application::read(&outbox, Locking::AsLastResort, |snapshot| origin::source(snapshot)).ok();
         let source = match lock_file::last_source(&outbox).or_else(stored_source) {
             Some(source) => source,
             // A copy of the outbox has the original's source until it is separated.

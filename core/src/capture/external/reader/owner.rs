@@ -75,8 +75,14 @@ pub(super) fn check_move(settings: &ReaderSettings, former: &Source) -> Result<(
     if is_same_file(&former.path, &settings.application) {
         return Ok(());
     }
-    let marker = application::read(&former.path, |snapshot| log::marker(snapshot));
-    if !matches!(marker, Ok(Some((marker, _))) if marker.owner == former.owner && is_named_by(settings, &marker)) {
+    let is_still_captured = match &former.read_only_outbox {
+        Some(outbox) => is_same_file(outbox, &settings.outbox) && !application::is_missing_or_empty(&former.path),
+        None => {
+            let marker = application::read(&former.path, settings.locking(), |snapshot| log::marker(snapshot));
+            matches!(marker, Ok(Some((marker, _))) if marker.owner == former.owner && is_named_by(settings, &marker))
+        }
+    };
+    if !is_still_captured {
         return Ok(());
     }
     Err(StoreError::Unsuitable {

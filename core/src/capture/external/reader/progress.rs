@@ -1,7 +1,7 @@
 //! Decides how a read makes progress although its snapshots are discarded. Pure.
 //!
 //! A smaller batch fits into a shorter gap between two commits. If the application leaves no gap at all, the read takes
-//! SQLite's shared lock until it has caught up.
+//! SQLite's shared lock until it has caught up. A read-only capture never does.
 
 use std::time::{Duration, Instant};
 
@@ -47,8 +47,8 @@ impl Progress {
     }
 
     /// Returns the size of the next batch.
-    pub(super) fn limit(&self, full: usize, now: Instant) -> usize {
-        if self.needs_lock(now) { full } else { full.div_ceil(1 << self.halvings) }
+    pub(super) fn limit(&self, full: usize, has_lock: bool) -> usize {
+        if has_lock { full } else { full.div_ceil(1 << self.halvings) }
     }
 
     pub(super) fn retry_after(&self, now: Instant) -> Duration {
@@ -102,9 +102,9 @@ mod tests {
         let now = Instant::now();
         for expected in [250, 63, 16, 4, 4] {
             progress.record_discard(now);
-            assert_eq!(progress.limit(1_000, now), expected);
+            assert_eq!(progress.limit(1_000, progress.needs_lock(now)), expected);
         }
-        assert_eq!(progress.limit(1, now), 1);
+        assert_eq!(progress.limit(1, false), 1);
         assert!(!progress.needs_lock(now + PATIENCE));
         for _ in 0..MAX_HALVINGS {
             assert!(!progress.has_time());
@@ -130,7 +130,7 @@ mod tests {
         assert!(!losing.needs_lock(start + PATIENCE / 2));
         losing.record_part(Some(100), later);
         assert!(losing.needs_lock(later));
-        assert_eq!(losing.limit(1_000, later), 1_000);
+        assert_eq!(losing.limit(1_000, true), 1_000);
         losing.record_caught_up();
         assert!(!losing.needs_lock(later));
     }

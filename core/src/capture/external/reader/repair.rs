@@ -38,12 +38,15 @@ impl Repair {
         if snapshot.schema != view.schema_id {
             return Err(install::schema_has_changed());
         }
-        let continuity = log::continuity(snapshot, state.cursor.position)?;
+        let needs_log = !settings.read_only;
+        let continuity =
+            if needs_log { log::continuity(snapshot, state.cursor.position)? } else { Continuity::Missing };
         let former = continuity.marker();
         if let Some(marker) = former {
             owner::check(context, marker, *has_owned_log)?;
         }
         let resumed = match continuity {
+            _ if !needs_log => Some(Position::without_log(random())),
             Continuity::Intact { .. } => state.cursor.position,
             Continuity::Pruned { start, .. } => Some(start),
             Continuity::Missing | Continuity::Broken(_) => None,
@@ -53,13 +56,13 @@ impl Repair {
         let given = Circumstances {
             declarations: &settings.declarations,
             position: resumed.unwrap_or_else(|| Position::start(random())),
-            has_gap: !matches!(continuity, Continuity::Intact { .. }),
+            has_gap: needs_log && !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
             is_stable: &|table, is_captured| is_settled || stability.is_stable(table, is_captured, now),
             is_permanent: &|table| stability.permanent_at(table).is_some_and(|at| at <= now),
         };
         let mut plan = Plan::new(snapshot, own, &view.schema, state, &given)?;
-        if !view.schema.is_blank() {
+        if needs_log && !view.schema.is_blank() {
             if resumed.is_none() || former.is_some_and(|marker| owner::has_moved(settings, marker)) {
                 plan.installation.marker = Some(owner::marker(settings, given.position.log, former, &state.source));
             }

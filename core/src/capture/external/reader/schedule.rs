@@ -59,7 +59,7 @@ const PLAN_RETRY: Duration = Duration::from_millis(20);
 const MIN_POLL: Duration = Duration::from_micros(100);
 const MAX_POLL: Duration = Duration::from_millis(2);
 
-/// The interval once the transaction has lasted for [`LINGER`].
+/// The interval once the transaction has lasted for [`LINGER`], and in a read-only capture.
 const SLOW_POLL: Duration = Duration::from_millis(20);
 
 /// One snapshot of the application's file, compared with outboxd's.
@@ -90,6 +90,19 @@ pub(super) struct Observation {
     /// When the next round of verification is due, if one is.
     pub(super) verify_at: Option<Instant>,
     pub(super) emitted: EmitState,
+    pub(super) mode: Mode,
+}
+
+/// How changes are found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Triggers,
+    /// The capture has become read-only, and reads the rest of the log.
+    LeavingLog,
+    /// `scan_at` is when a round begins or goes on, if one is needed.
+    ReadOnly {
+        scan_at: Option<Instant>,
+    },
 }
 
 /// What is to be done about the emit table.
@@ -114,6 +127,10 @@ pub(super) enum Removable {
 }
 
 impl Observation {
+    fn has_unread(&self) -> bool {
+        self.log.is_some_and(|log| log.position < log.last || self.emitted.has_unread)
+    }
+
     fn log_end(&self) -> i64 {
         self.log.map_or(0, |log| log.last)
     }
@@ -121,7 +138,7 @@ impl Observation {
     /// Returns whether a write now would spoil a copy that is being made. Beside the application's connection in WAL mode,
     /// a write only appends to the WAL.
     fn would_spoil_copy(&self) -> bool {
-        self.copy == CopyEvidence::Reading && !self.is_shared
+        self.mode == Mode::Triggers && self.copy == CopyEvidence::Reading && !self.is_shared
     }
 }
 
@@ -173,6 +190,8 @@ pub(super) enum Action {
     },
     /// Begins a comparison of all tables.
     Verify,
+    /// Begins or continues a round of a read-only capture.
+    Scan,
     /// Has the emit table read from its start again.
     Rescan,
     /// Looks again after this time, whether or not the file is written.
@@ -300,7 +319,11 @@ impl Schedule {
         let mut timers = Timers { now, earliest };
         self.repair(seen, &mut timers)
             .or_else(|| verify(seen, &mut timers))
-            .or_else(|| self.read_or_prune(seen, &mut timers))
+            .or_else(|| match seen.mode {
+                Mode::Triggers => self.read_or_prune(seen, &mut timers),
+                Mode::LeavingLog => seen.has_unread().then_some(Action::Read { compare: false }),
+                Mode::ReadOnly { scan_at } => scan_or_compare(seen, scan_at, &mut timers),
+            })
             .unwrap_or_else(|| self.wait(seen, &timers))
     }
 
@@ -313,8 +336,9 @@ impl Schedule {
         let repair_at = is_outdated.then(|| unsettled.ends_at(seen, now).min(unsettled.overdue_at));
         // A repair that waited for the lock would get it between two steps of a migration. Only an application that never
         // frees it leaves no choice.
-        let is_occupied =
-            is_outdated && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(now));
+        let is_occupied = is_outdated
+            && seen.mode == Mode::Triggers
+            && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(now));
         if has_unread || is_occupied || !timers.is_due(repair_at.max(self.write_at)) {
             return None;
         }
@@ -323,7 +347,7 @@ impl Schedule {
 
     fn read_or_prune(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
         let log = seen.log?;
-        let LogRange { first, position, last, .. } = log;
+        let first = log.first;
         let prunable = self.boundaries.read - first;
         let has_many_rows = prunable >= LONG_LOG_ROWS;
         let has_many_bytes = prunable > 0 && self.prunable_bytes >= log.max_bytes();
@@ -334,12 +358,8 @@ impl Schedule {
         if is_long && timers.is_due(self.long_prune_at(seen, log, timers.now).max(self.write_at)) {
             return Some(prune);
         }
-        let compare = match seen.comparison {
-            Some(Priority::Urgent) => timers.is_due(seen.restore_ends_at),
-            Some(Priority::Background) => timers.is_due(seen.compare_at.max(seen.restore_ends_at)),
-            None => false,
-        };
-        if position < last || seen.emitted.has_unread || compare {
+        let compare = is_comparison_due(seen, timers);
+        if seen.has_unread() || compare {
             return Some(Action::Read { compare });
         }
         let has_prunable = prunable > 0 || seen.emitted.removable != Removable::None;
@@ -380,7 +400,8 @@ impl Schedule {
     fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
         if let Some(since) = self.writing_since {
             let lasted = now - since;
-            return Action::Poll(if lasted < LINGER { (lasted / 2).clamp(MIN_POLL, MAX_POLL) } else { SLOW_POLL });
+            let is_urgent = lasted < LINGER && seen.mode == Mode::Triggers;
+            return Action::Poll(if is_urgent { (lasted / 2).clamp(MIN_POLL, MAX_POLL) } else { SLOW_POLL });
         }
         // A transaction writes nothing to the file until it commits or its cache is full.
         if let Some(settles_at) = self.unsettled.map(Unsettled::settles_at).filter(|at| now < *at) {
@@ -472,8 +493,25 @@ impl Schedule {
     }
 }
 
+fn is_comparison_due(seen: &Observation, timers: &mut Timers) -> bool {
+    match seen.comparison {
+        Some(Priority::Urgent) => timers.is_due(seen.restore_ends_at),
+        Some(Priority::Background) => timers.is_due(seen.compare_at.max(seen.restore_ends_at)),
+        None => false,
+    }
+}
+
+/// A backfill or a repair runs in the pauses of the rounds, so that it does not hold up the other tables.
+fn scan_or_compare(seen: &Observation, scan_at: Option<Instant>, timers: &mut Timers) -> Option<Action> {
+    if scan_at.is_some() && timers.is_due(scan_at.max(seen.restore_ends_at)) {
+        return Some(Action::Scan);
+    }
+    is_comparison_due(seen, timers).then_some(Action::Read { compare: true })
+}
+
 fn verify(seen: &Observation, timers: &mut Timers) -> Option<Action> {
-    let is_ready = seen.plan == PlanState::Current && seen.log.is_some() && seen.comparison.is_none();
+    let can_compare = seen.log.is_some() || seen.mode != Mode::Triggers;
+    let is_ready = seen.plan == PlanState::Current && can_compare && seen.comparison.is_none();
     let verify_at = seen.verify_at.filter(|_| is_ready)?;
     if timers.is_due(Some(verify_at)) { Some(Action::Verify) } else { None }
 }

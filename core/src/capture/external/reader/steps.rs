@@ -1,6 +1,5 @@
 //! One step of the reader: it observes the file, lets the schedule decide, and performs that action.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::batch::{self, Batch};
@@ -9,9 +8,10 @@ use super::context::{Context, Outbox};
 use super::emit_watch::Deliveries;
 use super::file::ApplicationFile;
 use super::observe::{Observer, View};
-use super::schedule::{Action, EmitState, Observation, PlanState, Removable, Schedule};
+use super::scan::Scan;
+use super::schedule::{Action, EmitState, Mode, Observation, PlanState, Removable, Schedule};
 use super::upkeep::{Outcome, Upkeep};
-use super::{Next, ReaderStatus};
+use super::{Next, ReaderSettings, ReaderStatus};
 use crate::capture::external::job::{self, Work};
 use crate::capture::external::store::Cursor;
 use crate::capture::external::{Notice, application};
@@ -27,6 +27,11 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest interval at which a lasting lock is polled. Nothing announces its end.
 const MAX_LOCK_POLL: Duration = Duration::from_millis(200);
+
+/// A pause of a read-only capture is taken in parts between these lengths. The last is short, so that the next round
+/// knows how recent the last write is.
+const MIN_SLEEP: Duration = Duration::from_millis(20);
+const MAX_SLEEP: Duration = Duration::from_millis(250);
 
 /// Nothing is due, and the file is closed. A write to the file ends this.
 #[derive(Clone, Copy, Debug)]
@@ -51,19 +56,21 @@ pub(super) struct Steps {
     deliveries: Deliveries,
     schedule: Schedule,
     comparer: Comparer,
+    pub(super) scan: Scan,
     upkeep: Upkeep,
     rest: Option<Rest>,
     pub(super) status: ReaderStatus,
 }
 
 impl Steps {
-    pub(super) fn new(application: &Path) -> Self {
+    pub(super) fn new(settings: &ReaderSettings) -> Self {
         Self {
-            file: ApplicationFile::new(application),
+            file: ApplicationFile::new(&settings.application, settings.locking()),
             observer: Observer::default(),
             deliveries: Deliveries::default(),
             schedule: Schedule::default(),
             comparer: Comparer::default(),
+            scan: Scan::default(),
             upkeep: Upkeep::default(),
             rest: None,
             status: ReaderStatus::default(),
@@ -78,11 +85,16 @@ impl Steps {
 
     pub(super) fn run(&mut self, context: Context<'_>, outbox: &mut Outbox<'_>, is_written: bool) -> Result<Next> {
         self.comparer.pace.begin_step(context.now);
+        self.scan.timer.begin_step(context.now);
         let has_news = self.check_for_news(context, is_written)?;
+        self.status.delay = context.settings.read_only.then(|| self.scan.timer.delay(context.now));
         if !has_news && let Some(wait) = self.rest.and_then(|rest| rest.remaining(context.state.cursor, context.now)) {
             return Ok(Next::Change(wait));
         }
         self.rest = None;
+        if let Some(pause) = self.pause_of_scan(context) {
+            return Ok(Next::After((pause / 2).clamp(MIN_SLEEP, MAX_SLEEP).min(pause)));
+        }
         self.status.is_locked_out = false;
         let next = match self.observer.observe(&mut self.file, context)? {
             Attempt::Kept(view) => self.act(view, context, outbox),
@@ -92,10 +104,35 @@ impl Steps {
         next
     }
 
+    /// Returns how long a read-only capture leaves the file alone. A snapshot after each commit would cost more than the rounds.
+    fn pause_of_scan(&self, context: Context<'_>) -> Option<Duration> {
+        let Mode::ReadOnly { scan_at: Some(scan_at) } = self.mode(context) else { return None };
+        if scan_at <= context.now || context.state.active_comparisons().next().is_some() {
+            return None;
+        }
+        Some(scan_at - context.now)
+    }
+
+    fn mode(&self, Context { settings, state, .. }: Context<'_>) -> Mode {
+        if !settings.read_only {
+            return Mode::Triggers;
+        }
+        if state.cursor.follows_log() {
+            return Mode::LeavingLog;
+        }
+        // New declarations may exclude a column.
+        let is_applied = state.source.declarations == settings.declarations;
+        Mode::ReadOnly { scan_at: if is_applied { self.scan.timer.due_at() } else { None } }
+    }
+
     /// Returns whether the file was written, or custom events were delivered, since the last step.
-    fn check_for_news(&mut self, Context { own, state, now, .. }: Context<'_>, is_announced: bool) -> Result<bool> {
+    fn check_for_news(&mut self, context: Context<'_>, is_announced: bool) -> Result<bool> {
+        let Context { own, state, now, .. } = context;
         let is_first_look = self.file.stamp.is_none();
         let is_written = self.file.check_for_write(is_announced, now);
+        if is_written || is_first_look {
+            self.scan.timer.record_write(now);
+        }
         if is_written {
             self.comparer.rounds.record_write(now);
             self.observer.history.corrections.record_write();
@@ -105,20 +142,25 @@ impl Steps {
         {
             self.comparer.rounds.record_write(now);
         }
-        let has_deliveries = self.deliveries.update(own, state.cursor.emitted, now)?;
+        let has_deliveries = context.reads_log() && self.deliveries.update(own, state.cursor.emitted, now)?;
         Ok(is_written || has_deliveries)
     }
 
     fn wait_for(&mut self, obstacle: Obstacle, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let blocked_for = self.file.blocked_for(context.now);
         if obstacle == Obstacle::Changed || blocked_for < LONG_LOCK {
+            self.scan.timer.record_work(context.now);
             let pause = self.observer.progress.retry_after(context.now);
             return Ok(Next::After(if obstacle == Obstacle::HotJournal { pause.max(blocked_for / 4) } else { pause }));
         }
         // A lock of our own would not have helped meanwhile.
         self.observer.progress.reset();
         self.comparer.progress.reset();
+        self.scan.timer.record_outage(context.now);
         if obstacle == Obstacle::HotJournal {
+            if context.settings.read_only {
+                return Err(application::needs_rollback(self.file.path()));
+            }
             let outcome = self.upkeep.roll_back(&self.file, context, outbox)?;
             return Ok(if outcome == Outcome::Refused { Next::Change(MAX_WAIT) } else { Next::Now });
         }
@@ -129,9 +171,10 @@ impl Steps {
 
     fn act(&mut self, view: View, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let now = context.now;
+        self.scan.observe(&view, context);
         let comparison = self.comparer.next(context, &view.schema);
         let seen = self.summarize(&view, comparison, context);
-        self.record_status(&view, &seen);
+        self.record_status(&view, &seen, context);
         match self.schedule.decide(&seen, now) {
             Action::Read { compare: true } => return self.read(view, comparison, context, outbox),
             Action::Read { compare: false } => return self.read(view, None, context, outbox),
@@ -139,6 +182,7 @@ impl Steps {
             Action::Prune { seq, is_long } => self.prune(seq, is_long, seen.plan, context, outbox)?,
             Action::Rescan => outbox.commit(Work::Rescan)?,
             Action::Verify => self.comparer.begin_round(&self.file, context, outbox)?,
+            Action::Scan => return self.scan.advance(&mut self.file, &view, context, outbox),
             Action::Poll(pause) => return Ok(Next::After(pause)),
             Action::Wait(timeout) => return Ok(Next::Change(timeout)),
             Action::Close(due_at) => {
@@ -173,7 +217,8 @@ impl Steps {
             changed_at: self.file.changed_at(now),
             copy: self.file.copying.evidence(view.journal, now),
             release_at,
-            verify_at: if context.settings.verify { self.comparer.rounds.due_at() } else { None },
+            verify_at: self.comparer.verify_at(context),
+            mode: self.mode(context),
             emitted: EmitState {
                 has_unread: view.has_unread_emitted,
                 has_correction: view.has_correction,
@@ -183,7 +228,11 @@ impl Steps {
         }
     }
 
-    fn record_status(&mut self, view: &View, seen: &Observation) {
+    fn record_status(&mut self, view: &View, seen: &Observation, Context { settings, state, .. }: Context<'_>) {
+        let mut comparisons = state.active_comparisons();
+        self.status.lacks_baseline =
+            settings.read_only && comparisons.any(|(_, comparison)| comparison.unknown.is_none());
+        self.status.unattended = view.unattended;
         self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
         self.status.is_planned = seen.plan == PlanState::Current;
         self.status.has_pending_outbox = view.has_pending_outbox;
@@ -213,6 +262,13 @@ impl Steps {
         batch.commit(&mut self.file, context, outbox)?;
         if outbox.notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
             self.comparer.rounds.record_finding();
+        }
+        // The rounds skip a table while it is compared.
+        self.scan.timer.record_write(context.now);
+        let has_ended = outbox.notices.iter().any(|notice| matches!(notice, Notice::Compared { .. }));
+        if has_ended && self.status.lacks_baseline {
+            // If a power failure took these hashes back, the changes since would pass for existing rows.
+            outbox.commit(Work::Sync)?;
         }
         Ok(Next::Now)
     }
@@ -258,6 +314,7 @@ impl Steps {
             Ok(Outcome::Done | Outcome::RestartedLog) => {
                 self.file.record_change(now);
                 self.comparer.rounds.record_write(now);
+                self.scan.timer.record_write(now);
                 self.status.write_error = None;
             }
             Ok(Outcome::Discarded) => self.schedule.postpone_plan(),

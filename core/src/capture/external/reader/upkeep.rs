@@ -138,7 +138,7 @@ impl Upkeep {
         let kind = if plan_state == PlanState::Blocking { WriteKind::Unblock } else { WriteKind::Repair };
         let follows_migration = plan_state == PlanState::Outdated;
         let urgency = if follows_migration { Urgency::DuringMigration } else { Urgency::Required };
-        let writer = self.writer(file, context, kind, urgency)?;
+        let writer = if context.settings.read_only { None } else { self.writer(file, context, kind, urgency)? };
         let may_be_restored = self.waiting.is_some_and(|waiting| waiting.write.refusal == Refusal::Unstable);
         if writer.is_none() && (may_be_restored || self.refused_schema == Some(view.schema.fingerprint)) {
             return Ok(Outcome::Refused);

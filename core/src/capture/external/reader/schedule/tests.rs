@@ -21,6 +21,7 @@ fn idle(position: i64, last: i64) -> Observation {
         copy: CopyEvidence::None,
         release_at: None,
         verify_at: None,
+        mode: Mode::Triggers,
         compare_at: None,
         emitted: EmitState::default(),
     }

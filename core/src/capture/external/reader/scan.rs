@@ -1,0 +1,210 @@
+//! The rounds of a read-only capture, each of which compares all tables.
+//!
+//! Rounds follow each other closely, and most tables have not changed. A round therefore keeps its position in memory,
+//! and commits only what differs. A new reader begins with a new round.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::comparer::concerns_one_table;
+use super::context::{Context, Outbox};
+use super::file::ApplicationFile;
+use super::observe::View;
+use super::progress::Progress;
+use super::scan_timer::ScanTimer;
+use super::{Next, batch};
+use crate::capture::external::changes::Changes;
+use crate::capture::external::compare::{Chunk, ChunkEnd, ChunkSize, Scanner};
+use crate::capture::external::comparison::{Comparison, Pass, Purpose};
+use crate::capture::external::job::Work;
+use crate::capture::external::store::{self, Record};
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::{Attempt, Snapshot};
+
+/// Beginning a table takes about as long as comparing this many rows.
+const ROWS_PER_TABLE: usize = 50;
+
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    pub(super) timer: ScanTimer,
+    progress: Progress,
+    round: Round,
+    /// [`View::commits`] of the last snapshot.
+    commits: Option<u32>,
+}
+
+/// A snapshot advances a copy of this, which replaces it once the findings are committed.
+#[derive(Clone, Debug, Default)]
+struct Round {
+    /// The captures that remain. The last one is being compared.
+    remaining: Vec<i64>,
+    current: Option<TablePosition>,
+    /// The captures that are done, each with the number of its rows that have no id of their own.
+    finished: Vec<(i64, u64)>,
+    /// By the id of the capture. They outlast the round.
+    scanners: HashMap<i64, (TableVersion, Arc<Scanner>)>,
+}
+
+/// What the queries of a table and a position in it depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct TableVersion {
+    layout: i64,
+    definition: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+struct TablePosition {
+    version: TableVersion,
+    comparison: Comparison,
+    /// The rows so far that have a hash of their own.
+    hashed_rows: u64,
+}
+
+impl Scan {
+    /// In WAL mode, a commit becomes visible after its last write, so a round may have begun in between.
+    pub(super) fn observe(&mut self, view: &View, context: Context<'_>) {
+        if self.commits.replace(view.commits) != Some(view.commits) {
+            self.timer.record_write(context.now);
+        }
+    }
+
+    /// Compares the next rows, and writes the events of those that differ.
+    pub(super) fn advance(
+        &mut self,
+        file: &mut ApplicationFile,
+        view: &View,
+        context: Context<'_>,
+        outbox: &mut Outbox<'_>,
+    ) -> Result<Next> {
+        let now = context.now;
+        if self.round.remaining.is_empty() {
+            self.round.remaining = store::largest_first(context.own)?;
+            self.timer.begin(file.can_notice_writes(now), now);
+        }
+        self.timer.record_work(now);
+        let limit = self.progress.limit(context.settings.chunk_rows, false);
+        let may_be_overwritten = file.restore_ends_at(now).is_some();
+        let read = |snapshot: &Snapshot<'_>| {
+            view.require_same_file(snapshot, may_be_overwritten)?;
+            let mut round = self.round.clone();
+            let finding = round.read(snapshot, view, context, limit)?;
+            Ok((round, finding))
+        };
+        let Attempt::Kept((mut round, finding)) = file.read(context, &mut self.progress, false, read)? else {
+            return Ok(Next::After(self.progress.retry_after(now)));
+        };
+        self.progress.record_caught_up();
+        if let Some((capture, chunk)) = finding {
+            commit(capture, chunk, file, context, outbox)?;
+        }
+        if round.remaining.is_empty() {
+            round.finished.retain(|(capture, _)| context.state.records.contains_key(capture));
+            outbox.commit(Work::EndRound(std::mem::take(&mut round.finished), context.clock))?;
+            self.timer.finish(now);
+        }
+        self.round = round;
+        Ok(Next::Now)
+    }
+}
+
+/// Writes the events of a chunk, or sets its table aside.
+fn commit(
+    capture: i64,
+    chunk: Result<Chunk>,
+    file: &mut ApplicationFile,
+    context: Context<'_>,
+    outbox: &mut Outbox<'_>,
+) -> Result<()> {
+    let chunk = match chunk {
+        Ok(chunk) => chunk,
+        Err(error) => return batch::set_aside(outbox, capture, error),
+    };
+    if context.settings.barrier {
+        file.reader.sync()?;
+    }
+    match outbox.commit(Work::Differences(chunk, context.clock)) {
+        Err(error @ StoreError::Constraint(_)) => batch::set_aside(outbox, capture, error),
+        committed => committed,
+    }
+}
+
+impl Round {
+    /// Reads about `limit` rows. Stops at the first chunk that differs or fails, and returns that with its capture.
+    fn read(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        view: &View,
+        context: Context<'_>,
+        mut limit: usize,
+    ) -> Result<Option<(i64, Result<Chunk>)>> {
+        let state = context.state;
+        while limit > 0
+            && let Some(&capture) = self.remaining.last()
+        {
+            let record = state.records.get(&capture).filter(|record| record.is_current(&view.schema));
+            // A new plan and a stored comparison are each followed by another round.
+            let (Some(record), None) = (record, state.comparison(capture)) else {
+                self.remaining.pop();
+                self.current = None;
+                continue;
+            };
+            match self.read_chunk(snapshot, context, capture, record, limit) {
+                Ok(chunk) if chunk.is_empty() => limit = limit.saturating_sub(chunk.examined + ROWS_PER_TABLE),
+                Err(error) if !concerns_one_table(&error) => return Err(error),
+                finding => return Ok(Some((capture, finding))),
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_chunk(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        Context { own, state, .. }: Context<'_>,
+        capture: i64,
+        record: &Record,
+        rows: usize,
+    ) -> Result<Chunk> {
+        let version = TableVersion { layout: record.layout, definition: record.definition };
+        let mut position = match self.current.take() {
+            Some(position) if position.version == version => position,
+            _ => TablePosition { version, comparison: Comparison::begin(Purpose::Verification, None), hashed_rows: 0 },
+        };
+        if self.scanners.get(&capture).is_none_or(|(known, _)| *known != version) {
+            self.scanners.insert(capture, (version, Arc::new(Scanner::of(snapshot, record)?)));
+        }
+        let (_, scanner) = &self.scanners[&capture];
+        let size = ChunkSize { rows, may_count: false };
+        let chunk = scanner.read(snapshot, own, state, (capture, &position.comparison), &Changes::default(), size)?;
+        match position.next_pass(&chunk, store::known_rows(own, capture)?.unsigned_abs()) {
+            Some(pass) => {
+                position.comparison.pass = pass;
+                self.current = Some(position);
+            }
+            None => {
+                self.remaining.pop();
+                self.finished.push((capture, position.comparison.findings.without_key));
+            }
+        }
+        Ok(chunk)
+    }
+}
+
+impl TablePosition {
+    /// Counts the rows of a chunk, and returns where the comparison goes on. `hashes` is their number before the chunk.
+    fn next_pass(&mut self, chunk: &Chunk, hashes: u64) -> Option<Pass> {
+        if let Pass::Table(_) = self.comparison.pass {
+            self.hashed_rows += chunk.examined as u64 - chunk.shadowed;
+            self.comparison.findings.without_key += chunk.shadowed;
+        }
+        match &chunk.end {
+            ChunkEnd::Next(pass) => Some(pass.clone()),
+            ChunkEnd::Table { without_key, .. } => {
+                self.comparison.findings.without_key += without_key.unsigned_abs();
+                let has_no_deletion = self.hashed_rows == hashes + chunk.unknown;
+                if has_no_deletion { None } else { Some(Pass::Hashes(Vec::new())) }
+            }
+            ChunkEnd::Finished => None,
+        }
+    }
+}
