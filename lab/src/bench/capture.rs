@@ -8,6 +8,7 @@ mod custom_events;
 mod delivery;
 mod lock_errors;
 mod outbox_insert;
+mod read_only;
 mod statements;
 mod verification;
 
@@ -34,6 +35,7 @@ pub(super) fn capture(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "backlog": delivery::backlog(ctx)?,
         "comparison": comparison::measure(ctx)?,
         "verification": verification::measure(ctx)?,
+        "read_only": read_only::measure(ctx)?,
         "custom_events": custom_events::measure(ctx)?,
         "outbox_insert": outbox_insert::measure(ctx)?,
     }))
