@@ -424,6 +424,17 @@ groups:
             usually the application needs a restart.
           runbook_url: docs/troubleshooting.md#outboxdcapturewriteoverdue
 
+      - alert: OutboxdReadOnlyCapture
+        expr: outboxd_problems{kind=~"capture_delayed|triggers_unused|emit_ignored"} > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: the read-only capture on {{ $labels.instance }} reports {{ $labels.kind }}
+          description: >-
+            Its events are minutes late, or the application's file has triggers or custom events that nobody attends to.
+            `outboxd status` has the remedy.
+          runbook_url: docs/troubleshooting.md#outboxdreadonlycapture
+
       - alert: OutboxdTablesSkipped
         expr: outboxd_problems{kind="tables_skipped"} > 0
         for: 15m

@@ -253,6 +253,8 @@ tests:
         values: 0x20 1x10
       - series: 'outboxd_problems{job="outboxd", instance="unlocked", kind="capture_write_overdue", level="warn"}'
         values: 1x30
+      - series: 'outboxd_problems{job="outboxd", instance="switched", kind="triggers_unused", level="warn"}'
+        values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="misspelled", kind="tables_skipped", level="warn"}'
         values: 1x30
       - series: 'outboxd_problems{job="outboxd", instance="keyless", kind="tables_unverified", level="warn"}'
@@ -270,6 +272,7 @@ tests:
           - { value: 1, labels: '{alertname="OutboxdCaptureStopped", instance="stopped"}' }
           - { value: 1, labels: '{alertname="OutboxdCaptureBehind", instance="behind"}' }
           - { value: 1, labels: '{alertname="OutboxdCaptureWriteOverdue", instance="unlocked"}' }
+          - { value: 1, labels: '{alertname="OutboxdReadOnlyCapture", instance="switched"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesSkipped", instance="misspelled"}' }
           - { value: 1, labels: '{alertname="OutboxdTablesUnverified", instance="keyless"}' }
           - { value: 1, labels: '{alertname="OutboxdCustomEventsWaiting", instance="invalid"}' }
