@@ -19,6 +19,7 @@ use super::comparison::{Comparison, Pass};
 use super::layout::{Layout, logged_columns};
 use super::row::{self, Row};
 use super::store::{Record, State};
+use super::stored_hashes::StoredHashes;
 use crate::capture::plan::{TriggerPlan, column};
 use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -73,40 +74,6 @@ pub(super) enum ChunkEnd {
 impl Chunk {
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.gone.is_empty()
-    }
-}
-
-/// Looks up the hashes of one capture.
-///
-/// The order of most keys is that of their ids, at least in long runs, so a lookup also reads the hashes that follow. It
-/// reads more of them if the previous ones were used.
-struct StoredHashes<'a> {
-    select: CachedStatement<'a>,
-    capture: i64,
-    /// Consecutive ids with their hashes, and how many of them were used.
-    window: Vec<(Vec<u8>, i64)>,
-    hits: usize,
-}
-
-impl<'a> StoredHashes<'a> {
-    const MAX_WINDOW: usize = 128;
-
-    fn new(own: &'a Connection, capture: i64) -> rusqlite::Result<Self> {
-        const SELECT: &str = "SELECT id, hash FROM outboxd_log_rows WHERE capture = ?1 AND id >= ?2 ORDER BY id";
-        Ok(Self { select: own.prepare_cached(SELECT)?, capture, window: Vec::new(), hits: 0 })
-    }
-
-    fn get(&mut self, id: &[u8]) -> rusqlite::Result<Option<i64>> {
-        if let Ok(index) = self.window.binary_search_by(|(known, _)| known[..].cmp(id)) {
-            self.hits += 1;
-            return Ok(Some(self.window[index].1));
-        }
-        let size = Self::MAX_WINDOW.min(2 + 2 * self.hits);
-        let read = |row: &rusqlite::Row<'_>| Ok((row.get_ref(0)?.as_bytes()?.to_vec(), row.get(1)?));
-        let following = self.select.query_map((self.capture, row::text(id)), read)?;
-        self.window = following.take(size).collect::<rusqlite::Result<_>>()?;
-        self.hits = 0;
-        Ok(self.window.first().filter(|(known, _)| known == id).map(|(_, hash)| *hash))
     }
 }
 
@@ -285,7 +252,7 @@ impl ChunkReader<'_> {
         while let Some(found) = rows.next()? {
             let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
             row::write_id(values(layout.key_len()), &mut id);
-            let measured = values(layout.width()).inspect(|value| bytes += value.as_bytes().map_or(0, <[u8]>::len));
+            let measured = values(layout.width()).inspect(|value| bytes += row::length(*value));
             let hash = layout.hash(measured);
             let stored = hashes.get(&id)?;
             let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
@@ -354,26 +321,5 @@ impl ChunkReader<'_> {
         }
         self.scanner.remove_existing(self.application, &mut chunk.gone)?;
         Ok(last)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::schema::ddl;
-
-    #[test]
-    fn stored_hashes_are_found_in_any_order() {
-        // Two captures have the same ids, and every seventh is missing.
-        const FILL: &str = "WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 1999)
-            INSERT INTO outboxd_log_rows SELECT column1, i, i * column1, 0, x'' FROM n, (VALUES (1), (2)) WHERE i % 7";
-        let conn = Connection::open_in_memory().unwrap();
-        conn.execute_batch(&format!("{}; {FILL}", ddl::LOG_TABLES[2].sql)).unwrap();
-        let mut hashes = StoredHashes::new(&conn, 1).unwrap();
-        let scattered = (0..2_100).map(|i| i * 811 % 2_100);
-        for i in (0..2_100).chain((0..2_100).rev()).chain(scattered).chain([9_999]) {
-            let expected = (i < 2_000 && i % 7 != 0).then_some(i);
-            assert_eq!(hashes.get(i.to_string().as_bytes()).unwrap(), expected, "{i}");
-        }
     }
 }

@@ -118,6 +118,9 @@ impl Layout {
     /// Returns the hash of a row with these values, of which the last may be missing.
     pub(super) fn hash<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
         let formulas = &self.definition.formulas;
+        if formulas.is_empty() {
+            return self.hash_of_values(values);
+        }
         let hashed = |(index, value): (usize, ValueRef<'a>)| match formulas.iter().find(|(at, _)| *at == index) {
             Some((_, formula)) if !row::is_absent(value) => ValueRef::Integer(*formula),
             _ => value,

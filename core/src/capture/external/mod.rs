@@ -9,7 +9,7 @@
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
-//! | `comparison`, `compare` | Why a table is compared, and the queries that find the rows that differ from their hashes |
+//! | `comparison`, `compare`, `stored_hashes` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `verified` | When each table was last compared, and what that has found |
 //! | `emit` | Custom events from the application's table `outboxd_emit` |
 //! | `job` | The transactions on outboxd's file |
@@ -63,6 +63,7 @@ pub mod restored;
 pub(crate) mod returned;
 mod row;
 pub(crate) mod store;
+mod stored_hashes;
 mod triggers;
 mod verified;
 

@@ -13,6 +13,7 @@ use crate::sqlite::sql_value::OwnedValue;
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
 
 /// A hash that is the same in every build, because it is stored.
+#[inline]
 pub(super) fn digest(seed: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(seed, bytes)
 }
@@ -29,7 +30,15 @@ pub(super) fn is_absent(value: ValueRef<'_>) -> bool {
 
 /// Returns the approximate memory that a value takes.
 pub(super) fn size(value: ValueRef<'_>) -> usize {
-    size_of::<OwnedValue>() + value.as_bytes().map_or(0, <[u8]>::len)
+    size_of::<OwnedValue>() + length(value)
+}
+
+/// Returns the length of a text or a blob, and zero for any other value.
+pub(super) fn length(value: ValueRef<'_>) -> usize {
+    match value {
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.len(),
+        ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 0,
+    }
 }
 
 /// Hashes values, each with the seed of its column. Their order and the columns that are NULL make no difference, so

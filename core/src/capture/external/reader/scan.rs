@@ -24,6 +24,10 @@ use crate::sqlite::guest::{Attempt, Snapshot};
 /// Beginning a table takes about as long as comparing this many rows.
 const ROWS_PER_TABLE: usize = 50;
 
+/// While the application stays connected in WAL mode, its commits do not disturb a snapshot. Chunks are then this many
+/// times as long, so that more findings share one sync and one transaction.
+const WAL_CHUNK_FACTOR: usize = 8;
+
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     pub(super) timer: ScanTimer,
@@ -82,7 +86,8 @@ impl Scan {
             self.timer.begin(file.can_notice_writes(now), now);
         }
         self.timer.record_work(now);
-        let limit = self.progress.limit(context.settings.chunk_rows, false);
+        let factor = if view.is_shared { WAL_CHUNK_FACTOR } else { 1 };
+        let limit = self.progress.limit(factor * context.settings.chunk_rows, false);
         let may_be_overwritten = file.restore_ends_at(now).is_some();
         let read = |snapshot: &Snapshot<'_>| {
             view.require_same_file(snapshot, may_be_overwritten)?;

@@ -7,7 +7,7 @@ const DELAY: Duration = Duration::from_millis(40);
 
 /// Work and the pause that it earns take this many times as long as the work. With the steps that only wait, that makes
 /// a tenth of a core.
-const SLOWDOWN: u32 = 11;
+const SLOWDOWN: u32 = 12;
 
 /// A round goes on until it has earned a pause of this length. A short round therefore pauses only after its end.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
