@@ -78,6 +78,12 @@ mod tests {
     }
 
     #[test]
+    fn passed_check_with_advice_is_shown() {
+        let findings = [Finding { fix: "use less".into(), ..Finding::ok("cost", "3 ms") }];
+        assert!(text(&findings, Format::Problems, false).starts_with("ok    cost  3 ms\n      what to do: use less"));
+    }
+
+    #[test]
     fn passed_checks_are_only_counted() {
         let findings = [Finding::ok("schema", "version 3"), Finding::warn("disk", "low", "free space")];
         let expected = "warn  disk  low\n      what to do: free space\n1 ok, 1 warn, 0 fail\n";

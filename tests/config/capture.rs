@@ -29,6 +29,18 @@ fn contradictions_are_refused() {
 }
 
 #[test]
+fn read_only_is_refused_with_what_needs_triggers() {
+    let with = |rest: &str| problems(&format!("[capture]\nread_only = true\ntables = ['*']\n{rest}"));
+    assert_one(&with(""), "2:", &["set capture.database"]);
+    assert_one(&with("database = 'a.db'\nverify = false"), "", &["capture.verify"]);
+    assert_one(
+        &with("database = 'a.db'\n[[capture.table]]\nname = 'users'\nimage = 'both'"),
+        "",
+        &["users", "old values"],
+    );
+}
+
+#[test]
 fn settings_without_effect_are_reported() {
     assert_one(&warnings("capture.database = 'a.db'"), "1:", &["no table is declared"]);
     let loaded = parse_env(&[("OUTBOXD_CAPTURE_TABLE_NAME", "users"), ("OUTBOXD_CAPTURE_TABLES", "a, b*")]).unwrap();

@@ -74,5 +74,5 @@ fn costly_triggers_name_the_setting_of_the_framework() {
     let schema = format!("CREATE TABLE django_migrations (id INTEGER PRIMARY KEY, app); {}", String::from_iter(tables));
     connect(&node).execute_batch(&schema).expect("create tables");
     node.cli(&["capture", "add", "--all"]).expect("run command").ok().expect("capture");
-    DoctorReport::run(&node).assert_finding("connection cost", "ok", "CONN_MAX_AGE", "");
+    DoctorReport::run(&node).assert_finding("connection cost", "ok", "CONN_MAX_AGE", "capture.read_only");
 }

@@ -26,6 +26,8 @@ pub(crate) enum Kind {
     Inline,
     /// The log reader writes them to another file.
     External,
+    /// It does so without triggers, by comparison alone.
+    ReadOnly,
 }
 
 pub(crate) const KINDS: [Kind; 2] = [Kind::Inline, Kind::External];
@@ -35,6 +37,10 @@ pub(super) const JOURNAL_MODES: [&str; 4] = ["wal", "delete", "truncate", "persi
 
 pub(super) fn journal_mode() -> impl Strategy<Value = &'static str> {
     prop::sample::select(&JOURNAL_MODES[..])
+}
+
+pub(super) fn external_kind() -> impl Strategy<Value = Kind> {
+    prop::sample::select(&[Kind::External, Kind::External, Kind::ReadOnly][..])
 }
 
 pub(crate) fn real_time() -> Millis {
@@ -199,15 +205,17 @@ impl Kind {
     pub(crate) fn file(self, tables: &str) -> TestDb {
         // The output of a test that fails shows the kind.
         println!("{self:?}");
-        if self == Self::Inline {
-            return file(tables);
-        }
-        external_file("wal", tables)
+        self.file_in("wal", tables)
     }
 
     /// Like [`Self::file`]. The journal mode applies to a capture from another file.
     pub(super) fn file_in(self, journal_mode: &'static str, tables: &str) -> TestDb {
-        if self == Self::Inline { self.file(tables) } else { external_file(journal_mode, tables) }
+        if self == Self::Inline {
+            return file(tables);
+        }
+        let mut file = external_file(journal_mode, tables);
+        file.reconfigure(|settings| settings.read_only = self == Self::ReadOnly);
+        file
     }
 
     pub(super) fn captured(self, tables: &str, options: &CaptureOptions) -> TestDb {

@@ -16,6 +16,7 @@ mod migrations;
 mod old_sqlite;
 mod parity;
 mod random_migrations;
+mod read_only;
 mod rejections;
 mod resets;
 mod secrets;

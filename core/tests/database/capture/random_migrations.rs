@@ -170,7 +170,7 @@ impl DatabasePair {
 
     fn follow(&mut self) {
         self.captured.settle();
-        if self.kind == Kind::External {
+        if self.kind != Kind::Inline {
             self.check_comparison();
         }
         self.known = self.published_rows();
@@ -226,7 +226,7 @@ impl DatabasePair {
         let actual = self.captured.conn.execute_batch(&sql);
         assert_eq!(actual.is_ok(), expected.is_ok(), "{sql}: {actual:?}");
         let table = self.table();
-        if self.kind == Kind::External {
+        if self.kind != Kind::Inline {
             self.captured.reconfigure(|settings| settings.declarations.options[0].table.clone_from(&table));
             assert!(!self.captured.has_logged("HIDDEN"), "{sql}");
         }
@@ -287,7 +287,7 @@ fn check(kind: Kind, journal_mode: &'static str, options: &CaptureOptions, steps
         plain,
         image: options.image.unwrap(),
         // The triggers of a log always find their columns by name.
-        by_name: options.by_name.unwrap() || kind == Kind::External,
+        by_name: options.by_name.unwrap() || kind != Kind::Inline,
         is_current: true,
         renamed: Vec::new(),
         indexed: Vec::new(),
@@ -321,5 +321,17 @@ proptest! {
         journal_mode in journal_mode(),
     ) {
         check(Kind::External, journal_mode, &options, &steps);
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn read_only_capture_follows_any_migrations(
+        options in options(),
+        steps in prop::collection::vec(step(), 10..40),
+        journal_mode in journal_mode(),
+    ) {
+        // Without triggers, only its type shows that an empty table is one that was renamed.
+        let options = CaptureOptions { image: Some(Image::After), aggregate_type: Some("t".into()), ..options };
+        check(Kind::ReadOnly, journal_mode, &options, &steps);
     }
 }

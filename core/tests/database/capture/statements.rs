@@ -7,7 +7,7 @@ use proptest::test_runner::RngSeed;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::kinds::{Gap, KINDS, Kind, backup, gap, journal_mode};
+use super::kinds::{Gap, KINDS, Kind, backup, external_kind, gap, journal_mode};
 use super::{ITEMS, of, replay_events, replay_events_across, texts};
 
 pub(super) fn statement() -> impl Strategy<Value = String> {
@@ -75,7 +75,7 @@ fn check_statements(
         assert_eq!(replay_events(file.outbox()), Ok(items(&file.conn)), "after {sql}");
         assert!(before.is_none_or(|before| before == file.history()), "{sql} was rolled back");
     }
-    assert!(kind == Kind::External || file.number("SELECT count(*) FROM outboxd_capture_rows") <= 17);
+    assert!(kind != Kind::Inline || file.number("SELECT count(*) FROM outboxd_capture_rows") <= 17);
 }
 
 fn statements() -> impl Strategy<Value = Vec<(String, bool)>> {
@@ -122,7 +122,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(40) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(52), ..ProptestConfig::with_cases(60) })]
 
     #[test]
     #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
@@ -132,8 +132,9 @@ proptest! {
         batch_rows in 1..6usize,
         statements in statements(),
         journal_mode in journal_mode(),
+        kind in external_kind(),
     ) {
-        check_statements(Kind::External, journal_mode, &tables, recursive, batch_rows, &statements);
+        check_statements(kind, journal_mode, &tables, recursive, batch_rows, &statements);
     }
 
     #[test]
@@ -143,8 +144,9 @@ proptest! {
         batch_rows in 1..6usize,
         steps in prop::collection::vec(step(), 5..40),
         journal_mode in journal_mode(),
+        kind in external_kind(),
     ) {
-        let mut file = Kind::External.file_in(journal_mode, &tables);
+        let mut file = kind.file_in(journal_mode, &tables);
         file.capture(&of("items"));
         file.limit_batches(batch_rows);
         let mut earlier = backup(&file.conn);
@@ -166,7 +168,11 @@ proptest! {
             }
         }
         file.settle();
-        prop_assert_eq!(replay_events_across(file.outbox(), true), Ok(items(&file.conn)));
+        if kind == Kind::ReadOnly {
+            // No round runs until a restored file has been stable for five seconds.
+            file.daemon().idle_for(5);
+        }
+        prop_assert_eq!(replay_events_across(file.outbox(), kind == Kind::External), Ok(items(&file.conn)));
     }
 }
 

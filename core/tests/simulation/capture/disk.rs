@@ -40,7 +40,7 @@ pub(super) fn take_sync() -> bool {
 }
 
 /// The bytes of a database and of its WAL.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct FileCopy {
     database: Vec<u8>,
     wal: Vec<u8>,

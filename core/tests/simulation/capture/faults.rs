@@ -10,7 +10,7 @@ use super::super::rng::Rng;
 use super::application::TABLES;
 use super::disk::{self, FileCopy};
 use super::oracle::Invariant;
-use super::plan::{Action, Step};
+use super::plan::{Action, Mode, Step};
 use super::simulator::{EPOCH, Simulator, open_outbox};
 
 impl Simulator {
@@ -65,6 +65,11 @@ impl Simulator {
             Action::RestoreOutbox => self.restore_outbox(),
             Action::Backfill => self.request_backfill(table),
             Action::Publish => self.sync_outbox(),
+            Action::Crash if self.mode == Mode::Switching => {
+                self.stop_daemon();
+                self.expect_gap();
+                self.settings.read_only = !self.settings.read_only;
+            }
             Action::Crash => self.stop_daemon(),
             Action::PowerFailure => self.lose_power(rng),
             Action::Emit => (0..rng.between(1, 3)).for_each(|_| self.emit(true, rng)),

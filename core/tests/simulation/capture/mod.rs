@@ -61,7 +61,7 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L9 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
+    /// L1 to L10 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
         runner::assert_invariants_hold::<CaptureSimulation>(1..9);

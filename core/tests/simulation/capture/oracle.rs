@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::super::runner::Violation;
-use super::application::{RowId, Rows};
+use super::application::{HIDDEN, RowId, Rows};
 use super::plan::Start;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +35,10 @@ pub(crate) enum Invariant {
     Once,
     /// E1: soon after all rows are valid and all events delivered, the emit table is empty.
     Drained,
-    /// L6: an excluded value is not logged.
+    /// L6: an excluded value is not logged, and is in no event.
     Hidden,
+    /// L10: a read-only capture changes no byte of the application's file.
+    Untouched,
     /// The application's statements fail only while its log is dropped, and the reader does not wait then.
     Writable,
     /// The reader fails only because of a step, and does not spin.
@@ -198,6 +200,7 @@ impl Oracle {
         {
             let (seq, payload) = found.unwrap();
             let event = Event::parse(&payload);
+            self.check(!payload.contains(HIDDEN), Invariant::Hidden, || event.describe());
             self.check_origin(&event);
             self.check_id(&event);
             self.check_effect(&event);

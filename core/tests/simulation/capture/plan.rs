@@ -103,6 +103,15 @@ pub(super) enum Start {
     Backfill,
 }
 
+/// Whether the capture is read-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    Triggers,
+    ReadOnly,
+    /// It begins as read-only, and each crash changes the setting.
+    Switching,
+}
+
 /// Each as often as it is to be chosen.
 #[rustfmt::skip]
 const EMIT_ACTIONS: [Action; 10] = [
@@ -112,6 +121,7 @@ const EMIT_ACTIONS: [Action; 10] = [
 
 pub(super) struct SeedPlan {
     pub(super) has_emit_table: bool,
+    pub(super) mode: Mode,
     pub(super) start: Start,
     pub(super) journal_mode: &'static str,
     pub(super) batch_rows: usize,
@@ -150,6 +160,11 @@ impl SeedPlan {
         Self {
             steps,
             has_emit_table,
+            mode: match seed % 5 {
+                1 if !has_emit_table => Mode::ReadOnly,
+                0 if !has_emit_table => Mode::Switching,
+                _ => Mode::Triggers,
+            },
             start: rng.pick(&[Start::NewFile, Start::Baseline, Start::Backfill]),
             batch_rows: rng.pick(&[1, 3, 100]),
             chunk_rows: rng.pick(&[1, 3, 100]),

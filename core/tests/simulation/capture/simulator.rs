@@ -23,7 +23,7 @@ use super::application::{Application, HIDDEN, TABLES};
 use super::disk::{self, FileCopy};
 use super::injected_bugs::InjectedBug;
 use super::oracle::{Invariant, Oracle};
-use super::plan::{Action, Moment, SeedPlan, Start, Step};
+use super::plan::{Action, Mode, Moment, SeedPlan, Start, Step};
 use super::torn_reads::{self, Sign};
 
 /// The system time at the start.
@@ -84,6 +84,7 @@ pub(super) struct Simulator {
     pub(super) is_logging: bool,
     pub(super) has_baseline: bool,
     pub(super) has_emit_table: bool,
+    pub(super) mode: Mode,
     pub(super) custom: CustomEvents,
     pub(super) oracle: Oracle,
     pub(super) bug: Option<InjectedBug>,
@@ -128,6 +129,7 @@ impl Simulator {
             ..Declarations::default()
         };
         let mut settings = ReaderSettings::new(application.clone(), outbox.clone(), declarations);
+        settings.read_only = plan.mode != Mode::Triggers;
         settings.batch_rows = plan.batch_rows;
         settings.chunk_rows = plan.chunk_rows;
         if let Some(bug) = bug {
@@ -147,6 +149,7 @@ impl Simulator {
             is_logging: false,
             has_baseline: plan.start != Start::Baseline,
             has_emit_table: plan.has_emit_table,
+            mode: plan.mode,
             custom: CustomEvents::default(),
             oracle: Oracle::new(plan.start),
             bug,
@@ -183,11 +186,12 @@ impl Simulator {
             self.drain_emit_table(recovery_time);
         }
         self.oracle.check_complete();
-        if self.injected.iter().all(|(action, _)| *action != Action::UnloggedWrite) {
+        if self.settings.read_only || self.injected.iter().all(|(action, _)| *action != Action::UnloggedWrite) {
             self.oracle.check_converged();
         }
         let length = self.application.log().len();
-        self.oracle.check(length == 1, Invariant::Quiet, || format!("the log has {length} rows"));
+        self.oracle
+            .check(length == 1 || self.settings.read_only, Invariant::Quiet, || format!("the log has {length} rows"));
         self.run_a_day_later();
         self.oracle.check_converged();
         // That round may have begun right after a write of the reader, and is then followed by another.
@@ -219,7 +223,10 @@ impl Simulator {
         let start = self.start;
         let ReaderSettings { batch_rows, chunk_rows, .. } = self.settings.clone();
         let journal_mode = self.application.journal_mode;
-        self.note(|| format!("{start:?}, {journal_mode}, batches of {batch_rows} rows, chunks of {chunk_rows}"));
+        let mode = self.mode;
+        self.note(|| {
+            format!("{mode:?}, {start:?}, {journal_mode}, batches of {batch_rows} rows, chunks of {chunk_rows}")
+        });
         // The first step creates the reader's tables. The second notices that the file is missing, or captures it.
         if start != Start::NewFile {
             self.reset();
@@ -232,7 +239,14 @@ impl Simulator {
             Start::Baseline => self.oracle.set_baseline(),
             Start::Backfill => {}
         }
-        self.is_logging = start != Start::NewFile;
+        self.is_logging = start != Start::NewFile && !self.settings.read_only;
+        // The daemon's start waits for this too.
+        while self.settings.read_only && !self.has_baseline && self.oracle.violation.is_none() {
+            self.now += self.step_reader();
+            let status = self.reader.as_ref().unwrap().status();
+            self.has_baseline = status.is_planned && !status.lacks_baseline;
+            self.last_step_at = self.now;
+        }
     }
 
     /// Runs the remaining steps, and goes on until this long after the last one.
@@ -276,9 +290,17 @@ impl Simulator {
         let now = self.started + Duration::from_millis(elapsed.unsigned_abs());
         let is_written = std::mem::take(&mut self.is_written);
         let clock = (EPOCH + self.now) | 1;
+        let before = self.settings.read_only.then(|| FileCopy::read(&self.application.path));
+        let steps_before = self.injected.len();
         self.plan_tear(is_written);
         let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
         self.finish_tear();
+        if let Some(before) = before
+            && self.injected.len() == steps_before
+        {
+            let is_untouched = FileCopy::read(&self.application.path) == before;
+            self.oracle.check(is_untouched, Invariant::Untouched, || "the reader has written".into());
+        }
         for notice in reader.take_notices() {
             self.note(|| format!("  {notice:?}"));
         }
@@ -330,6 +352,9 @@ impl Simulator {
     }
 
     fn check_waiting(&mut self, is_planned: bool) {
+        if self.settings.read_only {
+            return;
+        }
         self.oracle.check(!self.application.is_blocked(), Invariant::Writable, || "the log is missing".into());
         if !is_planned {
             return;

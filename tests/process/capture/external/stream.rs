@@ -19,13 +19,19 @@ struct Pair {
 
 impl Pair {
     fn start() -> Self {
+        Self::start_with(false)
+    }
+
+    fn start_with(is_read_only: bool) -> Self {
         let world = World::new();
         let mut pair = Self { source: world.bare_node("shop"), copy: world.bare_node("report"), world };
         std::fs::File::create(pair.source.database()).expect("create database");
         pair.execute(&format!("{NOTES}; INSERT INTO notes VALUES (1, 'old')"));
         pair.source.set("database.path", "outboxd.db").set("capture.database", "app.db");
+        pair.source.set("capture.read_only", is_read_only);
         pair.source.set("capture.tables", vec!["notes"]).set("capture.backfill", true).start().expect("start daemon");
-        run(&pair.copy, &format!("copy init {} app.db", pair.source.database().display()));
+        let source = pair.source.dir().join(if is_read_only { "outboxd.db" } else { "app.db" });
+        run(&pair.copy, &format!("copy init {} app.db", source.display()));
         pair.copy.add_handler("*", "table", "").start().expect("start daemon");
         pair.await_equal();
         pair
@@ -64,6 +70,18 @@ fn copy_stays_equal_and_can_be_compared_with_either_file() {
     for file in ["app.db", "outboxd.db"] {
         run(&pair.copy, &format!("copy compare {} app.db", pair.source.dir().join(file).display()));
     }
+}
+
+#[test]
+fn copy_of_a_read_only_capture_stays_equal_and_is_repaired_by_a_resync() {
+    let pair = Pair::start_with(true);
+    pair.execute("INSERT INTO notes VALUES (2, 'new'); DELETE FROM notes WHERE id = 1");
+    pair.await_equal();
+    let copy = application::open(&pair.copy.database()).expect("open database");
+    copy.execute_batch("UPDATE notes SET body = 'damaged'").expect("write");
+    run(&pair.source, "copy resync");
+    pair.await_equal();
+    run(&pair.copy, &format!("copy compare {} app.db", pair.source.dir().join("outboxd.db").display()));
 }
 
 #[test]

@@ -27,7 +27,7 @@ impl Shop {
     }
 
     /// Runs `job` while the application repeats `sql` with this pause. No statement may fail.
-    fn beside_writer(&self, conn: Connection, sql: &str, pause: Duration, job: impl FnOnce() + Send) {
+    pub(super) fn beside_writer(&self, conn: Connection, sql: &str, pause: Duration, job: impl FnOnce() + Send) {
         let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let is_done = &is_done;
