@@ -1,7 +1,8 @@
 //! Runs real applications alongside the daemon, with every table captured by `capture add` or from another file.
 //!
 //! This file installs the applications, and the scripts in `applications/` run them on loopback. Needs Python with pip,
-//! Node.js with npm, a C++ compiler and SQLite's headers for Sequelize's driver, Fossil, and Git and micromamba for Gitea.
+//! Node.js with npm, a C++ compiler and SQLite's headers for Sequelize's driver, Fossil, Git for Gitea, and micromamba
+//! for Gitea and Temporal.
 //!
 //! CI skips the ignored tests. To run all of them and see their measurements:
 //! `cargo test --features system --test system applications:: -- --include-ignored --nocapture --test-threads 1`
@@ -11,8 +12,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_lab::process::Process;
+use outboxd_lab::server_binary;
 
 use super::examples::{packages, python_with};
+use super::network_namespace::NetworkNamespace;
 use super::support::{World, executable, s};
 
 /// Runs a command and prints its output. Processes that it leaves behind are killed.
@@ -27,9 +30,14 @@ fn run(command: &mut Command) {
     assert!(status.success(), "{name}: {status}");
 }
 
+/// Returns the interpreter for the scripts in `applications/`.
+fn python() -> PathBuf {
+    python_with("applications-python", &["nats-py==2.17.0"]).join("python")
+}
+
 /// Runs a scenario of a script in `applications/` against a new nats-server.
 fn run_script(name: &str, scenario: &str, arguments: &[PathBuf]) {
-    let python = python_with("applications-python", &["nats-py==2.17.0"]).join("python");
+    let python = python();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/applications").join(name);
     let world = World::new();
     let mut command = Command::new(python);
@@ -99,6 +107,10 @@ fn trac() -> PathBuf {
     python_with("applications-trac", &["Trac==1.6", "Jinja2==3.1.6", "setuptools==80.9.0"])
 }
 
+fn anki() -> PathBuf {
+    python_with("applications-anki", &["anki==26.9.3"])
+}
+
 mod capture_add {
     use super::*;
 
@@ -158,7 +170,7 @@ mod capture_from {
 
     #[test]
     fn anki_has_a_collation_of_its_own() {
-        run_script("anki_collection.py", "capture_from", &[python_with("applications-anki", &["anki==26.9.3"])]);
+        run_script("anki_collection.py", "capture_from", &[anki()]);
     }
 
     #[test]
@@ -183,6 +195,33 @@ mod capture_from {
     #[ignore = "takes minutes"]
     fn mlflow_is_upgraded_from_2_to_3() {
         run_script("mlflow.py", "capture_from", &[old_mlflow(), new_mlflow()]);
+    }
+}
+
+/// Each application runs with its default settings and without retries, once beside `outboxd run --read-only` and once
+/// alone.
+mod read_only {
+    use super::*;
+
+    #[test]
+    fn fossil_commits_and_rebuilds_like_its_twin() {
+        run_script("fossil.py", "read_only", &[]);
+    }
+
+    #[test]
+    fn anki_reopens_its_collection_like_its_twin() {
+        run_script("anki_collection.py", "read_only", &[anki()]);
+    }
+
+    #[test]
+    fn temporal_serves_and_restarts_like_its_twin() {
+        // These three may download, which is not possible in the namespace.
+        let temporal = conda_program("temporalio-cli", "1.7.0").with_file_name("temporal");
+        python();
+        server_binary::nats_server().expect("nats-server");
+        // Temporal cannot reach another host, and no other test can take its ports.
+        let _network = NetworkNamespace::enter();
+        run_script("temporal.py", "read_only", &[temporal]);
     }
 }
 

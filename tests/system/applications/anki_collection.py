@@ -4,6 +4,7 @@ from pathlib import Path
 
 from harness import main, run
 from outbox import ExternalOutbox
+from twins import ReadOnlyOutbox
 
 
 class AnkiOutbox(ExternalOutbox):
@@ -11,6 +12,10 @@ class AnkiOutbox(ExternalOutbox):
         with self._connected():
             self._connection.create_collation("unicase", compare_without_case)
             return super().query(sql, *parameters)
+
+
+class ReadOnlyAnkiOutbox(AnkiOutbox, ReadOnlyOutbox):
+    pass
 
 
 def compare_without_case(one, other):
@@ -34,4 +39,18 @@ def capture_from(programs):
     outboxd.assert_healthy()
 
 
-main(capture_from)
+def read_only(programs):
+    outboxd = ReadOnlyAnkiOutbox("collection.anki2")
+
+    def study(folder, label):
+        script = Path(__file__).with_name("anki_reopening.py")
+        return run(Path(programs) / "python", script, folder / outboxd.name, label).stdout
+
+    outboxd.daemon.start()
+    for label in ("first", "Étude"):
+        outboxd.assert_like_twin(study, label)
+    assert len(outboxd.reader.rows["notes"]) == 60
+    outboxd.finish()
+
+
+main(capture_from, read_only)
