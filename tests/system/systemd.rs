@@ -1,6 +1,10 @@
 //! The service unit under a real systemd. Needs root, systemd and sqlite3.
 
+use std::fs::File;
+use std::io::Write;
+
 use super::machine::{DATABASE, config};
+use super::support::{eventually, s};
 use super::{fixture, unreachable_nats};
 
 #[test]
@@ -223,6 +227,62 @@ fn drop_in_captures_a_file_that_the_application_creates_and_resets() {
     machine.await_published(DATABASE, 3);
     let report = String::from_utf8(machine.try_run(&["outboxd", "doctor"]).stdout).expect("text");
     assert!(report.contains(", 0 fail"), "{report}");
+    assert_eq!(machine.property("NRestarts"), "0");
+}
+
+#[test]
+fn read_only_drop_in_needs_only_the_groups_read_permission() {
+    const APPLICATION: &str = "/srv/shop/data/app.db";
+    let fixture = fixture(true);
+    let machine = &fixture.machine;
+    let execute = |sql: &str| machine.run(&["runuser", "-u", "shop", "--", "sqlite3", APPLICATION, sql]);
+    let files = || machine.run(&["sh", "-c", "cd /srv/shop/data && stat --format '%n %U %a' *"]);
+    let assert_healthy_with_files = |expected: &str| {
+        let report = String::from_utf8(machine.try_run(&["outboxd", "doctor"]).stdout).expect("text");
+        assert!(report.contains(", 0 fail"), "{report}");
+        assert_eq!(files(), expected);
+    };
+    machine.run(&["useradd", "--system", "--user-group", "shop"]);
+    machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "-m", "0750", "/srv/shop/data"]);
+    execute("PRAGMA journal_mode = WAL; CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
+    machine.run(&["chmod", "0640", APPLICATION]);
+
+    let example = include_str!("../../systemd/outboxd.service.d/read-only.conf.example");
+    let capture = example.lines().filter_map(|line| line.strip_prefix("#   ")).collect::<Vec<_>>().join("\n");
+    // The event of the backfill shows that the table has been read for the first time.
+    machine.configure(&format!("{}{capture}\nbackfill = true\n", config(&fixture.url)));
+    machine.write("run/systemd/system/outboxd.service.d/read-only.conf", example);
+    machine.run(&["systemctl", "daemon-reload"]);
+    machine.run(&["systemctl", "start", "outboxd.service"]);
+    assert_eq!(machine.run(&["ps", "-o", "user=", "-p", &machine.property("MainPID")]).trim(), "outboxd");
+    machine.await_published(DATABASE, 1);
+
+    // Without a connection there are no -wal and -shm files, and the service cannot create them.
+    let closed = "app.db shop 640\n";
+    execute("INSERT INTO orders VALUES (2)");
+    machine.await_published(DATABASE, 2);
+    assert_healthy_with_files(closed);
+
+    // The commits of a live connection are only in the WAL. The shell ends when the pipe is closed.
+    machine.run(&["mkfifo", "--mode=0644", "/run/statements"]);
+    let mut statements = File::options().read(true).write(true).open(machine.path("run/statements")).expect("the pipe");
+    machine.run(&["systemd-run", "--uid=shop", "sh", "-c", &format!("sqlite3 {APPLICATION} < /run/statements")]);
+    for id in [3, 4] {
+        writeln!(statements, "INSERT INTO orders VALUES ({id});").expect("the pipe");
+        machine.await_published(DATABASE, id);
+    }
+    assert_healthy_with_files("app.db shop 640\napp.db-shm shop 640\napp.db-wal shop 640\n");
+
+    // The last connection deletes the WAL only if no other process holds a lock.
+    drop(statements);
+    eventually("the WAL to be deleted", s(60), || match machine.run(&["ls", "/srv/shop/data"]) {
+        names if names == "app.db\n" => Ok(()),
+        names => Err(names),
+    });
+    // The shell may not have released its own lock yet.
+    execute("PRAGMA busy_timeout = 30000; DELETE FROM orders WHERE id = 1");
+    machine.await_published(DATABASE, 5);
+    assert_eq!(files(), closed);
     assert_eq!(machine.property("NRestarts"), "0");
 }
 
