@@ -54,6 +54,10 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     for file in ["/bash-completion/completions/outboxd", "/vendor-completions/_outboxd", "/outboxd.fish"] {
         assert!(listed.contains(file), "no {file} in {listed}");
     }
+    for example in fs::read_dir(Path::new(REPOSITORY).join("systemd/outboxd.service.d")).unwrap() {
+        let file = Path::new("/usr/share/doc/outboxd/examples").join(example.unwrap().path().file_stem().unwrap());
+        assert!(listed.contains(file.to_str().unwrap()), "no {} in {listed}", file.display());
+    }
     machine.copy_file("root/outboxd.deb", &first);
     machine.copy_file("root/outboxd-next.deb", &next);
 
