@@ -213,8 +213,10 @@ fn compose_publishes_orders_and_stops_cleanly() {
     assert_eq!(engine.wait_for_exit(&container("outboxd")), "0", "{}", logs("outboxd"));
     compose(&["down", "--volumes"]);
 
-    // One test runs both files, because most of its time goes into building the image.
+    // One test runs all files, because most of its time goes into building the image.
     assert_compose_captures_an_unchanged_application(&engine, &project);
+    engine.podman(&["rm", "--all", "--force", "--depend", "--time", "0"]);
+    assert_compose_captures_a_read_only_volume(&engine, &project);
 }
 
 fn assert_compose_captures_an_unchanged_application(engine: &Engine, project: &str) {
@@ -222,13 +224,39 @@ fn assert_compose_captures_an_unchanged_application(engine: &Engine, project: &s
     compose.env("COMPOSE_FILE", "packaging/compose-capture.yml").current_dir(REPOSITORY);
     run_checked(compose.args(["--project-name", project, "up", "--build", "--detach"]));
 
+    await_captured_order(engine, "/data/shop.db");
+}
+
+fn assert_compose_captures_a_read_only_volume(engine: &Engine, project: &str) {
+    const FILE: &str = "packaging/compose-read-only.yml";
+    let (_, section) = include_str!("../../docs/containers.md").split_once("### Read-only\n").expect("the section");
+    assert!(section.contains(FILE));
+    let excerpt = section.lines().skip_while(|line| *line != "```yaml").skip(1).take_while(|line| *line != "```");
+    let excerpt = excerpt.collect::<Vec<_>>().join("\n    ");
+    assert!(excerpt.contains(":/shop:ro"), "{excerpt}");
+    let file = fs::read_to_string(Path::new(REPOSITORY).join(FILE)).unwrap();
+    assert!(file.contains(&excerpt), "{FILE} lacks the documented lines:\n{excerpt}");
+
+    // Without `--build`, the project's existing image is used.
+    let mut compose = engine.command("podman-compose");
+    compose.env("COMPOSE_FILE", FILE).current_dir(REPOSITORY);
+    run_checked(compose.args(["--project-name", project, "up", "--detach"]));
+
+    await_captured_order(engine, "/shop/shop.db");
+    let format = "{{range .Mounts}}{{.Destination}} writable={{.RW}} {{end}}";
+    let mounts = engine.podman(&["inspect", &container("outboxd"), "--format", format]);
+    assert!(mounts.contains("/shop writable=false") && mounts.contains("/data writable=true"), "{mounts}");
+}
+
+/// Waits until the receiver has an order, and checks that the daemon captures `database`.
+fn await_captured_order(engine: &Engine, database: &str) {
     let logs = |service: &str| engine.logs(&container(service));
     eventually("a captured order at the webhook", s(60), || {
         let output = logs("receiver");
         if output.contains("orders.created") { Ok(()) } else { Err(output + &logs("shop") + &logs("outboxd")) }
     });
     let status = engine.podman(&["exec", &container("outboxd"), "outboxd", "status"]);
-    assert!(status.contains("1 table of /data/shop.db"), "{status}");
+    assert!(status.contains(&format!("1 table of {database}")), "{status}");
 }
 
 #[test]
