@@ -205,8 +205,15 @@ impl Files {
         self.with(part, |file| read_up_to(file, buffer, offset))
     }
 
+    /// Leaves out a last page of the database that a copy has written only in part. SQLite would fill it with zeros, but it
+    /// notices one that is missing.
     pub(super) fn size(&self, part: Part) -> io::Result<u64> {
-        self.with(part, |file| Ok(file.metadata()?.len()))
+        let size = self.with(part, |file| Ok(file.metadata()?.len()))?;
+        let page_size = if self.header.page_size == 1 { 1 << 16 } else { u64::from(self.header.page_size) };
+        Ok(match part {
+            Part::Database if (1..size).contains(&page_size) => size - size % page_size,
+            Part::Database | Part::Wal => size,
+        })
     }
 
     /// A missing WAL reads as an empty one.
