@@ -149,28 +149,6 @@ pub(crate) fn follow(
     (next, changes)
 }
 
-/// Returns the `current` columns that may be hidden ones under another name, for a capture that cannot see renames.
-///
-/// [`follow`] notices a hidden name that disappears. A hidden column can also pass its name on, to a column that is added
-/// or in an exchange. A renamed column keeps its place, so the name then shows up at another place.
-pub(crate) fn in_place_of_hidden(spec: &CaptureSpec, current: &[String]) -> Vec<String> {
-    let place = |name: &String| current.iter().position(|column| column.eq_ignore_ascii_case(name));
-    let mut suspects = Vec::new();
-    for (old_place, hidden) in spec.columns.iter().enumerate().filter(|(_, name)| !spec.publishes(name)) {
-        let Some(new_place) = place(hidden) else { continue };
-        let followers = &spec.columns[old_place + 1..];
-        let is_last = followers.iter().all(|follower| place(follower) < Some(new_place));
-        let has_moved = new_place > old_place || followers.iter().any(|follower| contains(current, follower));
-        if is_last && has_moved {
-            let candidates = current.iter().take(new_place.min(old_place + 1));
-            suspects.extend(candidates.filter(|column| !contains(&spec.columns, column)).cloned());
-        }
-        let partner = spec.columns.get(new_place).filter(|partner| place(partner) == Some(old_place));
-        suspects.extend(partner.map(|_| current[old_place].clone()));
-    }
-    suspects
-}
-
 fn role(spec: &CaptureSpec, column: &str) -> ColumnRole {
     if spec.publishes(column) {
         ColumnRole::Published(spec.labels.get(column).map_or(column, String::as_str).into())

@@ -39,7 +39,7 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 log_rows_without_key(&table, without_key);
             }
             Notice::Unreadable { table, why } => {
-                tracing::warn!(table, why, "cannot compare a table; changes that fire no trigger have no events")
+                tracing::warn!(table, why, "cannot compare a table; some of its changes may have no events")
             }
             Notice::RolledBack => {
                 tracing::warn!(%database, "rolled back a transaction that a crash of the application had interrupted")
@@ -57,6 +57,11 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 "the change log belonged to an outbox that is gone, so rows that were deleted since have no event; \
                  unless capture.backfill is set, run `{}` to send every other row",
                 suggest!(CaptureBackfill, "--missed")
+            ),
+            Notice::LeftReadOnly => tracing::warn!(
+                %database,
+                "added triggers and a change log to a file that was captured read-only; if that was a mistake, restart \
+                 with --read-only"
             ),
             Notice::EmitTable => tracing::info!(%database, "delivering the custom events of the table outboxd_emit"),
             Notice::Rejected { rows, first } => tracing::error!(

@@ -9,6 +9,7 @@
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
+//! | `renames` | Keep a hidden column hidden if no trigger has tracked its name |
 //! | `comparison`, `compare`, `stored_hashes` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `verified` | When each table was last compared, and what that has found |
 //! | `emit` | Custom events from the application's table `outboxd_emit` |
@@ -58,6 +59,7 @@ pub mod prune;
 pub mod read_only;
 #[cfg(feature = "daemon")]
 pub mod reader;
+mod renames;
 pub mod report;
 pub mod restored;
 pub(crate) mod returned;

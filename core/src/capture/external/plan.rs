@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::log::Position;
 use super::newcomers::{Newcomers, Unmatched};
 use super::store::{self, RULES, Record, Source, State};
-use super::{emit, triggers};
+use super::{emit, renames, triggers};
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
@@ -38,6 +38,8 @@ pub enum Notice {
     Gap,
     /// The log had another outbox, whose undelivered changes are lost.
     TakenOver,
+    /// The file of a capture that was read-only has got triggers.
+    LeftReadOnly,
     Captured {
         table: String,
     },
@@ -393,9 +395,9 @@ impl<'a> Planner<'a> {
         let current = table::column_names(self.conn, name)?;
         let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
         if !self.state.cursor.follows_log() {
-            for suspect in columns::in_place_of_hidden(spec, &current) {
-                if followed.publishes(&suspect) {
-                    followed.withheld.push(suspect);
+            for column in renames::possibly_hidden(spec, &current) {
+                if followed.publishes(&column) {
+                    followed.withheld.push(column);
                 }
             }
         }
@@ -645,6 +647,10 @@ impl<'a> Planner<'a> {
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
         if given.has_gap && state.cursor.follows_log() && !state.records.is_empty() {
             notices.push(Notice::Gap);
+        }
+        let was_read_only = state.cursor.position.is_some() && !state.cursor.follows_log();
+        if was_read_only && !state.source.is_read_only() {
+            notices.push(Notice::LeftReadOnly);
         }
         if given.is_takeover {
             notices.push(Notice::TakenOver);

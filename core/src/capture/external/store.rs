@@ -51,8 +51,8 @@ pub(crate) struct Source {
     /// The file has an emit table that can be read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_emit_table: bool,
-    /// Present if the capture is read-only: the path of this outbox. It tells a copy from the original, as the log's marker
-    /// does otherwise.
+    /// Present if the capture is read-only: the path of this outbox. It distinguishes a copy from the original, as the
+    /// log's marker does otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) read_only_outbox: Option<PathBuf>,
 }

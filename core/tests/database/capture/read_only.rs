@@ -2,6 +2,7 @@
 
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::capture::external::reader::Next;
 use outboxd_core::capture::external::{Notice, report};
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::event::AggregateKey;
@@ -67,11 +68,12 @@ fn backfill_does_not_swallow_a_change() {
 #[test]
 fn excluded_column_stays_out_under_any_new_name() {
     const USERS: &str =
-        "CREATE TABLE t (id INTEGER PRIMARY KEY, a, phone, b); INSERT INTO t VALUES (1, 1, 'HIDDEN', 1)";
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, a, phone, city, b); INSERT INTO t VALUES (1, 1, 'HIDDEN', 1, 1)";
     for (steps, withheld) in [
         (&["RENAME phone TO contact"][..], &["contact"][..]),
         (&["RENAME phone TO contact", "ADD phone"], &["contact"]),
         (&["DROP a", "RENAME phone TO contact", "ADD phone"], &["contact"]),
+        (&["RENAME a TO memo", "RENAME phone TO a"], &["memo", "a"]),
         (&["RENAME phone TO x", "RENAME a TO phone", "RENAME x TO a"], &["a"]),
         (&["RENAME a TO title", "ADD c"], &[]),
         (&["DROP a"], &[]),
@@ -132,6 +134,21 @@ fn database_that_is_copied_before_its_wal_sends_nothing() {
     std::fs::write(&file.path, without_wal).unwrap();
     assert_eq!(file.history(), NO_EVENTS);
     std::fs::write(wal_path, wal).unwrap();
+    file.daemon().verify();
+    assert_eq!(file.history(), NO_EVENTS);
+}
+
+#[test]
+fn copy_that_stalls_in_its_last_page_sends_nothing() {
+    let mut file = Kind::ReadOnly.file_in("delete", TABLE);
+    file.capture(&of("t"));
+    let whole = backup(&file.conn);
+    std::fs::write(&file.path, &whole[..whole.len() - 512]).unwrap();
+    for _ in 0..3 {
+        file.daemon().advance(10);
+        while matches!(file.daemon().step(false), Ok(Next::Now)) {}
+    }
+    std::fs::write(&file.path, whole).unwrap();
     file.daemon().verify();
     assert_eq!(file.history(), NO_EVENTS);
 }

@@ -58,6 +58,8 @@ impl InjectedBug {
         match self {
             Self::BarrierIsOff => settings.barrier = false,
             Self::VerificationIsOff => settings.verify = false,
+            // A read-only capture would publish the torn page, which violates another invariant.
+            Self::TornSnapshotIsKept => settings.read_only = false,
             Self::ExclusionIsIgnored => settings.declarations.options[0].exclude = None,
             _ => {}
         }
