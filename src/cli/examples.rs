@@ -22,6 +22,7 @@ const EXAMPLES: &str = r#"
 ## run
   outboxd run
   outboxd run --capture-from shop.db --capture orders --webhook https://example.com/events
+  outboxd run --capture-from shop.db --capture orders --read-only
   outboxd --config plant-a.toml run --grace 5s
   outboxd run --database shop.db --webhook https://example.com/events
   outboxd run --database shop.db --webhook https://example.com/events --webhook-secret-file secret

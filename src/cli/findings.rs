@@ -8,13 +8,16 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use outboxd_core::maintenance::check::{Finding, Level};
 
+/// This check always passes, but its advice is shown like a warning.
+pub(super) const CONNECTION_COST: &str = "connection cost";
+
 /// How findings are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Json,
     /// Text with a line for every check.
     All,
-    /// Text in which the checks that have passed are only counted, unless they have advice.
+    /// Text in which the checks that have passed are only counted.
     Problems,
 }
 
@@ -37,9 +40,12 @@ pub(super) fn show(findings: &[Finding], format: Format) -> Result<Exit, CliErro
     render::text(&text(findings, format, colours))
 }
 
+fn needs_attention(finding: &Finding) -> bool {
+    finding.level != Level::Ok || finding.check == CONNECTION_COST && !finding.fix.is_empty()
+}
+
 fn text(findings: &[Finding], format: Format, colours: bool) -> String {
-    let shown =
-        Vec::from_iter(findings.iter().filter(|f| format == Format::All || f.level != Level::Ok || !f.fix.is_empty()));
+    let shown = Vec::from_iter(findings.iter().filter(|f| format == Format::All || needs_attention(f)));
     let width = shown.iter().map(|f| f.check.len()).max().unwrap_or(0);
     let mut text = String::new();
     for Finding { check, level, detail, fix } in shown {
@@ -78,9 +84,12 @@ mod tests {
     }
 
     #[test]
-    fn passed_check_with_advice_is_shown() {
-        let findings = [Finding { fix: "use less".into(), ..Finding::ok("cost", "3 ms") }];
-        assert!(text(&findings, Format::Problems, false).starts_with("ok    cost  3 ms\n      what to do: use less"));
+    fn connection_cost_with_advice_is_shown() {
+        let findings = [Finding { fix: "use less".into(), ..Finding::ok(CONNECTION_COST, "3 ms") }];
+        assert!(
+            text(&findings, Format::Problems, false)
+                .starts_with("ok    connection cost  3 ms\n      what to do: use less")
+        );
     }
 
     #[test]

@@ -45,6 +45,10 @@ const SLOW_STOP: Duration = Duration::from_secs(1);
 /// The longest interval between checks of the settings and of the request to stop.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 
+/// The pause of a read-only capture after it has woken without a write. Each connection of the application wakes it, also one
+/// that only reads.
+const PAUSE_WITHOUT_WRITE: Duration = Duration::from_millis(40);
+
 /// An error is reported once it has lasted this long. Resets, restores and closing connections cause shorter ones.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 
@@ -111,10 +115,11 @@ impl LogCapture {
     ) -> Result<Option<Self>, StoreError> {
         let Some(settings) = settings(config, context.store.path()) else {
             if let Captures::External(report) = context.store.read(Captures::read).await? {
+                let flag = if report.is_read_only() { " with --read-only" } else { "" };
                 let growth = if report.is_read_only() { "" } else { ", whose change log grows" };
                 let problem = format!(
                     "this database captures {}{growth}, but capture.database is not set; set it or pass \
-                     --capture-from, or stop the daemon and run `{}`",
+                     --capture-from{flag}, or stop the daemon and run `{}`",
                     report.application_path().display(),
                     suggest!(DbUninstall)
                 );
@@ -247,6 +252,9 @@ impl Worker {
             };
             is_written = match (stepped.unwrap_or_else(|_| Next::After(retry())), &self.notifier) {
                 (Next::Now, _) => false,
+                (Next::Change(timeout), Some(notifier)) if self.settings.borrow().read_only => {
+                    notifier.wait(timeout.min(MAX_WAIT)) || self.pause(PAUSE_WITHOUT_WRITE)
+                }
                 (Next::Change(timeout), Some(notifier)) => notifier.wait(timeout.min(MAX_WAIT)),
                 (Next::Change(timeout), None) => self.pause(timeout.min(limits::COMMIT_POLL)),
                 (Next::After(pause), _) => self.pause(pause),

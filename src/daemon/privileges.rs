@@ -20,6 +20,7 @@ use crate::control::socket::PreboundSockets;
 use crate::http;
 use crate::platform::{self, PrivateCopy};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_core::sqlite::connection::parent_dir;
 use outboxd_core::tenants::pattern::TenantPattern;
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
@@ -36,7 +37,6 @@ pub(super) struct DaemonUser {
 impl DaemonUser {
     /// Switches to the owner of the database, if the process is root and the owner is not. For a pattern, that is
     /// the owner of the directory that holds the tenants, and with `capture.database` that of the application's file.
-    /// A read-only capture can run as any user, so it stays with the owner of an existing outbox.
     ///
     /// A root process without the capabilities to switch, as in some containers, is left unchanged. It has no power
     /// over other users' files either.
@@ -49,12 +49,8 @@ impl DaemonUser {
         }
         // A missing database is reported when it is opened.
         let pattern = config.tenant_pattern();
-        let has_own_user = config.capture.read_only && config.database.path.exists();
-        let database = match &config.capture.database {
-            Some(application) if application.exists() && !has_own_user => application,
-            _ => &config.database.path,
-        };
-        let owned = pattern.as_ref().map_or(&**database, TenantPattern::root);
+        let database = deciding_path(config);
+        let owned = pattern.as_ref().map_or(database, TenantPattern::root);
         let owner = std::fs::metadata(owned).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
         let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
@@ -109,6 +105,16 @@ impl DaemonUser {
             "{key}: the daemon dropped root privileges and cannot read {path} as uid {uid}; grant access (`chgrp \
              {gid} {path} && chmod g+r {path}`) or restart the daemon"
         ))
+    }
+}
+
+/// Returns the file or directory whose owner the daemon becomes. A read-only capture has to write only its outbox.
+fn deciding_path(config: &Config) -> &Path {
+    let outbox = &config.database.path;
+    match &config.capture.database {
+        Some(_) if config.capture.read_only && !outbox.exists() => parent_dir(outbox),
+        Some(application) if !config.capture.read_only && application.exists() => application,
+        _ => outbox,
     }
 }
 
@@ -180,6 +186,20 @@ mod tests {
     fn known_user_gets_its_primary_group_and_unknown_uid_gets_none() {
         assert_eq!(supplementary_groups(0).first(), Some(&0));
         assert_eq!(supplementary_groups(4_000_000_001), [0; 0]);
+    }
+
+    #[test]
+    fn read_only_capture_runs_as_the_owner_of_its_outbox() {
+        let application = tempfile::NamedTempFile::new().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.database.path = dir.path().join("outboxd.db");
+        config.capture.database = Some(application.path().into());
+        assert_eq!(deciding_path(&config), application.path());
+        config.capture.read_only = true;
+        assert_eq!(deciding_path(&config), dir.path());
+        std::fs::write(&config.database.path, "").unwrap();
+        assert_eq!(deciding_path(&config), config.database.path);
     }
 
     #[test]

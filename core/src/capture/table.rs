@@ -164,7 +164,7 @@ fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
         "view" => {
             return refused(format!("{name} is a view, which has no rows of its own; capture its underlying tables"));
         }
-        "virtual" => return refused(format!("{name} is a virtual table, which can have no triggers")),
+        "virtual" => return refused(format!("{name} is a virtual table, which cannot be captured")),
         "shadow" => return refused(format!("{name} belongs to a virtual table, which keeps its own data in it")),
         other => return refused(format!("{name} is of the kind {other}, which cannot be captured")),
     }

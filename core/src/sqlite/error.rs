@@ -65,7 +65,7 @@ pub enum StoreError {
     /// The file cannot be used safely.
     #[error("{} cannot be used: {why}", path.display())]
     Unsuitable { path: PathBuf, why: String },
-    #[error("{} has no outboxd tables; create them with `{init}`", path.display(), init = suggest!(DbInit))]
+    #[error("{} has no outboxd tables; create them with `{init}`, or pass its outbox if it is captured read-only", path.display(), init = suggest!(DbInit))]
     NoTables { path: PathBuf },
     /// The file has the change log of an external capture, and no outbox.
     #[error(

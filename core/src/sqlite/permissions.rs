@@ -154,7 +154,7 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
                     "if systemd hides it, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
                 }
                 None if required == Access::READ_OK => {
-                    format!("run outboxd as {owner}, or in the group {group} after `chmod g+r {shown}`")
+                    format!("assign it to one of that user's groups, and run `chmod g+r {shown}`")
                 }
                 None if required == Access::EXEC_OK => format!("allow access with `chmod a+x {shown}`"),
                 None => format!(

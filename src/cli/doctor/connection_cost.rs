@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
+use crate::cli::findings::CONNECTION_COST;
 use crate::telemetry::humanize::count;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::connection_cost::ConnectionCost;
@@ -46,7 +47,7 @@ fn describe(cost: ConnectionCost, frameworks: &[Framework]) -> Finding {
             detail += &format!("; to keep the connections of {name} open: {keep_open}");
         }
     }
-    Finding { fix, ..Finding::ok("connection cost", detail) }
+    Finding { fix, ..Finding::ok(CONNECTION_COST, detail) }
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
+use outboxd_core::capture::external::report::ExternalCaptures;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::suggest;
 
@@ -27,7 +28,7 @@ pub(super) fn check(
     context: &Context,
     daemon: &StatusResult,
     loaded: Option<&LoadedConfig>,
-    captured_file: Option<&str>,
+    captures: Option<&ExternalCaptures>,
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let config = context.config();
@@ -39,11 +40,18 @@ pub(super) fn check(
                 BrokerUse::LastRunHadNone if config.relay.enabled => suggest!(Run, "--webhook", "URL"),
                 _ => suggest!(Run),
             };
-            let fix = match captured_file.filter(|_| config.capture.database.is_none()) {
-                Some(file) => {
-                    format!("run `{}` with the same --capture flags as before", run.args(["--capture-from", file]))
+            let fix = match captures {
+                Some(captures) if config.capture.database.is_none() => {
+                    let mut run = run.args(["--capture-from", &captures.database]);
+                    if captures.is_read_only {
+                        run = run.args(["--read-only"]);
+                    }
+                    format!("run `{run}` with the same --capture flags as before")
                 }
-                None => format!("run `systemctl start outboxd` or `{run}`"),
+                Some(captures) if captures.is_read_only && !config.capture.read_only => {
+                    format!("run `{}`, or set capture.read_only and start the service", run.args(["--read-only"]))
+                }
+                _ => format!("run `systemctl start outboxd` or `{run}`"),
             };
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }

@@ -139,8 +139,7 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
-    let captured_file = status.capture.external.as_ref().map(|external| external.database.as_str());
-    found.extend(daemon::check(context, &daemon, comparable, captured_file));
+    found.extend(daemon::check(context, &daemon, comparable, status.capture.external.as_deref()));
     found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));
     problems::merge(&mut found, problems);

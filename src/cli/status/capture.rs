@@ -28,7 +28,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
     if let Some(external) = external {
         let tables = format!("{} of {}", count(external.tables, "table"), external.database);
         let log = log.as_ref().filter(|log| log.problem.is_empty());
-        let delay = log.and_then(CaptureLog::delay_seconds);
+        let delay = log.filter(|log| !log.is_locked_out).and_then(CaptureLog::delay_seconds);
         let state = match (delay, log) {
             (Some(seconds), _) => format!("read-only, delay {}", duration(seconds)),
             _ if external.is_read_only => "read-only".into(),

@@ -43,6 +43,21 @@ impl Operator {
 }
 
 #[test]
+fn read_only_page_runs_and_doctor_repeats_the_flag() {
+    let mut operator = Operator::without_config();
+    let receiver = Receiver::start().expect("a receiver");
+    let text = page("docs/capture/read-only.md").replace("https://example.com/events", &receiver.url());
+    operator.run_block(&text, "--read-only");
+    operator.change_shop("INSERT INTO orders VALUES ('o1', 12.5)");
+    assert_eq!(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json()["event_type"], "orders.created");
+    operator.await_clean("--database outboxd.db");
+    operator.stop();
+    assert_eq!(operator.objects_of_shop(), "");
+    let advice = operator.run("outboxd doctor --database outboxd.db || true");
+    assert!(advice.contains("--read-only"), "{advice}");
+}
+
+#[test]
 fn capture_page_runs_from_the_first_event_to_the_removal() {
     let mut operator = Operator::without_config();
     let receiver = Receiver::start().expect("a receiver");

@@ -12,6 +12,7 @@ use crate::sqlite::guest::gate::{self, Refusal, Request};
 use crate::sqlite::guest::writer::{GuestWriter, Urgency};
 use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
 use crate::sqlite::journal;
+use crate::suggestion::shell;
 
 /// The key in `outboxd_meta` that exists once a lock directory has been seen beside the application's file.
 const LOCK_DIRECTORY_KEY: &str = "capture lock directory";
@@ -31,9 +32,13 @@ pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> 
 
 /// Returns the error for a hot journal that outboxd will not roll back.
 pub(super) fn needs_rollback(path: &Path) -> StoreError {
-    let why = "a crash has interrupted a transaction, which its -journal file must undo; start the application, and do \
-        not delete that file";
-    StoreError::Unsuitable { path: path.into(), why: why.into() }
+    let why = format!(
+        "a crash has interrupted a transaction, which its -journal file must undo; do not delete that file, and run \
+         `sqlite3 {} .tables` as the application's user. Most applications undo it when they start, but \
+         node-sqlite3-wasm does not",
+        shell::quote(&path.to_string_lossy())
+    );
+    StoreError::Unsuitable { path: path.into(), why }
 }
 
 /// Opens the file for the writes of a command, once the gate allows that. `own` is the file's outbox, if it has one.

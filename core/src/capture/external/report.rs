@@ -474,19 +474,18 @@ impl Report {
     ) -> Result<BackfillProgress> {
         const STEP: &str = "count the rows of a captured table";
         let (id, Record { table, spec, .. }) = self.find(table)?;
-        self.read_application(|application| {
-            let plan = table::trigger_plan(application, table, spec)?;
+        let plan = self.read_application(|application| table::trigger_plan(application, table, spec))?;
+        let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
+        let counted = self.read_application(|application| {
             cursor::substitute_collations(application).step(STEP)?;
-            let sql =
-                format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
+            application.query_row(&sql, [], |row| row.get(0)).step(STEP)
+        });
+        let rows = match counted {
             // Without a lock, the count of a large table may never fit between two commits.
-            let rows = if self.is_read_only() {
-                store::known_rows(own, id)?
-            } else {
-                application.query_row(&sql, [], |row| row.get(0)).step(STEP)?
-            };
-            Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
-        })
+            Err(StoreError::Busy(_)) if self.is_read_only() => store::known_rows(own, id)?,
+            counted => counted?,
+        };
+        Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
     }
 
     /// Returns how many rows the backfill of `table` has read, or `None` if there is none.
