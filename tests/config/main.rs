@@ -77,7 +77,9 @@ fn checked_in_file() -> String {
 fn assert_generated(file: &str, expected: &str) {
     let found = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap_or_default();
     if found != expected {
-        let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(Path::new(file).file_name().unwrap());
+        // Other tests run in this directory, and must find no config.toml there.
+        let name = format!("generated-{}", Path::new(file).file_name().unwrap().display());
+        let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
         std::fs::write(&copy, expected).unwrap();
         panic!("{file} is out of date with src/config/keys.rs; to update it, run: cp {} {file}", copy.display());
     }
