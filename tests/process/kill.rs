@@ -105,6 +105,9 @@ fn twenty_kills_of_three_publishers_cause_no_loss_or_duplicates() {
     twenty_kills_under_load(3);
 }
 
+/// A restarted daemon can take ten seconds to publish again. A busy machine cannot drain all that is committed meanwhile.
+const MAX_EVENTS_PER_ROUND: usize = 2_000;
+
 fn twenty_kills_under_load(publishers: i64) {
     let seed = rand::random::<u64>();
     println!("seed {seed}");
@@ -132,12 +135,17 @@ fn twenty_kills_under_load(publishers: i64) {
         // Kill the daemon at a random point while the producer keeps committing.
         let before = client.count("EVENTS").unwrap_or(0);
         let events = EventGenerator::new(&format!("round{round}"), 60);
-        let producer = Producer::start(world.application(&sender), events, 5, Duration::from_millis(3));
+        let mut producer = Some(Producer::start(world.application(&sender), events, 5, Duration::from_millis(3)));
         let ahead = rng.random_range(1..225);
-        eventually("more events in the stream", s(30), || match client.count("EVENTS") {
-            Ok(n) if n >= before + ahead => Ok(()),
-            Ok(n) => Err(format!("{n} stored, waiting for {}", before + ahead)),
-            Err(e) => Err(e.to_string()),
+        eventually("more events in the stream", s(30), || {
+            if let Some(finished) = producer.take_if(|producer| producer.committed() >= MAX_EVENTS_PER_ROUND) {
+                committed += finished.stop().expect("no write failed");
+            }
+            match client.count("EVENTS") {
+                Ok(n) if n >= before + ahead => Ok(()),
+                Ok(n) => Err(format!("{n} stored, waiting for {}", before + ahead)),
+                Err(e) => Err(e.to_string()),
+            }
         });
         sender.kill().expect("kill");
         if round % 3 == 0 {
@@ -151,7 +159,7 @@ fn twenty_kills_under_load(publishers: i64) {
         unrecorded +=
             stored.saturating_sub(application::count_by_status(&sender.database(), "published").expect("query") as u64);
         sender.spawn().expect("restart daemon");
-        committed += producer.stop().expect("no write failed");
+        committed += producer.map_or(0, |producer| producer.stop().expect("no write failed"));
     }
     println!("{committed} committed, {unrecorded} stored but not recorded at a kill, {redelivered} redelivered");
     assert!(
