@@ -8,8 +8,8 @@
 
 use rusqlite::{Connection, params};
 
-use crate::event::INSERT;
 use crate::event::envelope::NewEvent;
+use crate::event::{INSERT, Millis, time};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
@@ -49,7 +49,34 @@ pub enum InsertResult {
 /// # Errors
 /// Returns a database error, after which the transaction cannot continue. A rejected event is not an error.
 pub(crate) fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
-    match insert(tx, event, extras).step("insert an event") {
+    interpret(tx, event, insert(tx, event, extras))
+}
+
+/// Like [`enqueue`], for an event that was committed to another file at the time `at`. The event is due at once.
+pub(crate) fn enqueue_dated(
+    tx: &Connection,
+    event: &NewEvent,
+    headers_json: Option<&str>,
+    at: Millis,
+) -> Result<InsertResult> {
+    const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+        schema_version, payload_json, headers_json, created_at, available_at) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?9)";
+    let values = params![
+        event.event_id,
+        event.aggregate_type,
+        event.aggregate_id,
+        event.aggregate_version,
+        event.event_type,
+        event.schema_version,
+        String::from_utf8_lossy(&event.payload),
+        headers_json,
+        time::format_stored(at),
+    ];
+    interpret(tx, event, tx.execute_cached(SQL, values))
+}
+
+fn interpret(tx: &Connection, event: &NewEvent, inserted: rusqlite::Result<usize>) -> Result<InsertResult> {
+    match inserted.step("insert an event") {
         Ok(1..) => Ok(InsertResult::Created),
         Ok(0) => Ok(InsertResult::Exists),
         Err(error) => match error.constraint_message() {

@@ -10,6 +10,7 @@
 //! [`private_stream`] tells whether that was the stream of `outboxd dev`.
 
 pub mod audit;
+pub(crate) mod commit_times;
 #[cfg(feature = "daemon")]
 pub(crate) mod destinations;
 pub mod generation;

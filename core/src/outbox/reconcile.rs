@@ -21,6 +21,7 @@ use rusqlite::{Connection, Transaction};
 use crate::event::{AggregateKey, Millis, Seq, time};
 use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use crate::limits;
+use crate::outbox::commit_times::committed_at;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
 use crate::outbox::{audit, generation, versions};
@@ -197,7 +198,12 @@ enum EventMatch {
 impl Reconciliation {
     /// Starts a reconciliation from the current state of the database.
     pub fn begin(conn: &Connection, epoch: Option<Epoch>) -> Result<Self> {
-        const NEWEST: &str = "SELECT created_at FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1";
+        // The application may have dated the event in the future.
+        const NEWEST: &str = concat!(
+            "SELECT min(coalesce(published_at, created_at), ",
+            committed_at!(),
+            ") FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1"
+        );
         let copied = schema::meta_get(conn, BACKUP_KEY)?;
         let highest_seq = match schema::meta_number(conn, BACKUP_KEY)? {
             Some(seq) => seq,

@@ -55,10 +55,17 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
         application: capture::application_path(conn)?.map(|file| ApplicationFile::read(&file, path)),
         wal: wal_usage(conn)?,
         growth: daily_growth(conn, now)?,
-        newest: replay::newest(conn)?,
+        newest: newest_of_application(conn)?,
         has_only_our_tables: has_only_our_tables(conn)?,
         positions: durables.iter().map(|durable| position::read(conn, durable)).collect::<Result<_>>()?,
     })
+}
+
+/// Returns the newest event. Beside the application, a recent custom event comes first, because SQLite dates the others.
+fn newest_of_application(conn: &Connection) -> Result<Option<OutboxRecord>> {
+    let Some(seq) = capture::external::emit::store::recent_event(conn)? else { return replay::newest(conn) };
+    let page = replay::PageRequest { after: seq - 1, rows: 1, bytes: 0 };
+    Ok(replay::read_created_between(conn, Millis::MIN, None, page)?.pop())
 }
 
 /// Reads the WAL usage without checkpointing. This needs SQLite 3.51, and the bundled version is newer.

@@ -22,6 +22,7 @@ use crate::event::Millis;
 use crate::inbox::messages;
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
+use crate::outbox::commit_times::age_columns;
 use crate::outbox::rows::{integer, key, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema::{self, repair};
@@ -312,11 +313,15 @@ pub fn count_published(conn: &Connection) -> Result<u64> {
 /// Rows are inserted roughly in time order, so the search ends at the first row that was due on insertion. It may be
 /// preceded by many rows that are not due.
 fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>> {
-    const UNBLOCKED: &str = "SELECT available_at, created_at, attempt_count, aggregate_type, aggregate_id
+    const UNBLOCKED: &str = concat!(
+        "SELECT ",
+        age_columns!(),
+        ", attempt_count, aggregate_type, aggregate_id
         FROM outbox_events AS event INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND NOT EXISTS (SELECT 1 FROM outbox_events AS head INDEXED BY outboxd_failed
             WHERE head.status = 'failed' AND head.aggregate_type = event.aggregate_type
-            AND head.aggregate_id = event.aggregate_id AND head.seq < event.seq AND head.holds = 1)";
+            AND head.aggregate_id = event.aggregate_id AND head.seq < event.seq AND head.holds = 1)"
+    );
     const HEAD: usize = 10_000;
     let mut retried = HashSet::new();
     let mut oldest: Option<Millis> = None;
@@ -349,12 +354,12 @@ fn oldest_due(conn: &Connection, now: Millis) -> rusqlite::Result<Option<Millis>
     Ok(oldest)
 }
 
-/// Returns max(created_at, available_at), and whether the row was due on insertion. An invalid time counts as long
+/// Returns the later of the `age_columns`, and whether the row was due on insertion. An invalid time counts as long
 /// past.
 fn due_since(row: &Row<'_>) -> rusqlite::Result<(Millis, bool)> {
-    let available = timestamp(row, 0)?.unwrap_or(0);
-    let created = timestamp(row, 1)?.unwrap_or(0);
-    Ok((available.max(created), available <= created))
+    let committed = timestamp(row, 0)?.unwrap_or(0);
+    let available = timestamp(row, 1)?.unwrap_or(0);
+    Ok((available.max(committed), available <= committed))
 }
 
 /// The sizes of the database's files and of their file system.

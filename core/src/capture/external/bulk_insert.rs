@@ -18,17 +18,18 @@ const SINGLE_EVENTS: usize = 4;
 /// So does a longer payload, because a group holds two more copies of it.
 const MAX_GROUPED_BYTES: usize = 16 << 10;
 
-const PARAMETERS: usize = 7;
+const PARAMETERS: usize = 8;
 
+/// An `available_at` after `created_at` would be a schedule, so both have the time of the change.
 const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
-    event_type, payload_json, headers_json, schema_version)";
+    event_type, payload_json, headers_json, created_at, available_at, schema_version)";
 
-static SINGLE: LazyLock<String> = LazyLock::new(|| format!("{INSERT} VALUES (?, ?, ?, ?, ?, ?, ?, 1)"));
+static SINGLE: LazyLock<String> = LazyLock::new(|| format!("{INSERT} VALUES (?, ?, ?, ?, ?, ?, ?, ?8, ?8, 1)"));
 
 /// Its last parameter is the number of rows that have been bound.
 static GROUP: LazyLock<String> = LazyLock::new(|| {
-    let rows = ["(?, ?, ?, ?, ?, ?, ?)"; GROUP_EVENTS].join(", ");
-    format!("{INSERT} SELECT *, 1 FROM (VALUES {rows}) LIMIT ?")
+    let rows = ["(?, ?, ?, ?, ?, ?, ?, ?)"; GROUP_EVENTS].join(", ");
+    format!("{INSERT} SELECT *, column8, 1 FROM (VALUES {rows}) LIMIT ?")
 });
 
 /// A row of the outbox. The id and the payload are text, but need not be UTF-8.
@@ -40,6 +41,7 @@ pub(super) struct NewEvent<'a> {
     pub(super) event_type: &'a str,
     pub(super) payload: &'a [u8],
     pub(super) headers: Option<&'a str>,
+    pub(super) created_at: &'a str,
 }
 
 impl NewEvent<'_> {
@@ -53,6 +55,7 @@ impl NewEvent<'_> {
             &self.event_type,
             &text(self.payload),
             &self.headers,
+            &self.created_at,
         ];
         for (index, value) in values.into_iter().enumerate() {
             statement.raw_bind_parameter(row * PARAMETERS + index + 1, value)?;
@@ -124,6 +127,7 @@ mod tests {
             event_type: "order.updated",
             payload: payload.as_bytes(),
             headers: None,
+            created_at: "2026-01-01 00:00:00.000",
         })
     }
 

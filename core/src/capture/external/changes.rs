@@ -103,6 +103,10 @@ impl Change {
     }
 }
 
+fn to_millis(julian_day: f64) -> Millis {
+    ((julian_day - UNIX_EPOCH_DAY) * 86_400_000.0).round() as Millis
+}
+
 fn op(row: &rusqlite::Row<'_>) -> i64 {
     row.get(1).unwrap_or(0)
 }
@@ -157,7 +161,9 @@ impl Changes {
     /// Places the row of the emit table that `logged` names after the changes so far.
     fn take_emitted(&self, emit_table: &mut Scan<'_>, logged: &rusqlite::Row<'_>) -> Result<ControlFlow<()>> {
         let Ok(number) = logged.get(FIRST_VALUE) else { return Ok(ControlFlow::Continue(())) };
-        emit_table.take_logged(number, logged.get_ref(FIRST_VALUE + 1).step(STEP)?, self.changes.len())
+        let event_id = logged.get_ref(FIRST_VALUE + 1).step(STEP)?;
+        let logged_at = logged.get(2).ok().map(to_millis);
+        emit_table.take_logged(number, event_id, logged_at, self.changes.len())
     }
 
     /// Removes the changes that lack a value although no column has been dropped or renamed. `current_capture` returns
@@ -185,7 +191,7 @@ impl Changes {
 
     /// Adds the changes that one row of the log describes.
     fn add(&mut self, conn: &Connection, layout: &Arc<Layout>, entry: Entry, logged: Logged) -> rusqlite::Result<()> {
-        let at = ((logged.at - UNIX_EPOCH_DAY) * 86_400_000.0).round() as Millis;
+        let at = to_millis(logged.at);
         let origin = (self.position.fingerprint ^ self.position.log).cast_unsigned();
         let headers = logged.headers.clone();
         let mut push = |operation, values, before| {

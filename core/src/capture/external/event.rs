@@ -93,6 +93,7 @@ impl<'a> EventWriter<'a> {
             event_type: &event_type,
             payload: &self.payload,
             headers: event.headers,
+            created_at: &time::format_stored(event.at),
         })
     }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Retries, unsigned};
 use crate::event::{Millis, Seq};
+use crate::outbox::commit_times::age_columns;
 use crate::outbox::rows::timestamp;
 use crate::schema::webhooks::resumes;
 use crate::sqlite::error::{Result, Step};
@@ -132,14 +133,14 @@ fn due_deliveries(conn: &Connection, name: &str, now: Millis) -> rusqlite::Resul
             min(seq) FILTER (WHERE due_at = 0 OR state = 'pending' AND attempts = 0)
         FROM (SELECT seq, state, attempts, due_at FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_due
             WHERE webhook = ?1 AND due_at IS NOT NULL ORDER BY due_at LIMIT ?2)";
-    const TIMES: &str = "SELECT created_at, available_at FROM outbox_events WHERE seq = ?1";
+    const TIMES: &str = concat!("SELECT ", age_columns!(), " FROM outbox_events WHERE seq = ?1");
     let (overdue, due_at, first): (u64, Option<Millis>, Option<Seq>) =
         conn.fetch_one(HEADS, (name, SCAN_LIMIT, now), |row| Ok((unsigned(row, 0)?, row.get(1)?, row.get(2)?)))?;
     Ok((overdue, earliest(due_at, conn.fetch_optional(TIMES, [first], |row| due_since(row, now))?)))
 }
 
-/// Returns when an event that is not scheduled became due, from its `created_at` and `available_at` in the first two
-/// columns. An `available_at` in the future is the time of a retry in the stream, which no webhook waits for.
+/// Returns when an event that is not scheduled became due, from the `age_columns` at the start of its row.
+/// An `available_at` in the future is the time of a retry in the stream, which no webhook waits for.
 fn due_since(row: &Row<'_>, now: Millis) -> rusqlite::Result<Millis> {
     let created = timestamp(row, 0)?.unwrap_or(0);
     Ok(timestamp(row, 1)?.filter(|available| *available <= now).map_or(created, |available| available.max(created)))
@@ -191,10 +192,14 @@ fn scan(
     last: Seq,
     now: Millis,
 ) -> rusqlite::Result<UnreadEvents> {
-    const SQL: &str = "SELECT created_at, available_at, event_type,
+    const SQL: &str = concat!(
+        "SELECT ",
+        age_columns!(),
+        ", event_type,
             status = 'pending' AND attempt_count = 0 AND available_at IS NOT created_at
         FROM outbox_events WHERE seq > ?2 AND seq <= ?3
-            AND seq NOT IN (SELECT seq FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3)";
+            AND seq NOT IN (SELECT seq FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3)"
+    );
     let mut unread = UnreadEvents::default();
     let mut statement = conn.prepare_cached(SQL)?;
     let mut rows = statement.query((&webhook.name, after, last))?;

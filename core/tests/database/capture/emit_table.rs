@@ -6,6 +6,7 @@ use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, backup};
+use outboxd_core::reports::{diagnostics, statistics};
 use outboxd_core::schema::emit_table;
 use outboxd_core::{EnqueueError, Event};
 use serde_json::{Value, json};
@@ -334,4 +335,44 @@ fn enqueue_finds_a_table_that_another_connection_has_created() {
     super::connect(&file.path).execute_batch(&emit_table::script()).unwrap();
     let tx = file.conn.unchecked_transaction().unwrap();
     assert_eq!(Event::new("order", "7", "order.paid").enqueue(&tx).unwrap().aggregate_version, 0);
+}
+
+#[test]
+fn event_that_is_read_late_has_the_time_of_its_change() {
+    const TIMES: &str = "SELECT DISTINCT created_at || ', ' || available_at || ', ' || (payload_json ->> 'occurred_at')
+        FROM outbox_events";
+    let file = shop("wal");
+    file.run("INSERT INTO orders (n) VALUES (1), (2), (3), (4), (5), (6), (7)");
+    file.run(&emit("a/1", "one"));
+    file.run("UPDATE outboxd_changes SET at = julianday('2026-01-02 03:04:05.678') WHERE op <> 0");
+    file.run("UPDATE outboxd_emit SET created_at = '2026-01-02T04:04:05.678+01:00'");
+    assert_eq!(file.history().len(), 8);
+    let expected = "2026-01-02 03:04:05.678, 2026-01-02 03:04:05.678, 2026-01-02T03:04:05.678Z";
+    assert_eq!(texts(file.outbox(), TIMES), [expected]);
+}
+
+#[test]
+fn age_of_a_misdated_event_counts_from_its_commit() {
+    const HOUR: i64 = 3_600_000;
+    for date in ["2001-01-01 00:00:00.000", "2999-01-01 00:00:00.000"] {
+        let file = shop("wal");
+        file.add_webhook(true);
+        file.run(&format!("{} UPDATE outboxd_emit SET created_at = '{date}'", emit("a/1", "one")));
+        file.run("INSERT INTO orders VALUES (1, 1)");
+        let outbox = &file.daemon().settings.outbox;
+        let found = diagnostics::collect(file.outbox(), outbox, &[], 0).unwrap();
+        assert_eq!(found.newest.unwrap().created_at, date, "the clock check sees the date");
+
+        file.run_in_outbox("DELETE FROM outbox_events WHERE aggregate_type = 'orders'");
+        let counts = statistics::counts(file.outbox(), kinds::real_time() + HOUR).unwrap();
+        let at_webhook = counts.webhooks[0].backlog;
+        assert_eq!((at_webhook.pending, at_webhook.scheduled), (1, 0));
+        for age in [counts.outbox.oldest_pending_age_seconds, at_webhook.oldest_pending_age_seconds] {
+            assert_eq!((age / 3_600.0).round(), 1.0, "{date}: {age}");
+        }
+
+        file.run_in_outbox("DELETE FROM outbox_events");
+        file.wait_for_prune();
+        assert!(texts(file.outbox(), "SELECT key FROM outboxd_meta WHERE key GLOB 'committed*'").is_empty());
+    }
 }

@@ -14,6 +14,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::Result;
+use outboxd_core::webhook::{self, settings::WebhookSettings};
 use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
@@ -312,6 +313,13 @@ impl TestDb {
             daemon.catch_up();
             &daemon.conn
         })
+    }
+
+    /// Registers a webhook for all events, as a leader does.
+    pub(super) fn add_webhook(&self, has_stream: bool) {
+        let tx = self.outbox().unchecked_transaction().unwrap();
+        webhook::store::register(&tx, &[WebhookSettings::new("all").into()], has_stream).unwrap();
+        tx.commit().unwrap();
     }
 
     pub(super) fn payloads(&self) -> Vec<String> {

@@ -11,7 +11,8 @@ use super::scan::{self, Emitted, PlacedRow};
 use super::store::{self, Outcome, READ, Remembered, WRITE};
 use super::table::EmitRow;
 use crate::event::Millis;
-use crate::outbox::insert::{self, InsertOptions, InsertResult};
+use crate::outbox::commit_times;
+use crate::outbox::insert::{self, InsertResult};
 use crate::outbox::repeats::Repeats;
 use crate::outbox::replay::is_erased;
 use crate::outbox::versions::Allocator;
@@ -67,7 +68,7 @@ impl<'a> Intake<'a> {
         Ok(self.rejected)
     }
 
-    fn take(&mut self, PlacedRow { row, gap_from, .. }: &PlacedRow) -> Result<()> {
+    fn take(&mut self, PlacedRow { row, gap_from, logged_at, .. }: &PlacedRow) -> Result<()> {
         if *gap_from < row.number {
             store::remove_entries(self.tx, *gap_from..=row.number - 1, self.now)?;
         }
@@ -80,7 +81,7 @@ impl<'a> Intake<'a> {
             store::remove_entries(self.tx, row.number..=row.number, self.now)?;
         }
         let outcome = match CustomEvent::of(row) {
-            Ok(event) => self.admit(row, &event)?,
+            Ok(event) => self.admit(row, &event, *logged_at)?,
             Err(reason) => Outcome::Rejected(reason),
         };
         if let Outcome::Rejected(reason) = &outcome
@@ -92,7 +93,7 @@ impl<'a> Intake<'a> {
         store::add_entry(self.tx, row, &outcome)
     }
 
-    fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>) -> Result<Outcome> {
+    fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>, logged_at: Option<Millis>) -> Result<Outcome> {
         let content = event.content();
         let is_repeat = match store::remembered(self.tx, event.event_id)? {
             Some(Remembered::Content(known)) => Some(known == content),
@@ -107,6 +108,8 @@ impl<'a> Intake<'a> {
         };
         if matches!(outcome, Outcome::Taken(_)) {
             store::remember(self.tx, event.event_id, content)?;
+            let committed_at = logged_at.unwrap_or(self.now).min(self.now);
+            commit_times::record(self.tx, event.event_id, event.occurred_at, committed_at)?;
         }
         Ok(outcome)
     }
@@ -128,8 +131,7 @@ impl<'a> Intake<'a> {
             Ok(envelope) => envelope,
             Err(reason) => return Ok(Outcome::Rejected(reason)),
         };
-        let options = InsertOptions { headers_json: event.headers_json.map(String::from), ..InsertOptions::default() };
-        match insert::enqueue(self.tx, &envelope, &options)? {
+        match insert::enqueue_dated(self.tx, &envelope, event.headers_json, event.occurred_at)? {
             InsertResult::Created | InsertResult::Exists => {}
             InsertResult::IdConflict { what }
             | InsertResult::VersionConflict { what }

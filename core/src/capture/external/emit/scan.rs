@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::table::{EmitRow, EmitTable};
 use crate::capture::external::changes::BATCH_BYTES;
+use crate::event::Millis;
 use crate::sqlite::error::Result;
 
 /// A row as it was read, usually the last one. Its number alone would not do, because a prune, reset or restore makes
@@ -55,6 +56,8 @@ pub(super) struct PlacedRow {
     pub(super) gap_from: i64,
     /// The number of changes that come before it.
     pub(super) place: usize,
+    /// When it was inserted, if the log names it.
+    pub(super) logged_at: Option<Millis>,
 }
 
 /// What a scan has found.
@@ -98,7 +101,13 @@ impl<'a> Scan<'a> {
     }
 
     /// Takes the row that the log names, after the unread ones before it. Breaks if they do not all fit in the batch.
-    pub(crate) fn take_logged(&mut self, number: i64, event_id: ValueRef<'_>, place: usize) -> Result<ControlFlow<()>> {
+    pub(crate) fn take_logged(
+        &mut self,
+        number: i64,
+        event_id: ValueRef<'_>,
+        logged_at: Option<Millis>,
+        place: usize,
+    ) -> Result<ControlFlow<()>> {
         let logged = self.table.row(self.conn, number)?;
         let Some(row) = logged.filter(|row| row.event_id.as_value() == event_id) else {
             // The application has deleted it.
@@ -108,7 +117,7 @@ impl<'a> Scan<'a> {
         if has_gap && self.take_up_to(number - 1, place)?.is_break() {
             return Ok(ControlFlow::Break(()));
         }
-        Ok(self.take(row, place))
+        Ok(self.take(row, logged_at, place))
     }
 
     /// Takes the remaining rows, which the log does not name. Returns whether they all fit in the batch.
@@ -127,10 +136,10 @@ impl<'a> Scan<'a> {
     fn take_up_to(&mut self, last: i64, place: usize) -> Result<ControlFlow<()>> {
         let Some(first) = first_after(self.found.mark) else { return Ok(ControlFlow::Continue(())) };
         let table = self.table;
-        table.visit(self.conn, first..=last, |row| self.take(row, place))
+        table.visit(self.conn, first..=last, |row| self.take(row, None, place))
     }
 
-    fn take(&mut self, row: EmitRow, place: usize) -> ControlFlow<()> {
+    fn take(&mut self, row: EmitRow, logged_at: Option<Millis>, place: usize) -> ControlFlow<()> {
         if self.found.rows.len() >= self.max_rows || self.bytes >= BATCH_BYTES {
             return ControlFlow::Break(());
         }
@@ -143,7 +152,7 @@ impl<'a> Scan<'a> {
             None => row.number,
         };
         self.bytes += row.bytes;
-        self.found.rows.push(PlacedRow { row, gap_from, place });
+        self.found.rows.push(PlacedRow { row, gap_from, place, logged_at });
         ControlFlow::Continue(())
     }
 }

@@ -7,6 +7,7 @@ use rusqlite::{Connection, Transaction};
 use super::scan::Mark;
 use super::table::EmitRow;
 use crate::event::Millis;
+use crate::outbox::commit_times::commit_key;
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -80,7 +81,10 @@ pub(super) fn remove_entries(tx: &Transaction<'_>, numbers: RangeInclusive<i64>,
     const DELETE: &str = "DELETE FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2";
     const RELEASE: &str = "UPDATE outboxd_emit_ids SET removed_at = ?3
         WHERE event_id IN (SELECT event_id FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2)";
+    const FORGET_COMMITS: &str = "DELETE FROM outboxd_meta
+        WHERE key IN (SELECT ?3 || event_id FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2)";
     let (first, last) = numbers.into_inner();
+    tx.execute_cached(FORGET_COMMITS, (first, last, commit_key!())).step(WRITE)?;
     tx.execute_cached(RELEASE, (first, last, now)).step(WRITE)?;
     tx.execute_cached(DELETE, (first, last)).step(WRITE).map(drop)
 }
@@ -130,6 +134,16 @@ pub(super) fn remembered(conn: &Connection, event_id: &str) -> Result<Option<Rem
     let read =
         |row: &rusqlite::Row<'_>| Ok(row.get::<_, Option<i64>>(0)?.map_or(Remembered::Erased, Remembered::Content));
     conn.fetch_optional("SELECT content FROM outboxd_emit_ids WHERE event_id = ?1", [event_id], read).step(READ)
+}
+
+/// Returns the `seq` of the newest custom event, if it is among the last 10,000 events.
+pub(crate) fn recent_event(conn: &Connection) -> Result<Option<i64>> {
+    const SQL: &str = "SELECT seq FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
+        WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 ORDER BY seq DESC LIMIT 1";
+    if !exists(conn)? {
+        return Ok(None);
+    }
+    conn.fetch_optional(SQL, [], |row| row.get(0)).step(READ)
 }
 
 /// Remembers an id for as long as its row is in the table.

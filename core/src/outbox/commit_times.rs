@@ -1,0 +1,51 @@
+//! The commit times of custom events that the application has dated otherwise, for example in local time.
+//!
+//! `created_at` is the event's one time, but the age of a pending event must count from its commit. `available_at`
+//! cannot hold that time, because a value after `created_at` is a schedule, which later events may overtake.
+
+use rusqlite::Transaction;
+
+use crate::event::{Millis, time};
+use crate::schema;
+use crate::sqlite::error::Result;
+
+/// A smaller difference between the two times is not recorded.
+const TOLERANCE_MILLIS: u64 = 5_000;
+
+/// Followed by an event id, the key in `outboxd_meta`.
+macro_rules! commit_key {
+    () => {
+        "committed at "
+    };
+}
+
+/// An SQL expression for the commit time of a row of `outbox_events`.
+macro_rules! committed_at {
+    () => {
+        concat!(
+            "coalesce((SELECT value FROM outboxd_meta WHERE key = '",
+            $crate::outbox::commit_times::commit_key!(),
+            "' || event_id), created_at)"
+        )
+    };
+}
+
+/// Two result columns for a row of `outbox_events`: its commit time, and its `available_at` if that is a time of its own.
+#[cfg(feature = "daemon")]
+macro_rules! age_columns {
+    () => {
+        concat!($crate::outbox::commit_times::committed_at!(), ", nullif(available_at, created_at)")
+    };
+}
+
+#[cfg(feature = "daemon")]
+pub(crate) use age_columns;
+pub(crate) use {commit_key, committed_at};
+
+/// Records the commit time of an event, unless `created_at` is close to it.
+pub(crate) fn record(tx: &Transaction<'_>, event_id: &str, created_at: Millis, committed_at: Millis) -> Result<()> {
+    if created_at.abs_diff(committed_at) <= TOLERANCE_MILLIS {
+        return Ok(());
+    }
+    schema::meta_set(tx, &[commit_key!(), event_id].concat(), time::format_stored(committed_at))
+}
