@@ -245,7 +245,7 @@ impl Declarations {
         if former.is_some_and(|former| former.aggregate_type.is_none()) {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
         }
-        // A key that depends on the rows is chosen only once.
+        // A key that depends on the rows is not chosen again for new options.
         if spec.is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
             spec.key.clone_from(&previous.key);
         }

@@ -278,15 +278,34 @@ pub(crate) fn fallback_key(conn: &Connection, table: &str, spec: &CaptureSpec) -
     }
     candidates.sort_by_key(|key| (key.iter().any(is_withheld), key.len()));
     for key in candidates {
-        let is_null = Vec::from_iter(key.iter().map(|name| format!("{} IS NULL", quote(name))));
-        let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
-        // A generated column may need a function of the application.
-        let Ok(mut with_null) = conn.prepare(&sql) else { continue };
-        if !with_null.exists([]).step(STEP)? {
+        if has_null(conn, table, &key)? == Some(false) {
             return Ok(key);
         }
     }
     Ok(Vec::from_iter(key::rowid_name(&columns).map(String::from)))
+}
+
+/// Returns the key that replaces the [fallback key](fallback_key) of `spec`, in which a row has had a NULL.
+///
+/// That row may be gone. Another constraint is chosen only if the table still has such a row to judge it by.
+pub(crate) fn replacement_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
+    let Some(rowid) = key::rowid_name(&columns(conn, table)?) else { return Ok(spec.key.clone()) };
+    if has_null(conn, table, &spec.key)? == Some(true) {
+        let key = fallback_key(conn, table, spec)?;
+        if key.iter().all(|name| spec.publishes(name)) {
+            return Ok(key);
+        }
+    }
+    Ok(vec![rowid.into()])
+}
+
+/// Returns whether a row has NULL in one of the columns, or `None` if they cannot be read. A generated column may need a
+/// function of the application.
+fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option<bool>> {
+    let is_null = Vec::from_iter(columns.iter().map(|name| format!("{} IS NULL", quote(name))));
+    let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
+    let Ok(mut with_null) = conn.prepare(&sql) else { return Ok(None) };
+    with_null.exists([]).step(STEP).map(Some)
 }
 
 /// Returns the columns that are no secrets whatever their names suggest, because they are integer ids. This applies only

@@ -3,7 +3,7 @@
 //! A change can refer to earlier rows of its statement, for the old values of a row. They are looked up in the log, so a
 //! batch can end anywhere.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -65,6 +65,27 @@ pub(crate) struct Changes {
     pub(crate) hidden: HiddenColumns,
     /// The captures whose triggers did not find the values of some rows. Those changes are left to a comparison.
     pub(super) valueless: BTreeSet<i64>,
+    /// By the id of their layout.
+    pub(super) keyless: BTreeMap<i64, KeylessRows>,
+}
+
+/// The changes to those rows of one table whose key is NULL.
+#[derive(Debug)]
+pub(super) struct KeylessRows {
+    pub(super) layout: Arc<Layout>,
+    /// The batch has an earlier change of the table, which gets an event.
+    pub(super) follows_keyed_change: bool,
+    pub(super) inserted: u64,
+    pub(super) is_updated: bool,
+    deleted: u64,
+}
+
+impl KeylessRows {
+    /// Returns the number of such rows after these changes, given the number before them.
+    pub(super) fn apply_to(&self, before: u64) -> u64 {
+        let most = (before + self.inserted).max(self.is_updated.into());
+        most.saturating_sub(self.deleted)
+    }
 }
 
 /// A row of the log.
@@ -189,14 +210,28 @@ impl Changes {
         of_table.map(|change| &change.row.id[..])
     }
 
+    fn add_keyless(&mut self, layout: &Arc<Layout>, operation: Operation) {
+        let rows = self.keyless.entry(layout.id).or_insert_with(|| KeylessRows {
+            layout: layout.clone(),
+            follows_keyed_change: self.changes.iter().any(|change| change.layout.id == layout.id),
+            inserted: 0,
+            is_updated: false,
+            deleted: 0,
+        });
+        match operation {
+            Operation::Insert => rows.inserted += 1,
+            Operation::Update => rows.is_updated = true,
+            Operation::Delete => rows.deleted += 1,
+        }
+    }
+
     /// Adds the changes that one row of the log describes.
     fn add(&mut self, conn: &Connection, layout: &Arc<Layout>, entry: Entry, logged: Logged) -> rusqlite::Result<()> {
         let at = to_millis(logged.at);
         let origin = (self.position.fingerprint ^ self.position.log).cast_unsigned();
         let headers = logged.headers.clone();
         let mut push = |operation, values, before| {
-            // A row whose key is NULL has no events.
-            let Some(row) = Row::new(layout, values) else { return };
+            let Some(row) = Row::new(layout, values) else { return self.add_keyless(layout, operation) };
             let headers = headers.clone();
             self.changes.push(Change { layout: layout.clone(), operation, row, before, at, origin, headers });
         };

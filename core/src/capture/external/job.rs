@@ -10,6 +10,7 @@ use super::comparison::{Comparison, Findings, Pass, Priority, Purpose, Repair};
 use super::emit::intake::Intake;
 use super::emit::removal::{Deletion, FinishedRows};
 use super::event::{Draft, EventKind, EventWriter};
+use super::keyless;
 use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::restored::{self, DOUBTED};
@@ -102,13 +103,14 @@ impl Job {
                     Survey::write(tx, None)?;
                 }
                 cursor.planned = cursor.revision;
-                cursor.schema = None;
+                cursor.require_new_plan();
             }
             Work::ExpectFile => {
                 Survey::write(tx, Some(&Survey::default()))?;
                 cursor.planned = cursor.revision;
             }
             Work::Batch(changes, chunk, now) => {
+                notices = keyless::record_changes(tx, changes, &mut cursor)?;
                 let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
                 notices.extend(batch.apply_all(changes, &mut cursor, *now)?);
                 if let Some(chunk) = chunk {
@@ -120,11 +122,11 @@ impl Job {
                 }
                 cursor.position = Some(changes.position);
                 if changes.has_gap {
-                    cursor.schema = None;
+                    cursor.require_new_plan();
                 }
             }
             Work::Differences(chunk, at) => write_differences(tx, chunk, *at, &cursor)?,
-            Work::EndRound(captures, at) => notices = end_round(tx, captures, *at)?,
+            Work::EndRound(captures, at) => notices = end_round(tx, captures, *at, &mut cursor)?,
             Work::Versions(aggregate_type, counters) => {
                 counters.write(tx, aggregate_type)?;
                 reconcile::record_adoption(tx, aggregate_type, counters.total())?;
@@ -167,10 +169,13 @@ fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &C
     batch.save_counts()
 }
 
-fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis) -> Result<Vec<Notice>> {
+fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
     let mut notices = Vec::new();
     for &(capture, without_key) in captures {
         let previous = Verified::read(tx, capture)?;
+        if without_key > previous.without_key {
+            keyless::replace_unused_key(tx, capture, cursor)?;
+        }
         if without_key > 0 && previous.without_key == 0 {
             let findings = Findings { without_key, ..Findings::default() };
             notices.push(Notice::Compared { table: store::record(tx, capture)?.table, findings });
@@ -188,7 +193,7 @@ fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor
     if let Some(source) = Source::read(tx)?.filter(|source| !source.has_long_names) {
         Source { has_long_names: true, ..source }.write(tx)?;
         cursor.planned = cursor.revision;
-        cursor.schema = None;
+        cursor.require_new_plan();
     }
     Ok(())
 }
@@ -235,7 +240,7 @@ struct Batch<'a> {
     find: CachedStatement<'a>,
     save: CachedStatement<'a>,
     delete: CachedStatement<'a>,
-    /// By aggregate type. `None` for a capture that has ended.
+    /// By aggregate type. `None` for a capture that takes no changes.
     targets: HashMap<&'a str, Option<Target>>,
     /// By how much the number of hashes of each capture has grown.
     growth: HashMap<i64, i64>,
@@ -262,7 +267,7 @@ impl<'a> Batch<'a> {
             return Ok(*target);
         }
         let target = match store::find(self.tx, aggregate_type)? {
-            Some((id, comparison)) if !store::record(self.tx, id)?.is_undeclared => {
+            Some((id, comparison)) if store::record(self.tx, id)?.takes_changes() => {
                 Some(Target { id, is_baseline: comparison.is_some_and(|comparison| comparison.is_baseline()) })
             }
             Some(_) | None => None,
@@ -364,6 +369,10 @@ impl<'a> Batch<'a> {
             store::save_record(self.tx, Some(*capture), &record)?;
             restored::settle(self.tx, layout.aggregate_type())?;
             cursor.planned = cursor.revision;
+        }
+        let has_new_rows_without_key = comparison.findings.without_key > Verified::read(self.tx, *capture)?.without_key;
+        if has_new_rows_without_key && !comparison.is_baseline() {
+            keyless::replace_unused_key(self.tx, *capture, cursor)?;
         }
         self.record_result(chunk, &comparison, at)
     }

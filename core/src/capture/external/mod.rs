@@ -51,6 +51,8 @@ pub mod inspection;
 pub(crate) mod install;
 #[cfg(feature = "daemon")]
 pub mod job;
+#[cfg(feature = "daemon")]
+mod keyless;
 mod layout;
 pub(crate) mod log;
 mod newcomers;

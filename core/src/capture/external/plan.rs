@@ -21,6 +21,7 @@ use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::{split_rejection, table};
+use crate::outbox::versions;
 use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
@@ -284,7 +285,12 @@ impl<'a> Planner<'a> {
         let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
         let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
-        let Some((spec, plan)) = self.resolve_or_skip(name, options, followed.as_ref(), has_begun)? else {
+        let needs_new_key = previous.is_some_and(|(_, record)| record.needs_new_key);
+        let mut wanted = followed.clone();
+        if needs_new_key && let Some(spec) = &mut wanted {
+            spec.key = table::replacement_key(self.conn, name, spec)?;
+        }
+        let Some((spec, plan)) = self.resolve_or_skip(name, options, wanted.as_ref(), has_begun)? else {
             // The triggers go, so the record must keep what they record about renamed columns.
             if let Some((id, record)) = previous {
                 let spec = followed.unwrap_or_else(|| record.spec.clone());
@@ -299,9 +305,28 @@ impl<'a> Planner<'a> {
                 self.removed.push(id);
                 self.capture(None, spec, &plan, changes_key);
             }
+            Some((id, _)) if needs_new_key && changes_key && self.has_only_baseline(id, &spec)? => {
+                self.restart_with_backfill(id, spec, &plan);
+            }
             _ => self.capture(previous, spec, &plan, changes_key),
         }
         Ok(())
+    }
+
+    /// Returns whether a capture has hashes, but no row has had an event.
+    fn has_only_baseline(&self, id: i64, spec: &CaptureSpec) -> Result<bool> {
+        let own = self.newcomers.own;
+        Ok(store::known_rows(own, id)? > 0 && !versions::exist(own, &spec.aggregate_type)?)
+    }
+
+    /// Replaces a capture whose ids no receiver knows, so that they get no `deleted` events. Under the new key, old rows
+    /// cannot be told from new ones, so each gets a snapshot.
+    fn restart_with_backfill(&mut self, id: i64, spec: CaptureSpec, plan: &TriggerPlan) {
+        self.removed.push(id);
+        self.capture(None, spec, plan, true);
+        if let Some(capture) = self.captures.last_mut() {
+            capture.comparison = Some(Comparison::begin(Purpose::Baseline { backfill: true }, None));
+        }
     }
 
     /// Gives the emit table its trigger, or reports why it cannot be read.
@@ -467,6 +492,7 @@ impl<'a> Planner<'a> {
             has_begun: former.is_some_and(|former| former.has_begun),
             has_missed: former.map_or(had_earlier_capture, |former| former.has_missed),
             is_undeclared: false,
+            needs_new_key: false,
         };
         let comparison = match previous {
             None => Some(self.first_comparison(table)),
@@ -528,7 +554,7 @@ impl<'a> Planner<'a> {
         let unfinished = self.state.comparison(id);
         let is_read_only = self.state.source.is_read_only();
         let lacks_triggers = !is_read_only && !self.schema.of(&record.table).is_captured();
-        let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none();
+        let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none() || former.needs_new_key;
         let is_untouched = !has_gap
             && former.definition == self.schema.definition(&record.table)
             && unfinished.is_none_or(|unfinished| unfinished.priority == Priority::Background);

@@ -88,9 +88,17 @@ pub(crate) struct Record {
     /// The table is no longer declared. Its hashes stay, so that it can be compared if it is declared again.
     #[serde(default)]
     pub(super) is_undeclared: bool,
+    /// The key has turned out to hold NULL. The table's changes are left to the comparison after the next plan.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) needs_new_key: bool,
 }
 
 impl Record {
+    /// Returns whether the logged changes of the table become events.
+    pub(super) fn takes_changes(&self) -> bool {
+        !self.is_undeclared && !self.needs_new_key
+    }
+
     /// Returns whether the table is as it was when it got its triggers.
     pub(crate) fn is_current(&self, schema: &Schema) -> bool {
         self.definition.is_some() && self.definition == schema.definition(&self.table)
@@ -158,6 +166,11 @@ impl Cursor {
 
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         schema::meta_set_json(tx, CURSOR_KEY, Some(self))
+    }
+
+    /// Makes the reader plan the captures again, although the schema may be unchanged.
+    pub(super) fn require_new_plan(&mut self) {
+        self.schema = None;
     }
 
     /// Has the emit table read from its start again.

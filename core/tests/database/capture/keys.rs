@@ -45,6 +45,65 @@ fn later_null_is_reported_and_does_not_change_the_key() {
 }
 
 #[test]
+fn first_null_replaces_a_key_that_no_event_has_used() {
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut file = kind.file("CREATE TABLE t (a UNIQUE, b); CREATE TABLE u (a UNIQUE, b, c, UNIQUE (b, c))");
+        file.declare_all();
+        assert_eq!(file.keys(), ["t: a", "u: a"]);
+        file.run("INSERT INTO t VALUES (NULL, 1); INSERT INTO u VALUES (NULL, 2, 3)");
+        file.daemon().catch_up();
+        file.restart_daemon();
+        file.run("INSERT INTO t VALUES ('x', 2)");
+        file.settle();
+        assert_eq!(file.keys(), ["t: rowid", "u: b,c"]);
+        let mut history = file.history();
+        history.sort();
+        assert_eq!(history, ["t.created 1 1", "t.created 2 1", "u.created 2/3 1"]);
+        assert!(file.list().iter().all(|capture| capture.detail.is_empty()), "{:?}", file.list());
+    }
+}
+
+#[test]
+fn null_of_a_row_that_is_gone_replaces_the_key_too() {
+    let mut file = all_of("CREATE TABLE t (a UNIQUE)");
+    file.run("INSERT INTO t VALUES (NULL); DELETE FROM t");
+    file.settle();
+    assert_eq!(file.keys(), ["t: rowid"]);
+}
+
+#[test]
+fn replaced_key_deletes_no_id_that_was_never_sent() {
+    let mut file = Kind::External.captured("CREATE TABLE t (a UNIQUE); INSERT INTO t VALUES ('old')", &of("t"));
+    file.run("INSERT INTO t VALUES (NULL)");
+    file.settle();
+    assert_eq!(file.history(), ["t.snapshot 1 1", "t.snapshot 2 1"]);
+}
+
+#[test]
+fn null_in_a_key_that_stays_is_reported_at_once_and_until_it_is_corrected() {
+    let cases = [
+        ("a UNIQUE", of("t"), "('sent'), (NULL)"),
+        ("a UNIQUE", CaptureOptions { key: names(&["a"]), ..of("t") }, "(NULL)"),
+        ("a TEXT PRIMARY KEY", of("t"), "(NULL)"),
+    ];
+    for (column, options, rows) in cases {
+        let mut file = Kind::External.captured(&format!("CREATE TABLE t ({column})"), &options);
+        file.reconfigure(|settings| settings.verify = false);
+        let detail_after = |sql: &str| {
+            file.run(sql);
+            file.daemon().catch_up();
+            file.list().remove(0).detail
+        };
+        assert!(detail_after(&format!("INSERT INTO t VALUES {rows}")).starts_with("1 row has no events"), "{column}");
+        assert_eq!(detail_after("UPDATE t SET a = 'named' WHERE a IS NULL"), "");
+        assert!(detail_after("UPDATE t SET a = NULL WHERE a = 'named'").starts_with("1 row has no events"));
+        assert!(detail_after("INSERT INTO t VALUES (NULL)").starts_with("2 rows have no events"));
+        assert_eq!(detail_after("DELETE FROM t"), "");
+        assert_eq!(file.keys(), ["t: a"]);
+    }
+}
+
+#[test]
 fn rowid_is_published_and_its_renumbering_is_a_difference() {
     let mut file = all_of("CREATE TABLE t (a)");
     file.run("INSERT INTO t VALUES ('x'), ('y'), ('y'); DELETE FROM t WHERE a = 'x'");

@@ -29,7 +29,7 @@ fn unlogged_change_is_sent_without_a_command_and_shown_in_every_view() {
 fn maintenance_ends_with_a_comparison_even_without_verification() {
     let mut shop = Shop::new();
     shop.node.set("capture.verify", false);
-    shop.execute("CREATE TABLE tags (name TEXT UNIQUE)");
+    shop.execute("CREATE TABLE tags (name TEXT PRIMARY KEY)");
     let shop = shop.with_first_event();
     shop.execute_unlogged("DELETE FROM notes; INSERT INTO tags VALUES (NULL)");
     shop.run("maintenance -- true");
