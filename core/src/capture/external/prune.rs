@@ -13,8 +13,8 @@ use crate::sqlite::error::Result;
 use crate::sqlite::guest::writer::GuestWriter;
 use crate::sqlite::{secure_delete, wal};
 
-/// The rows that one transaction prunes.
-const PRUNE_ROWS: i64 = 500;
+/// The most rows that one transaction prunes.
+const PRUNE_ROWS: usize = 500;
 
 /// What becomes of the bytes of the pruned rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,9 +56,20 @@ pub(super) fn up_to(
     // L3: the position must survive a power failure.
     wal::sync(Path::new(own.path().unwrap_or_default()))?;
     let Some(mut writer) = writer_if_owned(own, path)? else { return Ok(Some(0)) };
+    log_in_parts(&mut writer, position, end, remains)
+}
+
+/// Like [`up_to`], for a position that is on disk. It uses as many transactions as the free space requires.
+pub(super) fn log_in_parts(
+    writer: &mut GuestWriter,
+    position: Position,
+    end: i64,
+    remains: Remains,
+) -> Result<Option<u64>> {
     let mut total = 0;
+    let mut limit = PRUNE_ROWS;
     loop {
-        match writer.write(|tx| prune_part(tx, position, end, remains))? {
+        match writer.delete_within(&mut limit, |tx, rows| prune_part(tx, position, end, rows, remains))? {
             Progress::Pruned(rows) => total += rows,
             Progress::Done => break,
             Progress::Gap => return Ok(None),
@@ -68,14 +79,14 @@ pub(super) fn up_to(
     Ok(Some(total))
 }
 
-fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, remains: Remains) -> Result<Progress> {
+fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, limit: usize, remains: Remains) -> Result<Progress> {
     let first = match log::continuity(tx, Some(position))? {
         Continuity::Intact { first, .. } if first < end => first,
         // The reader may have pruned beyond the position that was read here.
         Continuity::Intact { .. } | Continuity::Pruned { .. } | Continuity::Missing => return Ok(Progress::Done),
         Continuity::Broken(_) => return Ok(Progress::Gap),
     };
-    let prune = || log::prune(tx, position, end.min(first + PRUNE_ROWS));
+    let prune = || log::prune(tx, position, end.min(first + limit as i64));
     let rows = match remains {
         Remains::Kept => prune()?,
         Remains::Overwritten => secure_delete::with(tx, prune)?,
@@ -105,7 +116,7 @@ pub(super) fn delete_finished_events(own: &Connection, writer: &mut GuestWriter)
     while let Some(finished) = next.filter(|finished| !finished.is_empty()) {
         // E4: the deliveries must survive a power failure.
         wal::sync(Path::new(own.path().unwrap_or_default()))?;
-        total += writer.write(|tx| finished.delete(tx))?.rows;
+        total += finished.delete_in_parts(writer)?.rows;
         next = finished.next(own)?;
     }
     writer.sync()?;

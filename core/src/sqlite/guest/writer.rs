@@ -52,6 +52,11 @@ impl Urgency {
     }
 }
 
+/// Returns whether a smaller transaction may succeed. SQLite reports an exhausted quota as an I/O error.
+pub(crate) fn may_lack_space(error: &StoreError) -> bool {
+    matches!(error, StoreError::Full(_) | StoreError::Io(_))
+}
+
 /// Runs a series of write transactions, with a pause between two of them. The file stays open until this is dropped.
 #[derive(Debug)]
 pub(crate) struct GuestWriter {
@@ -117,6 +122,39 @@ impl GuestWriter {
                 return Ok(result);
             }
         }
+    }
+
+    /// Like [`Self::write`], for a job that deletes at most the given number of rows. Even a deletion needs space for its
+    /// journal, so `limit` is halved until the transaction fits on the disk.
+    pub(crate) fn delete_within<T>(
+        &mut self,
+        limit: &mut usize,
+        job: impl Fn(&Transaction<'_>, usize) -> Result<T>,
+    ) -> Result<T> {
+        let mut has_checkpointed = false;
+        loop {
+            let rows = *limit;
+            let error = match self.write(|tx| job(tx, rows)) {
+                Err(error) if may_lack_space(&error) => error,
+                result => return result,
+            };
+            if !has_checkpointed && self.checkpoint()? {
+                has_checkpointed = true;
+            } else if rows > 1 {
+                *limit = rows / 2;
+            } else {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Lets the next transaction reuse the WAL from its start, without waiting for anyone. Returns false if there is no WAL.
+    fn checkpoint(&mut self) -> Result<bool> {
+        self.connect()?;
+        let Some((connection, Journal::Wal)) = &self.connection else { return Ok(false) };
+        // This fails if the database has to grow. A small transaction may still fit at the end of the WAL.
+        let _ = connection.conn().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+        Ok(true)
     }
 
     /// Closes the file, and gives the writers that have waited for the last transaction their turn.

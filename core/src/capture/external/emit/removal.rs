@@ -8,6 +8,7 @@ use super::table::{self, EmitTable};
 use crate::capture::external::log::PRUNE_BYTES;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::guest::writer::GuestWriter;
 
 /// The most rows that one transaction deletes.
 const MAX_ROWS: usize = 2_000;
@@ -67,22 +68,22 @@ impl FinishedRows {
 
     /// Deletes those that the application's table still has unchanged.
     pub(crate) fn delete(&self, application: &Transaction<'_>) -> Result<Deletion> {
-        let mut deletion = Deletion::default();
-        if self.is_empty() {
-            return Ok(deletion);
+        delete_rows(application, &self.rows)
+    }
+
+    /// Like [`Self::delete`], in as many transactions as the free space requires.
+    pub(crate) fn delete_in_parts(&self, writer: &mut GuestWriter) -> Result<Deletion> {
+        let mut total = Deletion::default();
+        let mut remaining = &self.rows[..];
+        let mut limit = remaining.len();
+        while !remaining.is_empty() {
+            limit = limit.min(remaining.len());
+            let part = writer.delete_within(&mut limit, |tx, rows| delete_rows(tx, &remaining[..rows]))?;
+            total.rows += part.rows;
+            total.has_changed_row |= part.has_changed_row;
+            remaining = &remaining[limit..];
         }
-        let emit_table = EmitTable::read(application)?;
-        for row in &self.rows {
-            match emit_table.hash(application, row.number)? {
-                Some(hash) if hash == row.hash => {
-                    table::delete(application, row.number)?;
-                    deletion.rows += 1;
-                }
-                Some(_) => deletion.has_changed_row = true,
-                None => {}
-            }
-        }
-        Ok(deletion)
+        Ok(total)
     }
 
     /// Records their `deletion` in outboxd's file, and returns the mark that replaces `mark`.
@@ -102,4 +103,23 @@ impl FinishedRows {
             Some(_) | None => Ok(Some(Mark::LOST)),
         }
     }
+}
+
+fn delete_rows(application: &Transaction<'_>, rows: &[Mark]) -> Result<Deletion> {
+    let mut deletion = Deletion::default();
+    if rows.is_empty() {
+        return Ok(deletion);
+    }
+    let emit_table = EmitTable::read(application)?;
+    for row in rows {
+        match emit_table.hash(application, row.number)? {
+            Some(hash) if hash == row.hash => {
+                table::delete(application, row.number)?;
+                deletion.rows += 1;
+            }
+            Some(_) => deletion.has_changed_row = true,
+            None => {}
+        }
+    }
+    Ok(deletion)
 }

@@ -14,9 +14,10 @@ use super::repair::Repair;
 use super::schedule::{MAX_POSTPONEMENT, PlanState};
 use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::job::Work;
+use crate::capture::external::prune::{self, Remains};
 use crate::capture::external::{Notice, log};
 use crate::sqlite::error::Result;
-use crate::sqlite::guest::writer::{GuestWriter, Urgency};
+use crate::sqlite::guest::writer::{GuestWriter, Urgency, may_lack_space};
 use crate::sqlite::guest::{Attempt, Refusal, Snapshot, gate};
 
 /// A write is reported once it has been refused for this long.
@@ -182,10 +183,18 @@ impl Upkeep {
         };
         // L3, E4: the position and the deliveries must survive a power failure.
         outbox.commit(Work::Sync)?;
-        let deletion = writer.write(|tx: &Transaction<'_>| {
-            log::prune(tx, cursor.position.unwrap_or_default(), seq)?;
+        let position = cursor.position.unwrap_or_default();
+        let at_once = writer.write(|tx: &Transaction<'_>| {
+            log::prune(tx, position, seq)?;
             finished.delete(tx)
-        })?;
+        });
+        let deletion = match at_once {
+            Err(error) if may_lack_space(&error) => {
+                prune::log_in_parts(&mut writer, position, seq.min(position.seq), Remains::Kept)?;
+                finished.delete_in_parts(&mut writer)?
+            }
+            at_once => at_once?,
+        };
         if urgency == Urgency::Optional {
             drop(writer);
         } else {
