@@ -26,6 +26,7 @@ use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
+use outboxd_core::capture;
 use outboxd_core::capture::external::restored;
 use outboxd_core::jetstream::stored_event::StoredEventPage;
 use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
@@ -68,6 +69,8 @@ pub(super) struct RestoreGate {
     link: TenantLink,
     /// The first epoch needs no comparison.
     is_trusted: bool,
+    /// See [`Reconciliation::stream_of_repeats`].
+    stream_of_repeats: Option<String>,
 }
 
 impl RestoreGate {
@@ -83,7 +86,8 @@ impl RestoreGate {
             && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
         let connection = ReportedConnection::new(context.clock.clone());
         let subjects = TenantSubjects::new(config);
-        Self { broker, connection, subjects, link, is_trusted }
+        let stream_of_repeats = config.capture.database.is_some().then(|| config.stream.name.clone());
+        Self { broker, connection, subjects, link, is_trusted, stream_of_repeats }
     }
 
     /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
@@ -143,11 +147,12 @@ impl RestoreGate {
         let compared = async {
             let subjects = self.subjects.clone();
             let own_source = source.to_owned();
-            let (comparison, filters) = context
+            let (mut comparison, filters) = context
                 .store
                 .read(move |conn| begin(conn, Some(epoch), subjects.as_ref(), &own_source))
                 .await
                 .map_err(CompareError::from_store)?;
+            comparison.stream_of_repeats.clone_from(&self.stream_of_repeats);
             let required = comparison.is_needed();
             let scan = self
                 .broker
@@ -229,8 +234,10 @@ pub(crate) async fn compare_file(
     let inspector = Inspector::connect(&config.nats).await.map_err(|error| error.to_string())?;
     let stream = &config.stream;
     let subjects = TenantSubjects::new(config);
-    let (comparison, filters) =
+    let (mut comparison, filters) =
         direct::read(file, |conn| begin(conn, None, subjects.as_ref(), source)).map_err(|error| chain(&error))?;
+    let application = direct::read(file, capture::application_path).map_err(|error| chain(&error))?;
+    comparison.stream_of_repeats = application.is_some().then(|| stream.name.clone());
     let scan = inspector.reverse_scan(&stream.name, &stream.domain, filters).await;
     let Some(scan) = scan.map_err(|error| error.to_string())? else {
         return Err(format!("stream {} does not exist", stream.name));

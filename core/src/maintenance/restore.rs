@@ -8,7 +8,11 @@
 //!   can therefore neither create an empty file nor miss a commit.
 //! - The replaced database is kept.
 
+mod append;
 mod copies;
+mod later_events;
+mod merge;
+mod salvage;
 mod webhooks;
 
 use std::fs::File;
@@ -17,6 +21,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
+use rusqlite::config::DbConfig;
 use rustix::fs::OFlags;
 
 use crate::capture::external::emit;
@@ -29,6 +34,7 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal;
+use later_events::LaterEvents;
 
 const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
     since the backup was made; repeat those erasures before you start the daemon";
@@ -47,6 +53,8 @@ pub struct PreparedRestore {
     pub notes: Vec<String>,
     /// The replaced database has published events that the backup does not have.
     pub has_later_events: bool,
+    /// The later events of the replaced database were carried over.
+    pub is_merged: bool,
     lock: LeaderLock,
 }
 
@@ -72,7 +80,7 @@ impl PreparedRestore {
         })?;
         let file = sidecar(&database, &format!(".restore-{}", std::process::id()));
         let backup::BackupReport { events, notes, .. } = backup::copy_backup(backup, &file)?;
-        let mut candidate = Self { database, file, events, notes, has_later_events: false, lock };
+        let mut candidate = Self { database, file, events, notes, has_later_events: false, is_merged: false, lock };
         let mut opened = connection::open(&candidate.file, Access::Write, &ConnectionSettings::default())?;
         upgrade::upgrade_without_backup(&mut opened.conn, backup)?;
         let replaced = open_replaced(&candidate.database);
@@ -87,16 +95,21 @@ impl PreparedRestore {
             candidate.notes.push(format!("rows of outboxd_emit may be sent again: {}", chain(&error)));
         }
         let source = origin::source(&opened.conn)?;
+        let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source));
         // Each step advances version counters, which hides from the later ones what it has accounted for.
-        let erasures = match replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source)) {
-            Some(replaced) => {
-                let note = direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?;
-                candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
-                note
-            }
+        let erasures = match of_same_source {
+            Some(replaced) => direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?,
             None => Some(NO_HISTORY.into()),
         };
-        candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
+        let later_events = LaterEvents::carry_over(&candidate.file, replaced.as_ref())?;
+        candidate.notes.extend(later_events.describe());
+        candidate.is_merged = matches!(later_events, LaterEvents::Merged(_));
+        if !candidate.is_merged {
+            if let Some(replaced) = of_same_source {
+                candidate.has_later_events = copies::prepare(&candidate.file, replaced)?;
+            }
+            candidate.notes.extend(webhooks::prepare(&candidate.file, replaced.as_ref())?);
+        }
         candidate.notes.extend(erasures);
         if orphaned_wal::has_frames(&candidate.database) && !candidate.database.exists() {
             let kept = sidecar(&candidate.database, ".replaced-TIME-wal");
@@ -173,7 +186,10 @@ fn ensure_unused(database: &Path) -> Result<()> {
 fn open_replaced(database: &Path) -> Option<Connection> {
     std::fs::metadata(database).ok().filter(|found| found.len() > 0)?;
     // See `checkpoint` for why this avoids `connection::open`.
-    Connection::open(connection::uri(database, Access::Read)).ok()
+    let conn = Connection::open(connection::uri(database, Access::Read)).ok()?;
+    // With this setting, SQLite reads the remaining pages of a truncated file.
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true).ok()?;
+    Some(conn)
 }
 
 /// Checkpoints and truncates the WAL, so that the database file is self-contained.
@@ -249,8 +265,6 @@ fn copy_ownership(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use rusqlite::config::DbConfig;
-
     use super::*;
     use crate::maintenance;
     use crate::outbox::pause::Pause;

@@ -28,6 +28,7 @@ pub(crate) mod repeats;
 #[cfg(feature = "daemon")]
 pub mod replay;
 pub mod rows;
+pub(crate) mod stored_ids;
 #[cfg(feature = "daemon")]
 pub mod stream_history;
 #[cfg(feature = "daemon")]

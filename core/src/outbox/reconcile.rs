@@ -24,7 +24,7 @@ use crate::limits;
 use crate::outbox::commit_times::committed_at;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
-use crate::outbox::{audit, generation, versions};
+use crate::outbox::{audit, generation, stored_ids, versions};
 use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -73,6 +73,15 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
         .and_then(|_| conn.execute(RESET, []))
         .step("mark the backup")?;
     lease::close_open_leases(conn)
+}
+
+/// Takes what `replaced` knows about the stream, for a backup that has got all its events. Call [`mark_as_backup`]
+/// afterwards, so that the reconciliation looks only for later events.
+pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    for key in [BACKUP_KEY, RECONCILED_KEY, STREAM_KEY, RESYNC_DUE_KEY, ADOPTED_KEY, stored_ids::KEY] {
+        schema::meta_take(tx, replaced, key)?;
+    }
+    Ok(())
 }
 
 /// Returns whether this is a backup that has not been reconciled. Its pending events may be in the stream or in flight.
@@ -182,6 +191,8 @@ pub struct Reconciliation {
     done: bool,
     /// Is called for the aggregate of each lost event, unless the database is new.
     pub on_lost: fn(&Transaction<'_>, &AggregateKey) -> Result<()>,
+    /// The name of the stream, if lost events may be read again from the emit table of another file.
+    pub stream_of_repeats: Option<String>,
 }
 
 /// How an event in the stream relates to the database.
@@ -223,6 +234,7 @@ impl Reconciliation {
             into_lost: LostEvents::default(),
             done: false,
             on_lost: |_, _| Ok(()),
+            stream_of_repeats: None,
         })
     }
 
@@ -267,6 +279,9 @@ impl Reconciliation {
                         schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
                     }
                     self.into_lost.add(tx, event)?;
+                    if let Some(stream) = &self.stream_of_repeats {
+                        stored_ids::record(tx, self.former_stream.as_ref().unwrap_or(stream), event)?;
+                    }
                     if self.is_backup || self.highest_seq > 0 {
                         (self.on_lost)(tx, &event.key)?;
                     }
@@ -320,6 +335,8 @@ impl Reconciliation {
                 EventMatch::Lost
             }
             Some((seq, true, _)) => EventMatch::Pending(seq),
+            // It was carried over from a damaged file, which may have lost earlier events.
+            Some((seq, false, _)) if self.is_backup && seq > self.highest_seq => EventMatch::Explained,
             Some((_, false, at)) if at.is_some_and(|at| at.unsigned_abs() == event.stream_seq) => EventMatch::SyncPoint,
             Some(_) => EventMatch::Explained,
             None if event.seq > self.highest_seq => EventMatch::Lost,
@@ -332,13 +349,15 @@ impl Reconciliation {
     fn finish(&mut self, tx: &Transaction<'_>, stream: &str, actor: &str) -> Result<()> {
         advance_seq(tx, self.into_lost.highest)?;
         let behind = std::mem::take(&mut self.into_lost.stale_aggregates);
-        if !behind.is_empty() {
+        let repeats = repeats::find_pending(tx)?;
+        if !behind.is_empty() || !repeats.is_empty() {
             // The trigger forbids changing pending events. Dropping it also changes the schema version, so a relay that
             // has read them reloads them.
             tx.execute_batch("DROP TRIGGER IF EXISTS outboxd_guard_update").step(STEP)?;
             for (key, seen) in behind {
                 self.into_lost.renumbered += renumber(tx, &key, seen, (stream, self.oldest))?;
             }
+            repeats::settle_stored(tx, &repeats)?;
             tx.execute_batch(ddl::GUARD_UPDATE.sql).step(STEP)?;
         }
         if self.into_lost.events > 0 {

@@ -1,12 +1,14 @@
 //! Events that a restored or new outbox reads from the [emit table](crate::schema::emit_table) a second time.
 //!
-//! Such an event keeps its id, and may get another version. The stream would refuse it under the message id of the
-//! first, so it is published as a replay. Consumers recognize it by its `ce-id`.
+//! Such an event keeps its id. It is not published if the reconciliation has [found it](super::stored_ids) in the stream.
+//! Otherwise it may get another version, which the stream would refuse under the message id of the first, so it is
+//! published as a replay. Consumers recognize it by its `ce-id`.
 
 use rusqlite::{Connection, ToSql, Transaction};
 
-use super::{lease, reconcile};
-use crate::event::{Millis, Seq};
+use super::stored_ids::StoredId;
+use super::{lease, reconcile, rows};
+use crate::event::{AggregateKey, Millis, Seq};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -30,6 +32,24 @@ impl Repeats {
     pub(crate) fn read(conn: &Connection) -> Result<Self> {
         let (stream_seq, stored_at) = reconcile::reconciled_up_to(conn)?;
         Ok(Self { stream_seq, stored_at })
+    }
+
+    /// Returns where the stream has the event, if a reconciliation has found it there and its version is still free.
+    pub(crate) fn find_stored(
+        self,
+        conn: &Connection,
+        event_id: &str,
+        kind: &str,
+        id: &str,
+    ) -> Result<Option<StoredId>> {
+        const IS_TAKEN: &str =
+            "SELECT 1 FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
+        if self.stream_seq == 0 {
+            return Ok(None);
+        }
+        let Some(stored) = StoredId::find(conn, event_id, &AggregateKey::new(kind, id))? else { return Ok(None) };
+        let is_taken = conn.exists(IS_TAKEN, (kind, id, stored.version)).step(STEP)?;
+        Ok(if is_taken { None } else { Some(stored) })
     }
 
     /// Gives a new event a message id of its own, if its row is from before the reconciliation.
@@ -63,6 +83,36 @@ impl Repeats {
         }
         mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), SKIP_LOOKUP)
     }
+}
+
+/// Returns the custom events that were read before the reconciliation has found them in the stream.
+pub(super) fn find_pending(conn: &Connection) -> Result<Vec<(String, StoredId)>> {
+    const SQL: &str = "SELECT event_id, aggregate_type, aggregate_id
+        FROM outboxd_emit_rows CROSS JOIN outbox_events USING (event_id) WHERE status = 'pending'";
+    let mut found = Vec::new();
+    if !has_emit_state(conn)? {
+        return Ok(found);
+    }
+    let pending: Vec<(String, AggregateKey)> =
+        conn.fetch_all(SQL, [], |row| Ok((row.get(0)?, rows::key(row, 1)?))).step(STEP)?;
+    for (event_id, aggregate) in pending {
+        if let Some(stored) = StoredId::find(conn, &event_id, &aggregate)? {
+            found.push((event_id, stored));
+        }
+    }
+    Ok(found)
+}
+
+/// Gives those events the versions that they have in the stream, and marks them as published. The trigger that guards
+/// the versions must have been dropped.
+pub(super) fn settle_stored(tx: &Transaction<'_>, events: &[(String, StoredId)]) -> Result<()> {
+    const SQL: &str = "UPDATE OR IGNORE outbox_events SET aggregate_version = ?2,
+        payload_json = json_set(payload_json, '$.aggregate_version', ?2) WHERE event_id = ?1";
+    for (event_id, stored) in events {
+        tx.execute_cached(SQL, (event_id, stored.version)).step(STEP)?;
+        stored.mark_published(tx, event_id)?;
+    }
+    Ok(())
 }
 
 fn has_emit_state(conn: &Connection) -> Result<bool> {

@@ -309,6 +309,13 @@ pub(crate) fn meta_set_json(tx: &Transaction<'_>, key: &str, value: Option<&impl
     }
 }
 
+/// Replaces the values in `outboxd_meta` whose keys start with `prefix` by those of another database.
+pub(crate) fn meta_take(tx: &Transaction<'_>, from: &Connection, prefix: &'static str) -> Result<()> {
+    let condition = format!("key GLOB '{prefix}*'");
+    tx.execute(&format!("DELETE FROM outboxd_meta WHERE {condition}"), []).step("write outboxd_meta")?;
+    crate::sqlite::transfer::copy_rows(tx, from, "outboxd_meta", &condition)
+}
+
 /// Returns the column names of a table or view in order, or an empty list if it does not exist.
 pub(crate) fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     conn.fetch_all("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))

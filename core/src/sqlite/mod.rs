@@ -30,6 +30,7 @@ pub(crate) mod sql_value;
 pub mod stamp;
 pub mod statements;
 pub(crate) mod table_info;
+pub(crate) mod transfer;
 pub(crate) mod values;
 pub mod wal;
 pub mod writes;

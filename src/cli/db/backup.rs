@@ -128,6 +128,7 @@ fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result
     let compared =
         verify::runtime()?.block_on(restore_gate::compare_file(context.config(), file, &source, &context::actor()));
     Ok(match compared {
+        Ok(None) if candidate.is_merged => "the stream has no later events than the restored file".into(),
         Ok(None) if candidate.has_later_events => {
             "the stream no longer has the events that were published since the backup was made, but its readers may"
                 .into()

@@ -21,8 +21,8 @@ use super::verified::Verified;
 use crate::capture::declared::Survey;
 use crate::capture::markers::Scan;
 use crate::event::Millis;
-use crate::outbox::reconcile;
 use crate::outbox::versions::VersionCounters;
+use crate::outbox::{reconcile, stored_ids};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
@@ -120,6 +120,7 @@ impl Job {
                 if !changes.valueless.is_empty() {
                     repair_valueless(tx, changes, &mut cursor)?;
                 }
+                stored_ids::expire(tx, *now)?;
                 cursor.position = Some(changes.position);
                 if changes.has_gap {
                     cursor.require_new_plan();

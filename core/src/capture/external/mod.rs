@@ -68,6 +68,8 @@ pub(crate) mod returned;
 mod row;
 pub(crate) mod store;
 mod stored_hashes;
+#[cfg(feature = "daemon")]
+pub(crate) mod succession;
 mod triggers;
 mod verified;
 

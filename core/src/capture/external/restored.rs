@@ -38,6 +38,11 @@ pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key GLOB ?1 || '*'", [AHEAD_KEY]).step(WRITE).map(drop)
 }
 
+/// Replaces the marks by those of the database whose events were all carried over.
+pub(crate) fn take_marks(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    schema::meta_take(tx, replaced, AHEAD_KEY)
+}
+
 /// Removes the mark of one table, all of whose rows have been sent again.
 pub(super) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
@@ -54,7 +59,7 @@ pub(crate) fn unsettled(conn: &Connection, report: &Report) -> Result<Vec<String
     Ok(marked.map(|(table, _)| table).collect())
 }
 
-/// Makes the reader send the state or the deletion of a row, because the stream has an event of it that the outbox lacks.
+/// Makes the reader send the state or the deletion of a row, because receivers may not have the state of its hash.
 pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     const SAMPLE: &str = "SELECT id, key FROM outboxd_log_rows WHERE capture = ?1 LIMIT 1";
     if Source::read(tx)?.is_none() {

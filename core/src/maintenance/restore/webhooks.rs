@@ -128,7 +128,7 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
         let UnfinishedCounts { pending, failed } = removal::count_unfinished(conn, name)?;
         let mut text = match pending {
             0 if is_external => {
-                format!("webhook {name}: only the rows that have changed since the backup will be sent again")
+                format!("webhook {name}: no event of the backup will be sent again")
             }
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(

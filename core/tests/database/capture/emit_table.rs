@@ -278,7 +278,11 @@ fn restore_of_the_outbox_keeps_the_ids_of_delivered_events() {
         PreparedRestore::prepare(&outbox, &copy).unwrap().install(0).unwrap();
         file.daemon = Some(kinds::Daemon::start(settings));
         file.daemon().settle();
-        assert_eq!(file.history(), ["undelivered 2 1"], "{is_lost}");
+        let pending = texts(
+            file.outbox(),
+            "SELECT event_id || ' ' || aggregate_version FROM outbox_events WHERE status = 'pending'",
+        );
+        assert_eq!(pending, ["undelivered 1"], "{is_lost}");
     }
 }
 

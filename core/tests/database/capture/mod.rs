@@ -14,6 +14,7 @@ mod lifecycle;
 mod log_reader;
 mod migrations;
 mod old_sqlite;
+mod outbox_restore;
 mod parity;
 mod random_migrations;
 mod read_only;

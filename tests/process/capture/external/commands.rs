@@ -131,7 +131,7 @@ fn restored_outbox_also_sends_the_rows_that_are_back_in_their_state_of_the_backu
     run(&shop.node, "db restore backup.db");
     run(&shop.node, "resume");
     shop.node.start().expect("start daemon");
-    shop.assert_events(5, &["pairs.deleted ff/b", "notes.updated 1", "notes.updated 2"]);
+    shop.assert_events(5, &["pairs.deleted ff/b", "notes.created 1", "notes.updated 2"]);
     let deleted = shop.events().into_iter().find(|event| event["event_type"] == "pairs.deleted").expect("an event");
     assert_eq!(deleted["data"], serde_json::json!({"a": "ff", "b": "b"}));
 }

@@ -117,6 +117,23 @@ fn restored_outbox_catches_up_without_repeating_a_version() {
 }
 
 #[test]
+fn restore_stores_no_event_twice_and_leaves_a_copy_healthy() {
+    let mut pair = Pair::start();
+    run(&pair.source, "db backup backup.db");
+    pair.execute("INSERT INTO notes VALUES (2, 'published')");
+    pair.await_equal();
+    pair.source.stop(TIMEOUT).expect("stop");
+    let restored = run(&pair.source, "db restore backup.db");
+    assert!(restored.contains("carried over 1 later event"), "{restored}");
+    pair.source.start().expect("start daemon");
+    pair.execute("UPDATE notes SET body = 'new' WHERE id = 2");
+    pair.await_equal();
+    assert_eq!(pair.world.client().messages("EVENTS").expect("read stream").len(), 3);
+    let status = pair.source.status().expect("status");
+    assert!(status["troubles"].as_array().expect("problems").iter().all(|it| it["about"] == "disk"), "{status}");
+}
+
+#[test]
 fn restore_of_both_files_is_repaired_from_the_stream() {
     let mut pair = Pair::start();
     pair.execute("INSERT INTO notes VALUES (2, 'kept')");
@@ -170,7 +187,7 @@ fn table_without_a_key_is_copied() {
 }
 
 #[test]
-fn repeat_with_another_version_is_published_and_later_versions_are_higher() {
+fn repeat_that_the_stream_has_is_not_stored_again_and_later_versions_are_higher() {
     for reads_first in [false, true] {
         let world = World::new();
         let mut node = world.bare_node("shop");
@@ -209,12 +226,14 @@ fn repeat_with_another_version_is_published_and_later_versions_are_higher() {
             database.execute_batch(&bring_back).expect("emit");
         }
         let parse = |payload: &[u8]| serde_json::from_slice::<Value>(payload).expect("parse JSON");
-        let events = Vec::from_iter(await_stream(4).iter().map(|message| parse(&message.payload)));
+        let events = Vec::from_iter(await_stream(3).iter().map(|message| parse(&message.payload)));
         let found = Vec::from_iter(
             events.iter().map(|event| format!("{} v{}", event["data"]["n"], event["aggregate_version"])),
         );
-        assert_eq!(found, ["1 v1", "2 v2", "2 v3", "3 v4"], "{}", node.log());
-        assert_eq!(events[1]["event_id"], events[2]["event_id"]);
+        let third = if reads_first { "3 v4" } else { "3 v3" };
+        assert_eq!(found, ["1 v1", "2 v2", third], "{}", node.log());
+        await_status(&node, "the results", TIMEOUT, |status| status["outbox"]["pending"] == 0);
+        run(&node, "verify");
     }
 }
 

@@ -126,7 +126,11 @@ impl<'a> Intake<'a> {
     }
 
     fn insert(&mut self, event: &CustomEvent<'_>) -> Result<Outcome> {
-        let version = self.versions.peek(event.aggregate_type, &event.aggregate_id).step(WRITE)?;
+        let stored = self.repeats.find_stored(self.tx, event.event_id, event.aggregate_type, &event.aggregate_id)?;
+        let version = match &stored {
+            Some(stored) => stored.version,
+            None => self.versions.peek(event.aggregate_type, &event.aggregate_id).step(WRITE)?,
+        };
         let envelope = match event.envelope(version) {
             Ok(envelope) => envelope,
             Err(reason) => return Ok(Outcome::Rejected(reason)),
@@ -137,8 +141,12 @@ impl<'a> Intake<'a> {
             | InsertResult::VersionConflict { what }
             | InsertResult::Rejected { what } => return Ok(Outcome::Rejected(what)),
         }
-        self.versions.set(event.aggregate_type, &event.aggregate_id, version).step(WRITE)?;
-        self.repeats.mark_if_older(self.tx, event.event_id, event.occurred_at)?;
+        if let Some(stored) = stored {
+            stored.mark_published(self.tx, event.event_id)?;
+        } else {
+            self.versions.set(event.aggregate_type, &event.aggregate_id, version).step(WRITE)?;
+            self.repeats.mark_if_older(self.tx, event.event_id, event.occurred_at)?;
+        }
         Ok(Outcome::Taken(envelope.event_id))
     }
 }

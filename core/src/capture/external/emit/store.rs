@@ -146,6 +146,12 @@ pub(crate) fn recent_event(conn: &Connection) -> Result<Option<i64>> {
     conn.fetch_optional(SQL, [], |row| row.get(0)).step(READ)
 }
 
+/// Returns whether the event with this id has a row in the emit table.
+pub(crate) fn has_row(conn: &Connection, event_id: &str) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_emit_ids WHERE event_id = ?1 AND removed_at IS NULL";
+    Ok(exists(conn)? && conn.exists(SQL, [event_id]).step(READ)?)
+}
+
 /// Remembers an id for as long as its row is in the table.
 pub(super) fn remember(tx: &Transaction<'_>, event_id: &str, content: i64) -> Result<()> {
     const SQL: &str =

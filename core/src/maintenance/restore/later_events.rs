@@ -1,0 +1,113 @@
+//! Decides what becomes of the events that only the replaced database has, and describes that to the operator.
+
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use super::merge::{self, Merged};
+use super::{append, salvage};
+use crate::capture;
+use crate::capture::external::succession::Kinship;
+use crate::maintenance::direct;
+use crate::outbox::generation;
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, StoreError};
+use crate::text::{count, count_with};
+
+const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent with their current state, so earlier \
+    states are missing if they were undelivered, and a new row may arrive as `updated` instead of `created`";
+const CUSTOM_EVENTS_REPEAT: &str = "custom events that are still in outboxd_emit are read again, so webhooks may \
+    receive them twice, with the same id";
+
+#[derive(Debug)]
+pub(super) enum LaterEvents {
+    /// The outbox is in the application's file, so the restore undoes the changes of this many undelivered events.
+    Undone(u64),
+    Merged(Merged),
+    /// This many undelivered events were added from another outbox.
+    Appended(u64),
+    /// The replaced database is missing or unreadable.
+    Unknown,
+}
+
+impl LaterEvents {
+    /// Carries the events over to the copy of a backup in `file`, if it is the outbox of an external capture.
+    pub(super) fn carry_over(file: &Path, replaced: Option<&Connection>) -> Result<Self> {
+        let backup = direct::open(file)?;
+        if capture::application_path(&backup)?.is_none() {
+            let end = generation::highest_seq(&backup)?;
+            let undelivered = replaced.and_then(|replaced| salvage::count_unfinished(replaced, end).ok());
+            return Ok(Self::Undone(undelivered.unwrap_or(0)));
+        }
+        let Some(replaced) = replaced else { return Ok(Self::Unknown) };
+        // The schema is newer than ours during a downgrade.
+        let Ok(Some(ddl::VERSION)) = schema::meta_number(replaced, "schema_version") else { return Ok(Self::Unknown) };
+        let Ok(Some(kinship)) = Kinship::read(&backup, replaced) else { return Ok(Self::Unknown) };
+        if kinship == Kinship::SameOutbox
+            && let Some(merged) = unless_unusable(direct::write(file, |tx| merge::run(tx, replaced)))?
+        {
+            return Ok(Self::Merged(merged));
+        }
+        let appended = unless_unusable(direct::write(file, |tx| append::run(tx, replaced, kinship)))?;
+        Ok(appended.map_or(Self::Unknown, Self::Appended))
+    }
+
+    pub(super) fn describe(&self) -> Vec<String> {
+        let summary = match self {
+            Self::Undone(0) => return Vec::new(),
+            Self::Undone(events) => {
+                let events = count(*events, "undelivered event");
+                return vec![format!(
+                    "the previous file has {events} from after the backup, which will not be sent, because the restore \
+                     undoes those transactions"
+                )];
+            }
+            Self::Merged(merged) => return describe_merge(merged),
+            Self::Appended(events) => format!(
+                "carried over {} from the previous file, which does not continue the backup",
+                count(*events, "undelivered event")
+            ),
+            Self::Unknown => "no events were carried over, because the previous file is missing or unreadable".into(),
+        };
+        vec![summary, ROWS_ARE_MERGED.into(), CUSTOM_EVENTS_REPEAT.into()]
+    }
+}
+
+/// Returns `None` for an error that the replaced database may have caused, which must not prevent its replacement.
+fn unless_unusable<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error @ StoreError::Full(_)) => Err(error),
+        result => Ok(result.ok()),
+    }
+}
+
+fn describe_merge(merged: &Merged) -> Vec<String> {
+    let events = count(merged.events, "later event");
+    let mut notes = vec![format!("carried over {events} from the previous file; undelivered: {}", merged.unfinished)];
+    if merged.revived > 0 {
+        notes.push(format!(
+            "{} undelivered in the backup and gone from the previous file will be sent, even if delivered or discarded since",
+            count_with(merged.revived, "event that is", "events that are")
+        ));
+    }
+    if !merged.has_all_events {
+        notes.push(
+            "some events of the previous file are unreadable; their rows are sent with their current state, as \
+             `updated` or `deleted`, so an undelivered `created` event may be missing"
+                .into(),
+        );
+        notes.push(CUSTOM_EVENTS_REPEAT.into());
+    }
+    if !merged.has_webhook_progress {
+        notes.push("the progress of the webhooks is unreadable, so they receive all events since the backup again, with the same ids".into());
+    }
+    if !merged.has_hashes {
+        notes.push("the row hashes are unreadable, so rows that have changed since the backup are sent again".into());
+    }
+    if !merged.has_counters {
+        notes.push(
+            "the version counters are unreadable, so new events may reuse versions that webhooks have received".into(),
+        );
+    }
+    notes
+}

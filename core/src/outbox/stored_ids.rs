@@ -1,0 +1,82 @@
+//! The ids of the events that a reconciliation has found in the stream, but not in the outbox.
+//!
+//! The application's emit table may still have the rows of those events. When such a row is read again, its event gets
+//! the version that it has in the stream, and goes only to the webhooks.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
+
+use crate::event::{AggregateKey, Millis, time};
+use crate::jetstream::stored_event::StoredEvent;
+use crate::schema;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
+
+/// Followed by an event id, the key in `outboxd_meta` of a [`StoredId`]. The key alone has the time of the last record.
+pub(super) const KEY: &str = "stored id ";
+
+/// How long the ids are kept after the last was recorded.
+const RETENTION: Millis = 30 * 86_400_000;
+
+/// The most ids that expire in one transaction.
+const EXPIRED_IDS: i64 = 2_000;
+
+const STEP: &str = "record which events the stream has";
+
+/// Where the stream has an event.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct StoredId {
+    /// A hash of the aggregate, which tells another event with the same id from a repeat.
+    aggregate: u64,
+    pub(crate) version: i64,
+    stream: String,
+    stream_seq: u64,
+    stored_at: Millis,
+}
+
+fn hash(aggregate: &AggregateKey) -> u64 {
+    XxHash64::oneshot(0, aggregate.to_string().as_bytes())
+}
+
+pub(super) fn record(tx: &Transaction<'_>, stream: &str, event: &StoredEvent) -> Result<()> {
+    const STAMP: &str = "REPLACE INTO outboxd_meta (key, value) VALUES (?1, unixepoch() * 1000)";
+    let stored = StoredId {
+        aggregate: hash(&event.key),
+        version: event.aggregate_version,
+        stream: stream.into(),
+        stream_seq: event.stream_seq,
+        stored_at: event.stored_at,
+    };
+    schema::meta_set_json(tx, &[KEY, &event.event_id].concat(), Some(&stored))?;
+    tx.execute_cached(STAMP, [KEY]).step(STEP).map(drop)
+}
+
+impl StoredId {
+    pub(crate) fn find(conn: &Connection, event_id: &str, aggregate: &AggregateKey) -> Result<Option<Self>> {
+        let json = schema::meta_get(conn, &[KEY, event_id].concat())?;
+        let stored = json.and_then(|json| serde_json::from_str::<Self>(&json).ok());
+        Ok(stored.filter(|stored| stored.aggregate == hash(aggregate)))
+    }
+
+    /// Marks the event as published, provided that it has the version of the stored one.
+    pub(crate) fn mark_published(&self, tx: &Transaction<'_>, event_id: &str) -> Result<()> {
+        const SQL: &str =
+            "UPDATE outbox_events SET status = 'published', published_at = ?3, stream = ?4, stream_seq = ?5,
+            attempt_count = 1 WHERE event_id = ?1 AND aggregate_version = ?2";
+        let published_at = time::format_stored(self.stored_at);
+        let values = (event_id, self.version, published_at, &self.stream, sql_seq(self.stream_seq));
+        tx.execute_cached(SQL, values).step(STEP).map(drop)
+    }
+}
+
+/// Deletes some of the ids, once they have expired. The key with the time goes last.
+pub(crate) fn expire(tx: &Transaction<'_>, now: Millis) -> Result<()> {
+    const SQL: &str = "DELETE FROM outboxd_meta WHERE key IN (
+        SELECT key FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' ORDER BY key DESC LIMIT ?2)";
+    if schema::meta_number(tx, KEY)?.is_some_and(|at| at < now - RETENTION) {
+        tx.execute_cached(SQL, (KEY, EXPIRED_IDS)).step(STEP)?;
+    }
+    Ok(())
+}
