@@ -75,9 +75,18 @@ impl TriggerPlan {
         format!("FROM {} AS x WHERE {}", quote(&self.table), self.key_condition(key))
     }
 
+    /// Like [`Self::row`], but NULL matches NULL, so several rows can match.
+    pub(crate) fn rows_with_nullable_key(&self, key: &[String]) -> String {
+        format!("FROM {} AS x WHERE {}", quote(&self.table), self.compare_key(key, "IS"))
+    }
+
     pub(crate) fn key_condition(&self, key: &[String]) -> String {
+        self.compare_key(key, "=")
+    }
+
+    fn compare_key(&self, key: &[String], operator: &str) -> String {
         let equal = |(value, key): (&String, &KeyColumn)| {
-            let equal = |collation: &str| format!("{} = {value} COLLATE {collation}", column("x", &key.name));
+            let equal = |collation: &str| format!("{} {operator} {value} COLLATE {collation}", column("x", &key.name));
             if key.collation.eq_ignore_ascii_case("BINARY") {
                 return equal("BINARY");
             }

@@ -152,7 +152,7 @@ impl Generator<'_> {
         let saved = self.log_row(&self.op(Entry::Saved), None, &old);
         all.push(self.trigger("predelete", "BEFORE DELETE", None, &[saved]));
         let replaced = has_conflicts.then(|| self.replaced());
-        let inserted = self.log_row(&self.op(Entry::Inserted), replaced.clone(), &self.plan.key_of("NEW"));
+        let inserted = self.log_new_row(&self.op(Entry::Inserted), replaced.clone());
         all.push(self.trigger("insert", "AFTER INSERT", None, &[inserted]));
         all.push(self.after_update(replaced));
         all.push(self.trigger("delete", "AFTER DELETE", None, &[self.log_deleted()]));
@@ -225,7 +225,7 @@ impl Generator<'_> {
         let deleted = format!("{} WHERE NOT ({keeps_key})", self.log_deleted());
         let op = format!("{} + ({keeps_key})", self.op(Entry::Inserted));
         let replaced = replaced.map(|list| format!("CASE WHEN {} THEN {list} END", self.changes_a_unique_column()));
-        self.trigger("update", "AFTER UPDATE", None, &[deleted, self.log_row(&op, replaced, &self.plan.key_of("NEW"))])
+        self.trigger("update", "AFTER UPDATE", None, &[deleted, self.log_new_row(&op, replaced)])
     }
 
     fn tracker(&self) -> (String, String) {
@@ -248,6 +248,17 @@ impl Generator<'_> {
     /// Returns the statement that logs the row with this key.
     fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
         self.log(op, replaced, key, &RowQuery { rows: self.plan.row(key), ..RowQuery::default() })
+    }
+
+    /// Returns the statement that logs the row `NEW`. If its key has a NULL, the values may be those of another such row,
+    /// but the reader only [counts](super::keyless) these rows.
+    fn log_new_row(&self, op: &str, replaced: Option<String>) -> String {
+        let key = self.plan.key_of("NEW");
+        if !self.plan.key.iter().any(|column| column.is_nullable) {
+            return self.log_row(op, replaced, &key);
+        }
+        let source = RowQuery { rows: self.plan.rows_with_nullable_key(&key), ..RowQuery::default() };
+        self.log(op, replaced, &key, &source) + " LIMIT 1"
     }
 
     /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
