@@ -447,10 +447,12 @@ fn run_transaction(
         if entry.job.is_abandoned() {
             continue;
         }
-        // A savepoint copies every page that is changed. A single job does not need one, and the relay's jobs skip it
-        // because they rarely fail. If one does, it aborts the whole transaction.
         let is_only = ran.is_empty() && rest.len() == 0;
-        result = if is_only || is_relay_internal { entry.job.run(&tx) } else { run_in_savepoint(&tx, &mut *entry.job) };
+        result = if is_only || entry.kind.skips_savepoint() {
+            entry.job.run(&tx)
+        } else {
+            run_in_savepoint(&tx, &mut *entry.job)
+        };
         ran.push(entry);
         if result.is_err() || started.elapsed() >= limits::WRITER_HOLD {
             break;
@@ -635,6 +637,27 @@ mod tests {
         let (result, size_at_reply) = fill(&store, JobKind::Lease).await;
         assert!(size_at_reply < FILL_BYTES && size(&store) > FILL_BYTES);
         assert_eq!(result.cost, result.hold_time, "there is no other writer");
+    }
+
+    #[tokio::test]
+    async fn batch_of_a_capture_shares_a_transaction_without_a_savepoint() {
+        let (_dir, store) = store().await;
+        let mut jobs = Vec::new();
+        let mut responses = Vec::new();
+        for kind in [JobKind::Capture, JobKind::Webhook] {
+            let work = |tx: &Transaction<'_>| Ok(tx.execute_batch("ROLLBACK TO job").is_ok());
+            let (reply, response) = oneshot::channel::<Result<bool>>();
+            jobs.push(QueuedJob { kind, job: Box::new(TypedJob { work, result: None, reply }), run_alone: false });
+            responses.push(response);
+        }
+        let batch = Mutex::new(jobs);
+        let job_store = store.clone();
+        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
+        let run =
+            move |conn: &mut Connection| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat);
+        store.with_writer(run).await.unwrap();
+        let has_savepoint = responses.remove(0).await.unwrap().unwrap();
+        assert!(!has_savepoint);
     }
 
     #[tokio::test]

@@ -52,6 +52,14 @@ impl JobKind {
         }
     }
 
+    /// Returns whether the job runs without a savepoint, so that its failure aborts the whole transaction.
+    ///
+    /// These jobs rarely fail. A savepoint would copy each page that they change to memory, which is 15 MiB for a batch of
+    /// a capture, and the C library keeps that much for every thread that has run one.
+    pub(super) fn skips_savepoint(self) -> bool {
+        self.is_relay_internal() || self == JobKind::Capture
+    }
+
     /// Returns the metrics label for the time that this job holds the write lock.
     pub(super) fn holder(self) -> WriteLockHolder {
         match self {

@@ -44,7 +44,7 @@ impl LaterEvents {
         let Ok(Some(ddl::VERSION)) = schema::meta_number(replaced, "schema_version") else { return Ok(Self::Unknown) };
         let Ok(Some(kinship)) = Kinship::read(&backup, replaced) else { return Ok(Self::Unknown) };
         if kinship == Kinship::SameOutbox
-            && let Some(merged) = unless_unusable(direct::write(file, |tx| merge::run(tx, replaced)))?
+            && let Some(merged) = unless_unusable(merge::run(file, replaced))?
         {
             return Ok(Self::Merged(merged));
         }

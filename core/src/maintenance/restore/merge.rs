@@ -10,6 +10,8 @@
 //! | Row hashes | The rows that have changed since the backup are sent again |
 //! | Version counters, leases | The stream is compared back to the backup, and `status` asks for a backfill |
 
+use std::path::Path;
+
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, params_from_iter};
 
@@ -20,6 +22,7 @@ use crate::limits;
 use crate::outbox::insert::with_savepoint;
 use crate::outbox::{generation, reconcile, rows, versions};
 use crate::schema::{self, webhooks};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -55,7 +58,17 @@ struct RevivedEvent {
 
 /// # Errors
 /// [`StoreError::Conflict`] if `replaced` is no later state of the backup.
-pub(super) fn run(tx: &Transaction<'_>, replaced: &Connection) -> Result<Merged> {
+pub(super) fn run(file: &Path, replaced: &Connection) -> Result<Merged> {
+    let mut conn = connection::open(file, Access::Write, &ConnectionSettings::default())?.conn;
+    // The savepoint of a part copies the pages that it changes, which may be most of the file.
+    conn.execute_batch("PRAGMA temp_store = FILE").step(STEP)?;
+    let tx = connection::begin(&mut conn, file)?;
+    let merged = take_all(&tx, replaced)?;
+    tx.commit().step(STEP)?;
+    Ok(merged)
+}
+
+fn take_all(tx: &Transaction<'_>, replaced: &Connection) -> Result<Merged> {
     const COUNT: &str = "SELECT count(*) FROM outbox_events WHERE seq > ?1";
     let backup_end = generation::highest_seq(tx)?;
     let revived = find_revived(tx, replaced)?;
