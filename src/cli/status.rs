@@ -24,6 +24,7 @@ use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
@@ -111,7 +112,7 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     let mut stats = stats::from_file(context.database(), context::now())?;
     stats.orphaned_wals = orphaned_wals::list(context.database(), stats.application.as_deref());
     let mut status = of_file(context, &stats);
-    status.capture.log = direct::read(context.database(), unread_log).unwrap_or_default();
+    status.capture.set_log(direct::read(context.database(), unread_log).unwrap_or_default());
     // Captures that cannot be read are left to `doctor`, and those that are only out of date to the next daemon.
     let mut captures =
         direct::read(context.database(), |conn| health::check(conn, config.capture.restore)).unwrap_or_default();
@@ -132,7 +133,9 @@ fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
     report.read_application(|snapshot| {
         let Some(unread) = report.unread(snapshot)? else { return Ok(None) };
-        Ok(Some(CaptureLog { unread, ..report.unattended(snapshot)?.into() }))
+        let custom = if report.is_read_only() { EmitBacklog::default() } else { EmitBacklog::read(outbox, snapshot)? };
+        let unread = unread.max(custom.unread);
+        Ok(Some(CaptureLog { unread, custom_rows: custom.rows, ..report.unattended(snapshot)?.into() }))
     })
 }
 

@@ -279,7 +279,7 @@ impl Status {
         };
         status.outbox.parked = parked.collect();
         status.outbox.parked_aggregates = database.parked_aggregates.iter().sum();
-        status.capture.log.clone_from(&database.capture_log);
+        status.capture.set_log(database.capture_log.clone());
         status.inbox.connected = database.inbox_connected();
         status.inbox.reason = database.inbox_reason();
         for inbox in &database.inboxes {

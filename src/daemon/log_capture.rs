@@ -343,7 +343,8 @@ impl Worker {
         let blocks_application = found.overdue_write.is_some_and(|write| write.kind == WriteKind::Unblock);
         let log = CaptureLog {
             problem: if blocks_application { overdue_write.clone() } else { problem.clone() },
-            unread: found.unread,
+            unread: found.unread.max(found.emit_backlog.unread),
+            custom_rows: found.emit_backlog.rows,
             is_stranded: found.has_pending_outbox && !self.is_served(&path),
             is_locked_out: found.is_locked_out,
             overdue_write,

@@ -62,6 +62,15 @@ impl CaptureStatus {
         let withheld = withheld.iter().map(WithheldColumns::new).collect();
         Self { missed: missed.into(), withheld, resync_due, skipped: skipped.into(), external, log: None }
     }
+
+    /// Adds what only the application's file shows, which includes the custom events that have not been read.
+    pub(crate) fn set_log(&mut self, log: Option<CaptureLog>) {
+        let emit_table = self.external.as_mut().and_then(|external| external.emit_table.as_mut());
+        if let (Some(table), Some(log)) = (emit_table, &log) {
+            table.rows = table.rows.max(log.custom_rows);
+        }
+        self.log = log;
+    }
 }
 
 impl WithheldColumns {

@@ -216,6 +216,9 @@ pub struct DatabaseProblems {
 pub struct CaptureLog {
     /// The rows of the log that have not been turned into events.
     pub unread: u64,
+    /// The rows of `outboxd_emit`, while many of them are unread.
+    #[serde(skip)]
+    pub custom_rows: u64,
     /// Why changes are not being captured. Empty if they are.
     pub problem: String,
     /// The application's file has an outbox of its own with pending events, which no daemon serves. Absent if false.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outboxd_core::capture::external::emit::report::EmitTableStatus;
+use outboxd_core::capture::external::emit::report::{EmitBacklog, EmitTableStatus};
 use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, backup};
@@ -378,5 +378,18 @@ fn age_of_a_misdated_event_counts_from_its_commit() {
         file.run_in_outbox("DELETE FROM outbox_events");
         file.wait_for_prune();
         assert!(texts(file.outbox(), "SELECT key FROM outboxd_meta WHERE key GLOB 'committed*'").is_empty());
+    }
+}
+
+#[test]
+fn backlog_is_counted_before_it_is_read() {
+    let mut file = shop("wal");
+    file.limit_batches(10);
+    file.run(&emit("a/1", "read"));
+    file.daemon().catch_up();
+    (0..250).for_each(|n| file.run(&emit("a/1", &format!("e{n}"))));
+    for unread in [250, 240] {
+        file.daemon().step(true).unwrap();
+        assert_eq!(file.daemon().reader.borrow().status().emit_backlog, EmitBacklog { unread, rows: 251 });
     }
 }

@@ -45,6 +45,15 @@ fn row_stays_until_the_last_webhook_has_its_event() {
 }
 
 #[test]
+fn status_counts_the_rows_that_no_daemon_has_read() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute(&format!("BEGIN; {} COMMIT", emit(1, "{}").repeat(300)));
+    let status = shop.node.cli(&["status"]).expect("run command");
+    assert!(status.stdout.contains("300 rows in outboxd_emit"), "{status:?}");
+}
+
+#[test]
 fn invalid_row_is_a_problem_in_every_view_until_it_is_corrected() {
     let shop = Shop::with_emit_table().with_first_event();
     shop.execute(&[emit(1, "{oops}"), emit(1, "{}"), emit(2, "{}")].concat());

@@ -5,17 +5,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
+use super::table::EmitTable;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 /// The most rejected rows that are described.
 const LISTED: i64 = 5;
 
-/// The application's table `outboxd_emit`, as the daemon has last read it.
+/// The application's table `outboxd_emit`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EmitTableStatus {
-    /// The number of its rows. Those of delivered events stay until the next prune.
+    /// The number of its rows. Those of delivered events stay until the next prune. Estimated while many are unread.
     pub rows: u64,
     /// The rows that have no event, because they are invalid.
     pub rejected: u64,
@@ -57,4 +58,42 @@ impl EmitTableStatus {
             first_rejected: own.fetch_all(REJECTED, [LISTED], read).step(READ)?,
         })
     }
+}
+
+/// The size of an emit table that the daemon has not read to its end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EmitBacklog {
+    pub unread: u64,
+    /// All rows, read or not.
+    pub rows: u64,
+}
+
+impl EmitBacklog {
+    pub fn read(own: &Connection, application: &Connection) -> Result<Self> {
+        Self::of_table(own, application, &EmitTable::read(application)?)
+    }
+
+    pub(crate) fn of_table(own: &Connection, application: &Connection, table: &EmitTable) -> Result<Self> {
+        const LAST: &str = "SELECT max(number) FROM outboxd_emit_rows";
+        if !table.is_usable() {
+            return Ok(Self::default());
+        }
+        let mut last_read = None;
+        let mut read = 0;
+        if store::exists(own)? {
+            last_read = own.fetch_one(LAST, [], |row| row.get(0)).step(READ)?;
+            read = store::count_entries(own)?;
+        }
+        let unread = estimate_rows_after(application, last_read.unwrap_or(i64::MIN))?;
+        Ok(Self { unread, rows: read + unread })
+    }
+}
+
+/// Counts the first rows, and extrapolates from their rowids. That is exact if SQLite has assigned those. A full count
+/// might never fit between two commits of the application.
+fn estimate_rows_after(application: &Connection, number: i64) -> Result<u64> {
+    const SQL: &str = "SELECT coalesce(count(*) * (1.0 + ((SELECT max(_rowid_) FROM outboxd_emit) - min(n))) / (max(n) - min(n) + 1), 0.0)
+        FROM (SELECT _rowid_ AS n FROM outboxd_emit WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT 100)";
+    let rows: f64 = application.fetch_one(SQL, [number], |row| row.get(0)).step(super::table::STEP)?;
+    Ok(rows.round() as u64)
 }

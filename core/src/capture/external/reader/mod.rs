@@ -41,6 +41,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
+use super::emit::report::EmitBacklog;
 use crate::capture::declared::Declarations;
 use crate::capture::external::Notice;
 use crate::capture::external::application::{self, is_missing_or_empty};
@@ -122,6 +123,7 @@ pub enum Next {
 pub struct ReaderStatus {
     /// The unread rows of the log.
     pub unread: u64,
+    pub emit_backlog: EmitBacklog,
     /// The triggers match the schema and the declarations.
     pub is_planned: bool,
     /// A read-only capture is reading a table for the first time, and takes a change to it for an existing row.

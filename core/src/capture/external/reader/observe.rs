@@ -13,6 +13,7 @@ use super::schedule::{LONG_LOG_ROWS, LogRange, PlanState};
 use super::stability::Stability;
 use super::{batch, owner};
 use crate::capture::external::changes::Changes;
+use crate::capture::external::emit::report::EmitBacklog;
 use crate::capture::external::emit::scan;
 use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
@@ -43,6 +44,8 @@ pub(super) struct View {
     /// The next batch, if the log or the emit table has unread rows.
     pub(super) changes: Option<Changes>,
     pub(super) has_unread_emitted: bool,
+    /// Zero if the next batch reads the emit table to its end.
+    pub(super) emit_backlog: EmitBacklog,
     pub(super) has_correction: bool,
     pub(super) has_pending_outbox: bool,
     pub(super) unattended: Unattended,
@@ -164,7 +167,12 @@ impl History {
                 changes = Some(batch::read_changes(snapshot, context, &schema, limit)?);
             }
         }
+        let mut emit_backlog = EmitBacklog::default();
+        if has_unread_emitted && changes.as_ref().is_none_or(|changes| !changes.is_complete) {
+            emit_backlog = EmitBacklog::of_table(context.own, snapshot, &schema.emit_table)?;
+        }
         let view = View {
+            emit_backlog,
             has_pending_outbox: schema.has_outbox() && report::has_pending_events(snapshot),
             unattended: Unattended::read(snapshot, &schema, &context.state.source)?,
             schema,

@@ -234,6 +234,7 @@ impl Steps {
             settings.read_only && comparisons.any(|(_, comparison)| comparison.unknown.is_none());
         self.status.unattended = view.unattended;
         self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
+        self.status.emit_backlog = view.emit_backlog;
         self.status.is_planned = seen.plan == PlanState::Current;
         self.status.has_pending_outbox = view.has_pending_outbox;
         let has_read_rows = seen.log.is_some_and(|log| log.first < log.position);
