@@ -99,9 +99,9 @@ impl Record {
         !self.is_undeclared && !self.needs_new_key
     }
 
-    /// Returns whether the table is as it was when it got its triggers.
+    /// Returns whether the table is as it was when it got its triggers, and keeps its key.
     pub(crate) fn is_current(&self, schema: &Schema) -> bool {
-        self.definition.is_some() && self.definition == schema.definition(&self.table)
+        !self.needs_new_key && self.definition.is_some() && self.definition == schema.definition(&self.table)
     }
 }
 
