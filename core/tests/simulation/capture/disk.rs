@@ -39,6 +39,13 @@ pub(super) fn take_sync() -> bool {
     IS_SYNCED.take() || !SEES_SYNCS
 }
 
+/// Deletes a database with its sidecar files.
+pub(super) fn remove(path: &Path) {
+    for suffix in ["", "-wal", "-shm", "-journal"] {
+        let _ = std::fs::remove_file(sidecar(path, suffix));
+    }
+}
+
 /// The bytes of a database and of its WAL.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct FileCopy {
@@ -54,9 +61,7 @@ impl FileCopy {
 
     /// Replaces the files. A connection that is still open keeps the old ones.
     pub(super) fn restore(&self, path: &Path) {
-        for suffix in ["", "-wal", "-shm", "-journal"] {
-            let _ = std::fs::remove_file(sidecar(path, suffix));
-        }
+        remove(path);
         std::fs::write(path, &self.database).unwrap();
         std::fs::write(sidecar(path, "-wal"), &self.wal).unwrap();
     }

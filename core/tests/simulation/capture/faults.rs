@@ -1,7 +1,9 @@
 //! What each step of a plan does to the two files and to the daemon.
 
+use outboxd_core::capture;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::report;
+use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::schema::emit_table;
 use rusqlite::Connection;
 
@@ -70,6 +72,7 @@ impl Simulator {
                 self.expect_gap();
                 self.settings.read_only = !self.settings.read_only;
             }
+            Action::Crash if self.continues_backup => self.run_db_restore(),
             Action::Crash => self.stop_daemon(),
             Action::PowerFailure => self.lose_power(rng),
             Action::Emit => (0..rng.between(1, 3)).for_each(|_| self.emit(true, rng)),
@@ -134,6 +137,7 @@ impl Simulator {
         }
         if !rng.one_in(4) {
             self.outbox_backup = Some(FileCopy::read(&self.settings.outbox));
+            self.continues_backup = capture::application_path(&self.outbox).unwrap().is_some();
         }
     }
 
@@ -146,7 +150,23 @@ impl Simulator {
         }
     }
 
+    /// Restores the outbox over a later state of itself. The oracle excuses no more than it does after a crash.
+    fn run_db_restore(&mut self) {
+        self.stop_daemon();
+        self.note(|| "  db restore".into());
+        let path = self.settings.outbox.clone();
+        let backup = path.with_file_name("backup.db");
+        self.outbox_backup.as_ref().unwrap().restore(&backup);
+        self.outbox = Connection::open_in_memory().unwrap();
+        let kept = PreparedRestore::prepare(&path, &backup).unwrap().install(0).unwrap().unwrap();
+        disk::remove(&kept);
+        self.outbox = open_outbox(&FileCopy::read(&path), &path);
+        self.sync_outbox();
+        disk::take_sync();
+    }
+
     fn replace_outbox(&mut self, copy: &FileCopy) {
+        self.continues_backup = false;
         self.outbox = Connection::open_in_memory().unwrap();
         self.outbox = open_outbox(copy, &self.settings.outbox);
         self.rewind_custom_events();

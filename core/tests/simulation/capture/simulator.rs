@@ -77,6 +77,8 @@ pub(super) struct Simulator {
     pub(super) outbox: Connection,
     pub(super) outbox_disk: FileCopy,
     pub(super) outbox_backup: Option<FileCopy>,
+    /// The outbox is a later state of that backup.
+    pub(super) continues_backup: bool,
     pub(super) settings: ReaderSettings,
     /// The application's file has changed since the reader's last step began.
     pub(super) is_written: bool,
@@ -144,6 +146,7 @@ impl Simulator {
             outbox: open_outbox(&EMPTY_OUTBOX, &outbox),
             outbox_disk: EMPTY_OUTBOX.clone(),
             outbox_backup: None,
+            continues_backup: false,
             settings,
             is_written: false,
             is_logging: false,
