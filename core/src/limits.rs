@@ -58,6 +58,9 @@ pub const EVENT_ARRAY: usize = 1_000;
 pub const ERASE_AGGREGATES: usize = 1_000;
 pub const ERASE_REASON_CHARS: usize = 1_000;
 
+/// The latest events of an erased row by whose states the row is recognized after a restore.
+pub(crate) const ERASE_HASHED_EVENTS: i64 = 100;
+
 /// How long the response to a request with an `Idempotency-Key` is stored.
 pub(crate) const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3_600);
 

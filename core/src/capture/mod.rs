@@ -22,7 +22,7 @@ mod columns;
 mod conflicts;
 #[cfg(feature = "daemon")]
 pub mod connection_cost;
-mod cursor;
+pub(crate) mod cursor;
 pub mod declared;
 pub mod exclusion;
 pub mod external;

@@ -111,7 +111,7 @@ pub(super) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
     if parts.len() == length { Some(parts.iter().enumerate().map(typed).collect()) } else { None }
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
