@@ -10,6 +10,7 @@ use rusqlite::{Connection, Transaction};
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
+use crate::capture::external::returned::tombstone;
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::destinations::{self, Destination};
 use crate::outbox::{subjects, versions};
@@ -56,7 +57,7 @@ pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Opt
     if erasures.is_empty() {
         return Ok(None);
     }
-    let aggregates = secure_delete::with(tx, || repeat(tx, &erasures))?;
+    let aggregates = secure_delete::with(tx, || repeat(tx, replaced, &erasures))?;
     Ok((!aggregates.is_empty()).then(|| describe(&aggregates)))
 }
 
@@ -77,7 +78,7 @@ fn list(conn: &Connection) -> Result<Vec<AuditEntry>> {
 }
 
 /// Returns the aggregates.
-fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
+fn repeat(tx: &Transaction<'_>, replaced: &Connection, erasures: &[AuditEntry]) -> Result<Aggregates> {
     const COPY: &str = "INSERT INTO outboxd_audit (at, actor, verb, target, detail) VALUES (?1, ?2, ?3, ?4, ?5)";
     let mut aggregates = Aggregates::new();
     for AuditEntry { at, actor, verb, target, detail, .. } in erasures {
@@ -86,6 +87,10 @@ fn repeat(tx: &Transaction<'_>, erasures: &[AuditEntry]) -> Result<Aggregates> {
         versions::secure(tx, &aggregate, version)?;
         tx.execute_cached(COPY, (at, actor, verb, target, detail)).step(ERASE)?;
         aggregates.insert(aggregate);
+    }
+    for aggregate in &aggregates {
+        let version = versions::secure(tx, aggregate, 0)?;
+        tombstone::carry_over(tx, replaced, aggregate, version)?;
     }
     let inventory = Inventory::read(tx, &aggregates)?;
     let eraser = Eraser::new(tx, true)?;

@@ -1,14 +1,22 @@
-//! Notices when a comparison finds a row that was deleted and erased, as after a restore of the application's file.
+//! Notices when an erased row comes back, as after a restore of the application's file.
+//!
+//! A row in a state that its [tombstone] knows is withheld by the [guard], and reported. A row that has only the id of an
+//! erased one may be somebody else's. Such a row is always sent, and is reported unless the id has an ordinary explanation.
+
+pub(super) mod guard;
+mod history;
+pub(crate) mod tombstone;
 
 use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use super::store::{READ, WRITE};
+use super::store::{self, READ, Source, WRITE};
 use crate::event::AggregateKey;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use tombstone::{Fate, Tombstone};
 
 /// Followed by an aggregate, the key in `outboxd_meta` that is present until it is erased again.
 const KEY: &str = "erased row returned ";
@@ -21,22 +29,47 @@ fn name(aggregate_type: &str, id: &str) -> String {
     format!("{}/{id}", aggregate_type.replace('%', "%25").replace('/', "%2F"))
 }
 
-/// Records those of the ids that the audit log shows as erased. Their rows had no hash.
+fn meta_key(prefix: &str, aggregate: &AggregateKey) -> String {
+    format!("{prefix}{}", name(&aggregate.kind, &aggregate.id))
+}
+
+/// Reports those of the ids that the audit log shows as erased. Their rows had no hash.
 pub(super) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String]) -> Result<()> {
     if ids.is_empty() {
         return Ok(());
     }
     let erased = tx.fetch_all("SELECT target FROM outboxd_audit WHERE verb = 'erase'", [], |row| row.get(0));
     let erased: HashSet<String> = erased.step(READ)?.into_iter().collect();
-    for returned in ids.iter().map(|id| name(aggregate_type, id)).filter(|name| erased.contains(name)) {
-        schema::meta_set(tx, &format!("{KEY}{returned}"), 1)?;
+    for id in ids.iter().filter(|id| erased.contains(&name(aggregate_type, id))) {
+        report_by_id(tx, &AggregateKey::new(aggregate_type, id))?;
     }
     Ok(())
 }
 
+/// Reports a row that has the id of an erased one without a logged insert, unless that has an ordinary explanation.
+fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
+    let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
+    let tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
+    let may_be_renumbered = store::record(tx, capture)?.spec.rowid_key().is_some();
+    // A read-only capture logs no insert, and a complete tombstone recognizes the erased row by its values.
+    let is_new_row = tombstone.is_complete && Source::read(tx)?.is_some_and(|source| source.is_read_only());
+    let is_reassigned = matches!(tombstone.fate, Fate::Reassigned { .. });
+    if may_be_renumbered || is_new_row || is_reassigned {
+        return Ok(());
+    }
+    report(tx, aggregate)
+}
+
+fn report(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
+    schema::meta_set(tx, &meta_key(KEY, aggregate), 1)
+}
+
+fn is_reported(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
+    Ok(schema::meta_get(conn, &meta_key(KEY, aggregate))?.is_some())
+}
+
 pub(crate) fn forget(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-    let key = format!("{KEY}{}", name(&aggregate.kind, &aggregate.id));
-    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [key]).step(WRITE).map(drop)
+    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [meta_key(KEY, aggregate)]).step(WRITE).map(drop)
 }
 
 pub(super) fn list(conn: &Connection) -> Result<Vec<String>> {

@@ -1,0 +1,104 @@
+//! Keeps the erased states of rows out of the events that the reader writes.
+
+use rusqlite::Transaction;
+
+use super::tombstone::{Fate, Tombstone};
+use super::{is_reported, report, report_by_id};
+use crate::capture::external::changes::Operation;
+use crate::capture::external::compare::Chunk;
+use crate::capture::external::event::{Draft, EventWriter};
+use crate::capture::external::layout::Layout;
+use crate::capture::external::restored::DOUBTED;
+use crate::capture::external::row::Row;
+use crate::event::AggregateKey;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::values::lossy;
+
+/// What becomes of a row that a comparison has nominated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::capture::external) enum Treatment {
+    Ordinary,
+    /// The row is in an erased state, and gets no event.
+    Withhold,
+    /// The row is unchanged, but an erasure has removed its events.
+    Snapshot,
+}
+
+/// Checks the rows of one transaction against their tombstones.
+pub(in crate::capture::external) struct ErasureGuard<'a> {
+    tx: &'a Transaction<'a>,
+    has_tombstones: bool,
+}
+
+impl<'a> ErasureGuard<'a> {
+    pub(in crate::capture::external) fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
+        Ok(Self { tx, has_tombstones: Tombstone::exist(tx)? })
+    }
+
+    fn find(&self, layout: &Layout, row: &Row) -> Result<Option<(AggregateKey, Tombstone)>> {
+        if !self.has_tombstones {
+            return Ok(None);
+        }
+        let aggregate = AggregateKey::new(layout.aggregate_type(), &lossy(&row.id));
+        Ok(Tombstone::read(self.tx, &aggregate)?.map(|tombstone| (aggregate, tombstone)))
+    }
+
+    /// Decides about a row of a comparison, given its previous hash, and reports the row if it has come back.
+    pub(in crate::capture::external) fn check(
+        &self,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+    ) -> Result<Treatment> {
+        let Some((aggregate, tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        let is_doubted = stored == Some(DOUBTED);
+        if is_doubted && tombstone.fate == (Fate::Reassigned { hash: row.hash }) {
+            return Ok(Treatment::Snapshot);
+        }
+        if !tombstone.matches(&chunk.layout, row) {
+            if is_doubted && tombstone.is_id_unused(self.tx, &aggregate)? {
+                report_by_id(self.tx, &aggregate)?;
+            }
+            return Ok(Treatment::Ordinary);
+        }
+        let is_already_sent = stored == Some(row.hash) && !is_reported(self.tx, &aggregate)?;
+        if is_already_sent {
+            return Ok(Treatment::Ordinary);
+        }
+        report(self.tx, &aggregate)?;
+        let has_changed = !is_doubted && stored != Some(row.hash);
+        let may_be_ordinary_update = has_changed && chunk.is_read_only && tombstone.fate != Fate::Deleted;
+        Ok(if may_be_ordinary_update { Treatment::Ordinary } else { Treatment::Withhold })
+    }
+
+    /// Writes the event of a logged change without the erased states of its row.
+    ///
+    /// A restored log can have changes from before the erasure. Deleting or anonymizing a restored row logs its values too.
+    pub(in crate::capture::external) fn write(
+        &self,
+        events: &mut EventWriter<'_>,
+        operation: Operation,
+        event: Draft<'_>,
+    ) -> Result<()> {
+        const STEP: &str = "write the event of a change";
+        let Draft { layout, row, .. } = event;
+        let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event).step(STEP) };
+        let is_erased = tombstone.matches(layout, row);
+        if is_erased && operation == Operation::Delete {
+            let key = Row { id: row.id.clone(), hash: row.hash, values: row.values[..layout.key_len()].into() };
+            return events.write(&Draft { row: &key, ..event }).step(STEP);
+        }
+        let predates_erasure = event.at < tombstone.erased_at;
+        if is_erased && predates_erasure {
+            return report(self.tx, &aggregate);
+        }
+        let is_new_row = operation == Operation::Insert && !predates_erasure;
+        if !is_new_row && tombstone.is_id_unused(self.tx, &aggregate)? {
+            report_by_id(self.tx, &aggregate)?;
+        }
+        let former = event.before.and_then(|values| Row::new(layout, values.into()));
+        let was_erased = former.is_some_and(|former| tombstone.matches(layout, &former));
+        let before = if was_erased { None } else { event.before };
+        events.write(&Draft { before, ..event }).step(STEP)
+    }
+}
