@@ -14,6 +14,7 @@ use super::layout::Layout;
 use super::plan::{Notice, Revision};
 use super::restored::{self, DOUBTED};
 use super::returned;
+use super::returned::guard::{ErasureGuard, Treatment};
 use super::row::{self, Row};
 use super::store::{self, Cursor, HiddenColumns, Record, Source, WRITE};
 use super::verified::Verified;
@@ -231,6 +232,7 @@ struct Target {
 struct Batch<'a> {
     tx: &'a Transaction<'a>,
     events: EventWriter<'a>,
+    erased: ErasureGuard<'a>,
     hidden: &'a HiddenColumns,
     find: CachedStatement<'a>,
     save: CachedStatement<'a>,
@@ -248,6 +250,7 @@ impl<'a> Batch<'a> {
         Ok(Self {
             tx,
             events: EventWriter::new(tx)?,
+            erased: ErasureGuard::new(tx)?,
             hidden,
             find: tx.prepare_cached("SELECT hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
             save: tx.prepare_cached(SAVE)?,
@@ -342,7 +345,7 @@ impl<'a> Batch<'a> {
             origin: *origin,
             headers: headers.as_deref(),
         };
-        self.events.write(&event).step(CHANGE_STEP)
+        self.erased.write(&mut self.events, *operation, event)
     }
 
     /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
@@ -431,6 +434,11 @@ impl<'a> Batch<'a> {
                     Some(comparison.differing)
                 }
                 Some(_) => None,
+            };
+            let differing = match self.erased.check(chunk, row, stored.map(|stored| stored.hash))? {
+                Treatment::Ordinary => differing,
+                Treatment::Snapshot => Some(EventKind::Snapshot),
+                Treatment::Withhold => continue,
             };
             let hidden = self.hidden(layout);
             // No log reports this change, and its receivers may ignore the event of a backfill.
