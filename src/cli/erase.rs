@@ -33,7 +33,7 @@ pub(super) struct EraseArgs {
     /// Reason for the audit log, which must not repeat the data
     #[arg(long, value_name = "TEXT", value_hint = ValueHint::Other)]
     reason: String,
-    /// Also erase the captured rows that refer to these by a foreign key
+    /// Also erase the captured rows that refer to these by a foreign key, and the rows' custom events
     #[arg(long)]
     related: bool,
     /// Do not ask for confirmation
@@ -146,8 +146,8 @@ impl Erasure {
         let counts = Vec::from_iter(counts.map(|(rows, (one, many))| count_with(rows, one, many)));
         let mut aggregates = abridged(&self.aggregates);
         if !self.related.is_empty() {
-            aggregates =
-                format!("{aggregates} and {}", count_with(self.related.len() as u64, "related row", "related rows"));
+            let related = count_with(self.related.len() as u64, "related aggregate", "related aggregates");
+            aggregates = format!("{aggregates} and {related} ({})", abridged(&self.related));
         }
         let counts = counts.join(", ");
         out.line(match (counts.is_empty(), self.dry_run) {
@@ -159,6 +159,11 @@ impl Erasure {
             (false, true) => format!("{aggregates}: would erase the data in {counts}"),
             (false, false) => format!("{aggregates}: erased the data in {counts}"),
         });
+        if !self.reassigned.is_empty() {
+            let verb = if self.dry_run { "would be" } else { "is" };
+            let rows = abridged(&self.reassigned);
+            out.line(format!("{rows}: no longer related, so the current state {verb} sent as a snapshot"));
+        }
     }
 }
 

@@ -20,6 +20,7 @@ use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::capture::external::emit::erase::EmittedRows;
 use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::erase::reassigned::ReassignedRow;
 use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
 use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation;
@@ -28,6 +29,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::sqlite::wal::TruncateResult;
 use outboxd_core::{capture, dev};
+use related::Scope;
 pub(crate) use removed_tenant::erase_removed_tenant;
 pub use report::STREAM;
 pub(crate) use report::{CHANGE_LOG, EMIT_TABLE, Erasure};
@@ -118,10 +120,12 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
     publishing: Option<&Publishing>,
 ) -> Result<Erasure, F::Error> {
     let mut report = Erasure::new(&order.aggregates, order.dry_run);
-    let aggregates = Arc::new(related::include(front, order, publishing, &mut report).await?);
+    let Scope { aggregates, reassigned } = related::scope(front, order, publishing, &mut report).await?;
+    let aggregates = Arc::new(aggregates);
     let order = &EraseOrder { aggregates: aggregates.clone(), ..order.clone() };
     if !report.failures.is_empty() && !order.dry_run {
         // The events that show which rows are related must stay for the next attempt.
+        report.reassigned.clear();
         return Ok(report);
     }
     // The application's file comes first, so that a row which the reader takes from it meanwhile is seen in one of the two.
@@ -131,7 +135,7 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         Ok((emitted, logged, Inventory::read(conn, &aggregates)?))
     };
     let (emitted, logged, mut inventory) = front.read(read).await?;
-    let mut run = Run { front, transactions: Series::default(), order, publishing, report };
+    let mut run = Run { front, transactions: Series::default(), order, reassigned: &reassigned, publishing, report };
     let logged = run.check_log(logged, &mut inventory);
     let emitted = run.check_emit_table(emitted, &mut inventory);
     for aggregate in &inventory.stale_copies {
@@ -165,6 +169,7 @@ pub(crate) async fn erase<F: EraseFrontEnd>(
         return Ok(run.finish(logged.as_ref()));
     }
     run.begin().await?;
+    run.snapshot_reassigned().await?;
     run.keep_deletions(&inventory.deletions, &read_back).await?;
     run.erase_rows(&inventory).await?;
     run.erase_emitted(emitted).await?;
@@ -234,6 +239,7 @@ struct Run<'a, F> {
     front: &'a mut F,
     transactions: Series,
     order: &'a EraseOrder,
+    reassigned: &'a [ReassignedRow],
     publishing: Option<&'a Publishing>,
     report: Erasure,
 }
@@ -345,6 +351,11 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         self.series(&self.order.names(), AGGREGATES_PER_REQUEST, begin).await.map(drop)
     }
 
+    /// Runs before any event is erased, because a second attempt finds these rows only by their events.
+    async fn snapshot_reassigned(&mut self) -> Result<(), F::Error> {
+        self.series(self.reassigned, AGGREGATES_PER_REQUEST, |rows| EraseStep::Snapshot { rows }).await.map(drop)
+    }
+
     async fn erase_rows(&mut self, inventory: &Inventory) -> Result<(), F::Error> {
         let force = self.order.force;
         for (place, rows) in &inventory.rows {
@@ -436,7 +447,9 @@ impl<F: EraseFrontEnd> Run<'_, F> {
     }
 
     fn finish(mut self, logged: Option<&LoggedRows>) -> Erasure {
-        for aggregate in logged.iter().flat_map(|logged| &logged.hashed) {
+        let reassigned = Aggregates::from_iter(self.reassigned.iter().map(|row| row.name.0.clone()));
+        let living = logged.iter().flat_map(|logged| &logged.hashed);
+        for aggregate in living.filter(|aggregate| !reassigned.contains(*aggregate)) {
             self.report.leave(Remainder::LiveRow(aggregate.clone()));
         }
         for aggregate_type in logged.iter().flat_map(|logged| &logged.renumbered) {
@@ -445,7 +458,13 @@ impl<F: EraseFrontEnd> Run<'_, F> {
         if let Some(LoggedRows { path, inline_events: events @ 1.., .. }) = logged {
             self.report.leave(Remainder::InlineOutbox { application: path.clone(), events: *events });
         }
-        self.report.leave(Remainder::FreeSpace { application: logged.map(|logged| logged.path.clone()) });
+        self.report.leave(match logged {
+            Some(logged) if logged.may_lack_locks => Remainder::UnlockedFreeSpace(logged.path.clone()),
+            _ => Remainder::FreeSpace { application: logged.map(|logged| logged.path.clone()) },
+        });
+        if logged.is_some_and(|logged| logged.has_captured_rows) {
+            self.report.leave(Remainder::Checksums);
+        }
         self.report.leave(Remainder::Elsewhere);
         self.report.leave(Remainder::Identifiers);
         self.report

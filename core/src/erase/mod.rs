@@ -13,12 +13,15 @@
 
 mod audit_log;
 pub mod columns;
+pub mod custom;
 pub mod deletions;
 mod inbound;
 mod outbound;
 mod places;
+pub mod reassigned;
 pub mod related;
 pub(super) mod restore;
+mod type_names;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -143,8 +146,10 @@ impl Inventory {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EraseStep {
-    /// Secures the version counters, and writes the audit entries.
+    /// Secures the version counters, and writes the tombstones and the audit entries.
     Begin { aggregates: Vec<AggregateName>, reason: String, force: bool },
+    /// Gives [reassigned] rows a fresh snapshot.
+    Snapshot { rows: Vec<reassigned::ReassignedRow> },
     /// Reduces deletions to their keys.
     Reduce { events: Vec<Seq> },
     /// Puts deletions back into the outbox that only the stream has had.
@@ -175,8 +180,10 @@ impl EraseStep {
             Self::Begin { aggregates, reason, force } => each(aggregates, |AggregateName(aggregate)| {
                 let version = versions::secure(tx, aggregate, 0)?;
                 returned::forget(tx, aggregate)?;
+                returned::tombstone::record_erasure(tx, aggregate, version)?;
                 audit_log::record(tx, actor, aggregate, version, reason, *force).map(|()| true)
             }),
+            Self::Snapshot { rows } => each(rows, |row| reassigned::snapshot(tx, row).map(|()| true)),
             Self::Reduce { events } => {
                 let eraser = Eraser::new(tx, false)?;
                 each(events, |seq| deletions::reduce(&eraser, *seq))

@@ -45,11 +45,14 @@ impl ForeignKey {
 struct Reference {
     table: String,
     aggregate_type: String,
+    /// The referring columns, and their names in events.
+    columns: Vec<String>,
     members: Vec<String>,
     values: BTreeSet<Vec<String>>,
     /// A row that still exists is not related. Either the table refers to itself, as an employee does to a manager, or
     /// another row has taken the values since.
     needs_deletion: bool,
+    is_to_own_table: bool,
 }
 
 /// What refers to some rows.
@@ -70,12 +73,18 @@ pub struct RelatedRow {
     pub events: u64,
     /// The version of its deletion, if that is one of them. The rows that refer to it then belong to the erased one too.
     pub deletion: Option<i64>,
+    /// The version of its last event after which it still referred to the erased row.
+    pub last_reference: i64,
+    /// A later event has no such reference, so the row or its id may have passed to somebody else.
+    pub is_passed_on: bool,
 }
 
 /// The result of a search among events.
 #[derive(Clone, Debug, Default)]
 pub struct RelatedRows {
-    pub rows: BTreeMap<AggregateKey, RelatedRow>,
+    rows: BTreeMap<AggregateKey, RelatedRow>,
+    /// The deletions that show no reference because they have only the key, as in a read-only capture, with their versions.
+    bare_deletions: BTreeSet<(AggregateKey, i64)>,
     /// The tables with an event that lacks the columns of a foreign key, as one from before a rename does.
     pub unclear: BTreeSet<String>,
 }
@@ -86,8 +95,23 @@ impl RelatedRows {
         for (aggregate, other) in other.rows {
             let row = self.rows.entry(aggregate).or_insert_with(|| other.clone());
             row.deletion = row.deletion.max(other.deletion);
+            row.last_reference = row.last_reference.max(other.last_reference);
         }
+        self.bare_deletions.extend(other.bare_deletions);
         self.unclear.extend(other.unclear);
+    }
+
+    /// Returns the rows, once every place has been searched.
+    pub fn finish(mut self, outbox: &Connection) -> Result<BTreeMap<AggregateKey, RelatedRow>> {
+        for (aggregate, row) in &mut self.rows {
+            let next = row.last_reference.saturating_add(1);
+            if self.bare_deletions.contains(&(aggregate.clone(), next)) {
+                row.deletion = Some(next);
+                row.last_reference = next;
+            }
+            row.is_passed_on = has_event_after(outbox, aggregate, Some(row.last_reference))?;
+        }
+        Ok(self.rows)
     }
 }
 
@@ -96,12 +120,7 @@ pub type Parents = BTreeMap<AggregateKey, Option<i64>>;
 
 impl References {
     pub fn read(outbox: &Connection, parents: &Parents) -> Result<Self> {
-        match Captures::read(outbox)? {
-            Captures::External(report) if report.application_path().exists() => {
-                report.read_application(|source| Self::read_from(source, outbox, parents))
-            }
-            Captures::External(_) | Captures::Inline => Self::read_from(outbox, outbox, parents),
-        }
+        read_source(outbox, |source| Self::read_from(source, outbox, parents))
     }
 
     /// `source` is the database that has the captured tables.
@@ -135,6 +154,7 @@ impl References {
         // Custom events may name a table that is not captured.
         let parent_type = parent.map_or(&key.parent, |parent| &parent.aggregate_type);
         let members = labels(child, &key.from);
+        let is_to_own_table = child.aggregate_type == *parent_type;
         let mut groups: BTreeMap<bool, BTreeSet<Vec<String>>> = BTreeMap::new();
         for (aggregate, deletion) in parents.iter().filter(|(aggregate, _)| *aggregate.kind == *parent_type) {
             let values = referenced_values(outbox, aggregate, key, parent)?;
@@ -142,17 +162,52 @@ impl References {
                 self.unsearchable.insert(child.name.clone());
                 continue;
             }
-            let needs_deletion = child.aggregate_type == *parent_type || is_reused(outbox, aggregate, *deletion)?;
+            let needs_deletion = is_to_own_table || has_event_after(outbox, aggregate, *deletion)?;
             groups.entry(needs_deletion).or_default().extend(values);
         }
         self.references.extend(groups.into_iter().map(|(needs_deletion, values)| Reference {
             table: child.name.clone(),
             aggregate_type: child.aggregate_type.clone(),
+            columns: key.from.clone(),
             members: members.clone().unwrap_or_default(),
             values,
             needs_deletion,
+            is_to_own_table,
         }));
         Ok(())
+    }
+
+    /// Adds the references to other rows.
+    pub fn merge(&mut self, other: Self) {
+        self.references.extend(other.references);
+    }
+
+    /// Returns the foreign keys of a type's table, each with the values that make an existing row a related one.
+    pub(super) fn of_existing_rows(
+        &self,
+        aggregate_type: &str,
+    ) -> impl Iterator<Item = (&[String], &BTreeSet<Vec<String>>)> {
+        let references = self.of_type(aggregate_type).filter(|reference| !reference.needs_deletion);
+        references.map(|reference| (&reference.columns[..], &reference.values))
+    }
+
+    fn of_type(&self, aggregate_type: &str) -> impl Iterator<Item = &Reference> {
+        self.references.iter().filter(move |reference| reference.aggregate_type == aggregate_type)
+    }
+
+    /// Returns whether an event has a foreign key of a type's table, but refers to none of the rows.
+    pub(super) fn refers_only_to_others(&self, aggregate_type: &str, envelope: &str) -> bool {
+        let envelope: Value = serde_json::from_str(envelope).unwrap_or_default();
+        let mut has_foreign_key = false;
+        for reference in self.of_type(aggregate_type).filter(|reference| !reference.is_to_own_table) {
+            for values in values_in(&envelope, &reference.members) {
+                if reference.values.contains(&values) {
+                    return false;
+                }
+                has_foreign_key = true;
+            }
+        }
+        has_foreign_key
     }
 
     /// Returns the tables that can be searched.
@@ -175,13 +230,24 @@ impl References {
         let refers = |reference: &&Reference| {
             values_in(&envelope, &reference.members).any(|values| reference.values.contains(&values))
         };
-        if let Some(reference) = references.filter(|reference| is_deletion || !reference.needs_deletion).find(refers) {
-            let row = found.rows.entry(aggregate.clone()).or_default();
-            row.table.clone_from(&reference.table);
-            row.events += 1;
-            if is_deletion {
-                row.deletion = row.deletion.max(envelope["aggregate_version"].as_i64());
-            }
+        let version = envelope["aggregate_version"].as_i64();
+        let image = last_image(&envelope);
+        if is_deletion && is_only_key(&envelope, image) {
+            found.bare_deletions.extend(version.map(|version| (aggregate.clone(), version)));
+        }
+        let mut references = references.filter(|reference| is_deletion || !reference.needs_deletion);
+        let Some(reference) = references.clone().find(refers) else { return };
+        let row = found.rows.entry(aggregate.clone()).or_default();
+        row.table.clone_from(&reference.table);
+        row.events += 1;
+        if is_deletion {
+            row.deletion = row.deletion.max(version);
+        }
+        let still_refers = |reference: &Reference| {
+            values_of(image, &reference.members).is_some_and(|values| reference.values.contains(&values))
+        };
+        if references.any(still_refers) {
+            row.last_reference = row.last_reference.max(version.unwrap_or(0));
         }
     }
 
@@ -197,6 +263,16 @@ impl References {
             }
         }
         Ok(found)
+    }
+}
+
+/// Runs `job` on the database that has the captured tables. The job may be repeated.
+pub(super) fn read_source<T>(outbox: &Connection, job: impl Fn(&Connection) -> Result<T>) -> Result<T> {
+    match Captures::read(outbox)? {
+        Captures::External(report) if report.application_path().exists() => {
+            report.read_application(|source| job(source))
+        }
+        Captures::External(_) | Captures::Inline => job(outbox),
     }
 }
 
@@ -233,10 +309,10 @@ fn former_tables(outbox: &Connection, captured: &[PublishedTable]) -> Result<Vec
     Ok(former)
 }
 
-/// Returns whether the id of a deleted row has had an event since.
-fn is_reused(outbox: &Connection, aggregate: &AggregateKey, deletion: Option<i64>) -> Result<bool> {
+/// Returns whether an aggregate has had an event after this version, as when another row has taken its id.
+fn has_event_after(outbox: &Connection, aggregate: &AggregateKey, version: Option<i64>) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version > ?3";
-    outbox.exists(SQL, (&*aggregate.kind, &*aggregate.id, deletion)).step(FIND)
+    outbox.exists(SQL, (&*aggregate.kind, &*aggregate.id, version)).step(FIND)
 }
 
 /// Returns whether an event has more of a row than its key, but not all of these members.
@@ -247,6 +323,20 @@ fn has_data_without(envelope: &Value, members: &[String]) -> bool {
         if envelope["capture"]["image"] == "both" { vec![&data["before"], &data["after"]] } else { vec![data] };
     let mut images = images.into_iter().filter_map(Value::as_object);
     images.any(|image| image.len() > key.len() && !members.iter().all(|member| image.contains_key(member)))
+}
+
+/// Returns the row after an event, or before its deletion.
+fn last_image(envelope: &Value) -> &Value {
+    let data = &envelope["data"];
+    if envelope["capture"]["image"] != "both" {
+        return data;
+    }
+    if data["after"].is_null() { &data["before"] } else { &data["after"] }
+}
+
+fn is_only_key(envelope: &Value, image: &Value) -> bool {
+    let Some(key) = envelope["capture"]["key"].as_array() else { return false };
+    image.as_object().is_some_and(|image| image.len() == key.len())
 }
 
 /// Returns the names that events use for columns, if they have them all.
@@ -276,11 +366,15 @@ fn referenced_values(
 /// Returns the values of some members in each image of an event's row that has them all.
 fn values_in<'a>(envelope: &'a Value, members: &'a [String]) -> impl Iterator<Item = Vec<String>> + 'a {
     let data = &envelope["data"];
-    let value = |image: &Value, member: &String| match &image[member] {
+    let images = [data, &data["before"], &data["after"]];
+    images.into_iter().filter_map(move |image| values_of(image, members))
+}
+
+fn values_of(image: &Value, members: &[String]) -> Option<Vec<String>> {
+    let value = |member: &String| match &image[member] {
         Value::String(text) => Some(text.clone()),
         Value::Number(number) => Some(number.to_string()),
         _ => None,
     };
-    let images = [data, &data["before"], &data["after"]];
-    images.into_iter().filter_map(move |image| members.iter().map(|member| value(image, member)).collect())
+    members.iter().map(value).collect()
 }

@@ -7,21 +7,92 @@ use rusqlite::Connection;
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
 use crate::ports::MessageSearch;
-use outboxd_core::erase::related::{Parents, References, RelatedRows};
+use outboxd_core::erase::custom::CustomAggregates;
+use outboxd_core::erase::reassigned::{self, ReassignedRow};
+use outboxd_core::erase::related::{Parents, References, RelatedRow, RelatedRows};
 use outboxd_core::erase::{Aggregates, Publications};
-use outboxd_core::sqlite::error::chain;
+use outboxd_core::event::AggregateKey;
+use outboxd_core::sqlite::error::{StoreError, chain};
 
-/// Returns the aggregates to erase. The related rows are among them if the order says so, and are otherwise reported.
-///
-/// The outbox is always searched. Streams are searched only for an erasure, because that reads their payloads.
-pub(super) async fn include<F: EraseFrontEnd>(
+/// What an erasure covers.
+pub(super) struct Scope {
+    pub(super) aggregates: Aggregates,
+    /// The rows among the aggregates that get a fresh snapshot.
+    pub(super) reassigned: Vec<ReassignedRow>,
+}
+
+/// Returns what to erase. Related rows and custom events are included if the order says so, and are otherwise reported.
+pub(super) async fn scope<F: EraseFrontEnd>(
     front: &mut F,
     order: &EraseOrder,
     publishing: Option<&Publishing>,
     report: &mut Erasure,
-) -> Result<Aggregates, F::Error> {
-    let mut all = Aggregates::clone(&order.aggregates);
-    let mut parents = Parents::from_iter(all.iter().map(|aggregate| (aggregate.clone(), None)));
+) -> Result<Scope, F::Error> {
+    let relatives = follow_references(front, order, publishing, report).await?;
+    let mut related = Aggregates::from_iter(relatives.rows.keys().cloned());
+    let named = order.aggregates.clone();
+    let classified = front.read(move |conn| Ok(relatives.classify(conn, &named))).await?;
+    let (reassigned, custom) = or_empty(classified, order, report);
+    if !custom.uncertain.is_empty() {
+        report.leave(Remainder::UncertainCustomEvents(custom.uncertain));
+    }
+    if !order.related {
+        if !custom.related.is_empty() {
+            report.leave(Remainder::CustomEvents(custom.related));
+        }
+        return Ok(Scope { aggregates: Aggregates::clone(&order.aggregates), reassigned: Vec::new() });
+    }
+    related.extend(custom.related);
+    report.related = related.iter().map(ToString::to_string).collect();
+    report.reassigned = reassigned.iter().map(|row| row.name.0.to_string()).collect();
+    Ok(Scope { aggregates: related.union(&order.aggregates).cloned().collect(), reassigned })
+}
+
+/// A failed search stops only an erasure that includes the related rows.
+fn or_empty<T: Default>(found: Result<T, StoreError>, order: &EraseOrder, report: &mut Erasure) -> T {
+    found.unwrap_or_else(|error| {
+        if order.related {
+            report.fail(Failure::Related(chain(&error)));
+        }
+        T::default()
+    })
+}
+
+/// The rows that refer to the aggregates of an order, directly or through deleted rows.
+#[derive(Default)]
+struct Relatives {
+    rows: BTreeMap<AggregateKey, RelatedRow>,
+    references: References,
+}
+
+impl Relatives {
+    /// Returns the reassigned rows, and the custom events about the relatives and the `named` aggregates.
+    fn classify(
+        &self,
+        conn: &Connection,
+        named: &Aggregates,
+    ) -> Result<(Vec<ReassignedRow>, CustomAggregates), StoreError> {
+        let reassigned = reassigned::find(conn, &self.references, &self.rows)?;
+        let erased: Aggregates = self.rows.keys().chain(named).cloned().collect();
+        let mut owned = erased.clone();
+        owned.retain(|aggregate| !self.rows.get(aggregate).is_some_and(|row| row.is_passed_on));
+        for row in &reassigned {
+            owned.remove(&row.name.0);
+        }
+        let custom = CustomAggregates::find(conn, &self.references, &erased, &owned)?;
+        Ok((reassigned, custom))
+    }
+}
+
+/// The outbox is always searched. Streams are searched only for an erasure, because that reads their payloads.
+async fn follow_references<F: EraseFrontEnd>(
+    front: &mut F,
+    order: &EraseOrder,
+    publishing: Option<&Publishing>,
+    report: &mut Erasure,
+) -> Result<Relatives, F::Error> {
+    let mut relatives = Relatives::default();
+    let mut parents = Parents::from_iter(order.aggregates.iter().map(|aggregate| (aggregate.clone(), None)));
     let mut events = BTreeMap::new();
     let mut has_used_stream = false;
     while !parents.is_empty() {
@@ -31,12 +102,7 @@ pub(super) async fn include<F: EraseFrontEnd>(
             Ok((references, rows, Publications::read(conn, &Aggregates::new())?))
         };
         let (references, mut rows, publications) = front.read(read).await?;
-        let references = references.unwrap_or_else(|error| {
-            if order.related {
-                report.fail(Failure::Related(chain(&error)));
-            }
-            References::default()
-        });
+        let references = or_empty(references, order, report);
         has_used_stream = publications.has_used_stream;
         if !references.former_tables.is_empty() {
             report.leave(Remainder::FormerTables(references.former_tables.clone()));
@@ -44,7 +110,8 @@ pub(super) async fn include<F: EraseFrontEnd>(
         for table in references.tables() {
             events.entry(table).or_insert(0);
         }
-        if let Some(publishing) = publishing.filter(|_| order.related && !references.tables().is_empty()) {
+        let searches_streams = order.related && !references.tables().is_empty();
+        if searches_streams && let Some(publishing) = publishing {
             match search_streams(publishing, &publications, &references).await {
                 Ok(in_streams) => rows.merge(in_streams),
                 Err(why) => report.fail(Failure::Related(why)),
@@ -54,23 +121,24 @@ pub(super) async fn include<F: EraseFrontEnd>(
             report.leave(Remainder::Unsearchable(table.clone()));
         }
         parents = Parents::new();
-        for (aggregate, row) in rows.rows {
-            if all.insert(aggregate.clone()) {
-                *events.entry(row.table).or_insert(0) += row.events;
-                if row.deletion.is_some() {
-                    parents.insert(aggregate, row.deletion);
-                }
+        for (aggregate, row) in front.read(move |conn| rows.finish(conn)).await? {
+            if order.aggregates.contains(&aggregate) || relatives.rows.contains_key(&aggregate) {
+                continue;
             }
+            *events.entry(row.table.clone()).or_insert(0) += row.events;
+            if row.deletion.is_some() {
+                parents.insert(aggregate.clone(), row.deletion);
+            }
+            relatives.rows.insert(aggregate, row);
+        }
+        relatives.references.merge(references);
+    }
+    if !order.related {
+        for (table, events) in events.into_iter().filter(|(_, events)| *events > 0 || has_used_stream) {
+            report.leave(Remainder::Related { table, events, has_stream: has_used_stream });
         }
     }
-    if order.related {
-        report.related = all.difference(&order.aggregates).map(ToString::to_string).collect();
-        return Ok(all);
-    }
-    for (table, events) in events.into_iter().filter(|(_, events)| *events > 0 || has_used_stream) {
-        report.leave(Remainder::Related { table, events, has_stream: has_used_stream });
-    }
-    Ok(Aggregates::clone(&order.aggregates))
+    Ok(relatives)
 }
 
 async fn search_streams(

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_core::erase::{Aggregates, PLACES, Undelivered};
+use outboxd_core::erase::{AggregateName, Aggregates, PLACES, Undelivered};
 use outboxd_core::event::AggregateKey;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -23,8 +23,10 @@ pub const STREAM: &str = "stream";
 pub(crate) struct Erasure {
     /// Each as `TYPE/ID`.
     pub aggregates: Vec<String>,
-    /// The rows that were erased with them, because they refer to them.
+    /// The rows that were erased with them, because they refer to them, and the aggregates of the rows' custom events.
     pub related: Vec<String>,
+    /// The related rows that still exist but no longer refer to an erased row. Each gets a fresh snapshot.
+    pub reassigned: Vec<String>,
     /// If true, nothing was changed.
     pub dry_run: bool,
     /// How many rows or messages have lost their data in each place, or would in a dry run.
@@ -43,6 +45,7 @@ impl Erasure {
         Self {
             aggregates: aggregates.iter().map(ToString::to_string).collect(),
             related: Vec::new(),
+            reassigned: Vec::new(),
             dry_run,
             removed: places.map(|place| (place, 0)).collect(),
             obstacles: Vec::new(),
@@ -190,6 +193,10 @@ pub(super) enum Remainder {
     /// Such a table, whose events do not all show which rows they refer to.
     Unsearchable(String),
     FormerTables(Vec<String>),
+    /// The aggregates of the custom events that `--related` would erase.
+    CustomEvents(Aggregates),
+    /// The aggregates that have the id of an erased row, but may be somebody else's.
+    UncertainCustomEvents(Aggregates),
     DevStore(PathBuf),
     /// The number of deletions that stay with their keys, and of those that are still to be published.
     Keys(u64),
@@ -211,8 +218,17 @@ pub(super) enum Remainder {
         /// The file of a capture from another file.
         application: Option<PathBuf>,
     },
+    /// Like `FreeSpace`, if the application may be using this file without SQLite's locks.
+    UnlockedFreeSpace(PathBuf),
+    Checksums,
     Elsewhere,
     Identifiers,
+}
+
+/// Lists every aggregate as `--aggregate` takes it. A second erasure could not find an omitted one again.
+fn list(aggregates: &Aggregates) -> String {
+    let names = aggregates.iter().map(|aggregate| AggregateName(aggregate.clone()).to_string());
+    Vec::from_iter(names).join(", ")
 }
 
 impl fmt::Display for Remainder {
@@ -248,6 +264,15 @@ impl fmt::Display for Remainder {
                 "any events of {} that refer to the erased data, because these tables are no longer captured; name \
                  those rows with --aggregate",
                 tables.join(", ")
+            ),
+            Self::CustomEvents(aggregates) => {
+                write!(f, "any custom events of {}; erase those too with --related", list(aggregates))
+            }
+            Self::UncertainCustomEvents(aggregates) => write!(
+                f,
+                "any custom events of {}, which have the id of an erased row but may be somebody else's; check them, \
+                 and name those to erase with --aggregate",
+                list(aggregates)
             ),
             Self::DevStore(path) => {
                 write!(f, "the messages of the private nats-server in {}; delete that directory", path.display())
@@ -303,6 +328,16 @@ impl fmt::Display for Remainder {
                     "older bytes in the free space of the database{and}; to remove them, run `VACUUM; PRAGMA \
                      wal_checkpoint(TRUNCATE)`, which blocks writers while it runs"
                 )
+            }
+            Self::UnlockedFreeSpace(application) => write!(
+                f,
+                "older bytes in the free space of the database and of {}; the application may be using its file without \
+                 SQLite's locks, and another connection could then crash it or damage the file, so stop the application \
+                 before you run `VACUUM; PRAGMA wal_checkpoint(TRUNCATE)`",
+                application.display()
+            ),
+            Self::Checksums => {
+                f.write_str("checksums of the erased rows, which keep a restored row from being sent again")
             }
             Self::Elsewhere => f.write_str(
                 "the application's own tables, backups, replicas, logs, mirrors of the stream, \

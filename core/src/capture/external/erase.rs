@@ -3,13 +3,14 @@
 //! A row cannot be deleted or changed by itself, because the reader would take that for a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
 use super::compare::Scanner;
 use super::log::{self, Continuity, FIRST_VALUE, STEP};
 use super::prune::{self, Remains, read_log};
+use super::returned::tombstone::stored_hash;
 use super::row::Row;
 use super::store::{READ, State};
 use super::{application, layout, read_only};
@@ -18,6 +19,7 @@ use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::gate::{self, Occasion, Request};
 use crate::sqlite::guest::{GuestReader, Locking};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -40,6 +42,10 @@ pub struct LoggedRows {
     pub renumbered: BTreeSet<String>,
     /// Their events in an outbox that the application's file has of its own.
     pub inline_events: u64,
+    /// Some of the aggregates are captured rows, which get a tombstone.
+    pub has_captured_rows: bool,
+    /// The application may be using its file without SQLite's locks, so another program must not open the file.
+    pub may_lack_locks: bool,
     /// The end of the log, which is also the end of a transaction.
     end: i64,
 }
@@ -47,20 +53,21 @@ pub struct LoggedRows {
 impl LoggedRows {
     /// Returns `None` unless the database captures from another file.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Option<Self>> {
-        const HASHED: &str = "SELECT 1 FROM outboxd_log_captures c CROSS JOIN outboxd_log_rows r
-            WHERE c.aggregate_type = ?1 AND r.capture = c.id AND r.id = ?2";
         let Some(state) = State::read(own, None)? else { return Ok(None) };
         let mut found = Self { path: state.source.path.clone(), ..Self::default() };
         for aggregate in aggregates {
-            if own.exists(HASHED, [&*aggregate.kind, &*aggregate.id]).step(READ)? {
+            if stored_hash(own, aggregate)?.is_some() {
                 found.hashed.push(aggregate.clone());
             }
         }
-        for record in state.records.values().filter(|record| record.spec.rowid_key().is_some()) {
-            if aggregates.iter().any(|aggregate| *aggregate.kind == record.spec.aggregate_type) {
+        for record in state.records.values() {
+            let has_erased_row = aggregates.iter().any(|aggregate| *aggregate.kind == record.spec.aggregate_type);
+            found.has_captured_rows |= has_erased_row;
+            if has_erased_row && record.spec.rowid_key().is_some() {
                 found.renumbered.insert(record.spec.aggregate_type.clone());
             }
         }
+        found.may_lack_locks = may_lack_locks(own, &state.source.path)?;
         let searched =
             read_log(own, &state.source.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
         let mut found = searched.unwrap_or(found);
@@ -129,6 +136,16 @@ impl LoggedRows {
         let pruned = prune::up_to(own, &self.path, position, self.end, Remains::Overwritten)?;
         Ok(pruned.is_some())
     }
+}
+
+/// Returns true unless the gate would let the daemon itself write to the application's file.
+fn may_lack_locks(own: &Connection, path: &Path) -> Result<bool> {
+    if application::is_missing_or_empty(path) {
+        return Ok(false);
+    }
+    let occasion = Occasion::Routine { is_stable: true, is_overwritten: false };
+    let request = Request { occasion, uses_lock_directory: application::uses_lock_directory(own)? };
+    Ok(!matches!(gate::check(path, request), Ok(None)))
 }
 
 fn count_inline_events(application: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<u64> {

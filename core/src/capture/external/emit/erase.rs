@@ -80,6 +80,31 @@ impl EmittedRows {
     }
 }
 
+/// Returns the wanted aggregates that have a row. Finds none unless the database captures from another file.
+pub(crate) fn aggregates(
+    own: &Connection,
+    is_wanted: impl Fn(&AggregateKey) -> bool,
+) -> Result<BTreeSet<AggregateKey>> {
+    const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outboxd_emit";
+    let Some(Source { path, .. }) = Source::read(own)? else { return Ok(BTreeSet::new()) };
+    let search = |snapshot: &Connection| {
+        let mut found = BTreeSet::new();
+        if !EmitTable::read(snapshot)?.is_usable() {
+            return Ok(found);
+        }
+        let mut statement = snapshot.prepare(SQL).step(STEP)?;
+        let mut rows = statement.query([]).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            let aggregate = table::aggregate_of(row.get_ref_unwrap(0), row.get_ref_unwrap(1));
+            if is_wanted(&aggregate) {
+                found.insert(aggregate);
+            }
+        }
+        Ok(found)
+    };
+    Ok(read_if_owned(own, &path, search)?.unwrap_or_default())
+}
+
 fn delete(application: &Transaction<'_>, rows: &[Mark]) -> Result<()> {
     let emit_table = EmitTable::read(application)?;
     for row in rows {

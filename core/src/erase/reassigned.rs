@@ -1,0 +1,129 @@
+//! Finds the related rows that still exist but no longer refer to an erased row, and gives each a fresh snapshot.
+//!
+//! The events of such a row hold data of its former owner, and are erased. Without the snapshot, a new reader of the
+//! stream would never get the row.
+
+use std::collections::BTreeMap;
+
+use rusqlite::{Connection, Transaction, params_from_iter};
+use serde::{Deserialize, Serialize};
+
+use super::related::{References, RelatedRow, read_source};
+use super::{AggregateName, ERASE, FIND};
+use crate::capture::backfill::BackfillKind;
+use crate::capture::external::returned::tombstone;
+use crate::capture::inline::backfill;
+use crate::capture::plan::{EMPTY_KEY, KeyColumn, column};
+use crate::capture::published::PublishedTable;
+use crate::capture::{self, Captures, cursor};
+use crate::event::AggregateKey;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::optional_text;
+
+/// A related row that has outlived its reference.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReassignedRow {
+    pub name: AggregateName,
+    /// See [`RelatedRow::last_reference`].
+    last_reference: i64,
+}
+
+/// Returns the reassigned rows among `related`. The table decides, because a row's last event may be gone.
+pub fn find(
+    outbox: &Connection,
+    references: &References,
+    related: &BTreeMap<AggregateKey, RelatedRow>,
+) -> Result<Vec<ReassignedRow>> {
+    if related.is_empty() {
+        return Ok(Vec::new());
+    }
+    let captures = Captures::read(outbox)?;
+    read_source(outbox, |source| {
+        if captures.is_external() {
+            cursor::substitute_collations(source).step(FIND)?;
+        }
+        let mut reassigned = Vec::new();
+        for table in captures.published(source, &[])?.tables {
+            for (aggregate, row) in related.iter().filter(|(aggregate, _)| *aggregate.kind == table.aggregate_type) {
+                if is_reassigned(source, &table, references, &aggregate.id).step(FIND)? {
+                    let name = AggregateName(aggregate.clone());
+                    reassigned.push(ReassignedRow { name, last_reference: row.last_reference });
+                }
+            }
+        }
+        Ok(reassigned)
+    })
+}
+
+fn is_reassigned(
+    source: &Connection,
+    table: &PublishedTable,
+    references: &References,
+    id: &str,
+) -> rusqlite::Result<bool> {
+    let Some(RowLookup { clause, parts }) = RowLookup::new(&table.key, id) else { return Ok(false) };
+    let row = format!("FROM {} AS x {clause}", quote(&table.name));
+    for (columns, erased_values) in references.of_existing_rows(&table.aggregate_type) {
+        let selected = Vec::from_iter(columns.iter().map(|name| as_in_event(&column("x", name))));
+        let sql = format!("SELECT {} {row}", selected.join(", "));
+        let read = |found: &rusqlite::Row<'_>| (0..columns.len()).map(|index| optional_text(found, index)).collect();
+        let values: Option<Option<Vec<String>>> = source.fetch_optional(&sql, params_from_iter(&parts), read)?;
+        if values.flatten().is_some_and(|values| erased_values.contains(&values)) {
+            return Ok(false);
+        }
+    }
+    source.exists(&format!("SELECT 1 {row}"), params_from_iter(&parts))
+}
+
+/// Writes the snapshot of a row, or has the reader of an external capture write it.
+pub(super) fn snapshot(tx: &Transaction<'_>, reassigned: &ReassignedRow) -> Result<()> {
+    let AggregateName(row) = &reassigned.name;
+    if capture::application_path(tx)?.is_some() {
+        return tombstone::record_reassignment(tx, row, reassigned.last_reference);
+    }
+    let mut specs = Captures::Inline.specs(tx)?.into_iter();
+    let Some((table, spec)) = specs.find(|(_, spec)| *row.kind == spec.aggregate_type) else { return Ok(()) };
+    let plan = backfill::installed_plan(tx, &table, spec)?;
+    let Some(RowLookup { clause, parts }) = RowLookup::new(&plan.key, &row.id) else { return Ok(()) };
+    for sql in plan.snapshots(&BackfillKind::Snapshot.event_type(&plan), None, &clause) {
+        tx.execute_cached(&sql, params_from_iter(&parts)).step(ERASE)?;
+    }
+    Ok(())
+}
+
+/// The WHERE clause that finds the row `x` by its aggregate id, and the clause's parameters.
+struct RowLookup {
+    clause: String,
+    parts: Vec<String>,
+}
+
+impl RowLookup {
+    /// Returns `None` if the id cannot be one of this key.
+    fn new(key: &[KeyColumn], id: &str) -> Option<Self> {
+        let parts = match key.len() {
+            1 if id == EMPTY_KEY => vec![String::new()],
+            1 => vec![id.to_owned()],
+            _ => id.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect(),
+        };
+        if parts.len() != key.len() {
+            return None;
+        }
+        let mut conditions = Vec::new();
+        for (part, number) in key.iter().zip(1..) {
+            let value = column("x", &part.name);
+            conditions.push(format!("{} = ?{number}", as_in_event(&value)));
+            // This condition lets SQLite use the index. An id does not show the storage class of its key.
+            if ["BINARY", "NOCASE"].iter().any(|built_in| part.collation.eq_ignore_ascii_case(built_in)) {
+                conditions.push(format!("{value} IN (?{number}, CAST(?{number} AS NUMERIC), unhex(?{number}))"));
+            }
+        }
+        Some(Self { clause: format!("WHERE {}", conditions.join(" AND ")), parts })
+    }
+}
+
+/// Returns the SQL for the text that a value has in ids and events.
+fn as_in_event(value: &str) -> String {
+    format!("CASE typeof({value}) WHEN 'blob' THEN lower(hex({value})) ELSE {value} || '' END")
+}
