@@ -2,6 +2,9 @@
 
 mod captures;
 mod deleted_rows;
+mod related;
+mod returned;
+mod shop;
 mod streams;
 
 use std::path::Path;
