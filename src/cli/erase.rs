@@ -160,9 +160,9 @@ impl Erasure {
             (false, false) => format!("{aggregates}: erased the data in {counts}"),
         });
         if !self.reassigned.is_empty() {
-            let verb = if self.dry_run { "would be" } else { "is" };
+            let sent = if self.dry_run { "would be sent" } else { "is sent" };
             let rows = abridged(&self.reassigned);
-            out.line(format!("{rows}: no longer related, so the current state {verb} sent as a snapshot"));
+            out.line(format!("{rows}: no longer related, so the current state {sent} as a snapshot"));
         }
     }
 }

@@ -138,7 +138,7 @@ impl LoggedRows {
     }
 }
 
-/// Returns true unless the gate would let the daemon itself write to the application's file.
+/// Returns true unless the daemon itself could safely write to the application's file.
 fn may_lack_locks(own: &Connection, path: &Path) -> Result<bool> {
     if application::is_missing_or_empty(path) {
         return Ok(false);

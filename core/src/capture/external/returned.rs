@@ -16,7 +16,7 @@ use crate::event::AggregateKey;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use tombstone::{Fate, Tombstone};
+use tombstone::{RowStatus, Tombstone};
 
 /// Followed by an aggregate, the key in `outboxd_meta` that is present until it is erased again.
 const KEY: &str = "erased row returned ";
@@ -53,7 +53,7 @@ fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     let may_be_renumbered = store::record(tx, capture)?.spec.rowid_key().is_some();
     // A read-only capture logs no insert, and a complete tombstone recognizes the erased row by its values.
     let is_new_row = tombstone.is_complete && Source::read(tx)?.is_some_and(|source| source.is_read_only());
-    let is_reassigned = matches!(tombstone.fate, Fate::Reassigned { .. });
+    let is_reassigned = matches!(tombstone.status, RowStatus::Reassigned { .. });
     if may_be_renumbered || is_new_row || is_reassigned {
         return Ok(());
     }

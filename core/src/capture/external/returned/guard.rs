@@ -2,7 +2,7 @@
 
 use rusqlite::Transaction;
 
-use super::tombstone::{Fate, Tombstone};
+use super::tombstone::{RowStatus, Tombstone};
 use super::{is_reported, report, report_by_id};
 use crate::capture::external::changes::Operation;
 use crate::capture::external::compare::Chunk;
@@ -52,7 +52,7 @@ impl<'a> ErasureGuard<'a> {
     ) -> Result<Treatment> {
         let Some((aggregate, tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
         let is_doubted = stored == Some(DOUBTED);
-        if is_doubted && tombstone.fate == (Fate::Reassigned { hash: row.hash }) {
+        if is_doubted && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
             return Ok(Treatment::Snapshot);
         }
         if !tombstone.matches(&chunk.layout, row) {
@@ -67,7 +67,7 @@ impl<'a> ErasureGuard<'a> {
         }
         report(self.tx, &aggregate)?;
         let has_changed = !is_doubted && stored != Some(row.hash);
-        let may_be_ordinary_update = has_changed && chunk.is_read_only && tombstone.fate != Fate::Deleted;
+        let may_be_ordinary_update = has_changed && chunk.is_read_only && tombstone.status != RowStatus::Deleted;
         Ok(if may_be_ordinary_update { Treatment::Ordinary } else { Treatment::Withhold })
     }
 

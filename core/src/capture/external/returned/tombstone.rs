@@ -20,10 +20,10 @@ use crate::sqlite::statements::CachedStatements;
 /// Followed by an aggregate, the key of its tombstone.
 const KEY: &str = "tombstone ";
 
-/// The state of a row at its erasure.
+/// Whether a row existed at its erasure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Fate {
+pub(super) enum RowStatus {
     #[default]
     Deleted,
     /// The table still had the row, for example with anonymized values.
@@ -34,7 +34,7 @@ pub(super) enum Fate {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Tombstone {
-    pub(super) fate: Fate,
+    pub(super) status: RowStatus,
     pub(super) erased_at: Millis,
     /// The aggregate's last version at that time.
     version: i64,
@@ -65,7 +65,7 @@ impl Tombstone {
 
     /// Returns whether the row is in one of the erased states.
     pub(super) fn matches(&self, layout: &Layout, row: &Row) -> bool {
-        if matches!(self.fate, Fate::Living { hash } | Fate::Reassigned { hash } if hash == row.hash) {
+        if matches!(self.status, RowStatus::Living { hash } | RowStatus::Reassigned { hash } if hash == row.hash) {
             return false;
         }
         // An event has the values of virtual columns, which a stored hash omits.
@@ -78,7 +78,7 @@ impl Tombstone {
         const LATER: &str =
             "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version > ?3";
         let has_later_event = conn.exists(LATER, (&*aggregate.kind, &*aggregate.id, self.version)).step(READ)?;
-        Ok(self.fate == Fate::Deleted && !has_later_event)
+        Ok(self.status == RowStatus::Deleted && !has_later_event)
     }
 }
 
@@ -101,12 +101,12 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
     }
     let history = History::read(tx, aggregate, version)?;
     let mut tombstone = match Tombstone::read(tx, aggregate)? {
-        None | Some(Tombstone { fate: Fate::Reassigned { .. }, .. }) => {
+        None | Some(Tombstone { status: RowStatus::Reassigned { .. }, .. }) => {
             Tombstone { is_complete: history.is_complete, ..Tombstone::default() }
         }
         Some(earlier) => earlier,
     };
-    tombstone.fate = stored_hash(tx, aggregate)?.map_or(Fate::Deleted, |hash| Fate::Living { hash });
+    tombstone.status = stored_hash(tx, aggregate)?.map_or(RowStatus::Deleted, |hash| RowStatus::Living { hash });
     tombstone.erased_at = tx.fetch_one(NOW, [], |row| row.get(0)).step(READ)?;
     tombstone.version = version;
     tombstone.checksums.extend(history.hashes.into_iter().map(checksum));
@@ -117,7 +117,7 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
 pub(crate) fn record_reassignment(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
     let hash = stored_hash(tx, aggregate)?.unwrap_or(restored::DOUBTED);
     let mut tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
-    tombstone.fate = Fate::Reassigned { hash };
+    tombstone.status = RowStatus::Reassigned { hash };
     tombstone.checksums = History::read(tx, aggregate, version)?.hashes.into_iter().map(checksum).collect();
     tombstone.write(tx, aggregate)?;
     restored::doubt_published(tx, aggregate)
@@ -140,12 +140,12 @@ pub(crate) fn carry_over(
         (_, Ok(Some(_)) | Err(_)) => return Ok(()),
     };
     let backup_hash = stored_hash(backup, aggregate)?;
-    if !matches!(tombstone.fate, Fate::Reassigned { .. }) {
+    if !matches!(tombstone.status, RowStatus::Reassigned { .. }) {
         let hashes = History::read(backup, aggregate, version)?.hashes.into_iter().chain(backup_hash);
         tombstone.checksums.extend(hashes.map(checksum));
     }
     tombstone.write(backup, aggregate)?;
-    if backup_hash.is_some_and(|hash| tombstone.fate != Fate::Living { hash }) {
+    if backup_hash.is_some_and(|hash| tombstone.status != RowStatus::Living { hash }) {
         restored::doubt_published(backup, aggregate)?;
     }
     Ok(())
