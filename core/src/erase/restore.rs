@@ -19,6 +19,9 @@ use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
 use crate::text::count;
 
+pub(crate) const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
+    since the backup was made; repeat those erasures before you start the daemon";
+
 /// The most aggregates that the note names.
 const NAMED: usize = 10;
 
@@ -43,7 +46,7 @@ impl Knowledge {
 pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Option<String>> {
     // The replaced database may be damaged.
     let Ok(Knowledge { mut erasures, destinations, templates }) = Knowledge::read(replaced) else {
-        return Ok(None);
+        return Ok(Some(NO_HISTORY.into()));
     };
     for destination in destinations.into_iter().rev() {
         destinations::record(tx, destination)?;

@@ -36,9 +36,6 @@ use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal;
 use later_events::LaterEvents;
 
-const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
-    since the backup was made; repeat those erasures before you start the daemon";
-
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.
 #[derive(Debug)]
@@ -99,7 +96,7 @@ impl PreparedRestore {
         // Each step advances version counters, which hides from the later ones what it has accounted for.
         let erasures = match of_same_source {
             Some(replaced) => direct::write(&candidate.file, |tx| erase::restore::prepare(tx, replaced))?,
-            None => Some(NO_HISTORY.into()),
+            None => Some(erase::restore::NO_HISTORY.into()),
         };
         let later_events = LaterEvents::carry_over(&candidate.file, replaced.as_ref())?;
         candidate.notes.extend(later_events.describe());

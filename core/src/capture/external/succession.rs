@@ -11,7 +11,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
 
 /// The starts of the keys in `outboxd_meta` that belong with the row hashes.
-const STATE_KEYS: [&str; 3] = ["capture ", "declared", "erased row "];
+const STATE_KEYS: [&str; 3] = ["capture ", "declared", "erased row returned "];
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

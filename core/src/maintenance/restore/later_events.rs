@@ -35,6 +35,10 @@ impl LaterEvents {
     pub(super) fn carry_over(file: &Path, replaced: Option<&Connection>) -> Result<Self> {
         let backup = direct::open(file)?;
         if capture::application_path(&backup)?.is_none() {
+            // The backup may be from before the first capture.
+            if let Some(Ok(Some(_))) = replaced.map(capture::application_path) {
+                return Ok(Self::Appended(0));
+            }
             let end = generation::highest_seq(&backup)?;
             let undelivered = replaced.and_then(|replaced| salvage::count_unfinished(replaced, end).ok());
             return Ok(Self::Undone(undelivered.unwrap_or(0)));
