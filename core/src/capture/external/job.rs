@@ -51,7 +51,7 @@ pub(crate) enum Work {
     /// Records that the application's file does not exist yet, so that all its tables will be new.
     ExpectFile,
     /// Turns changes and a chunk of a comparison into events. The time is that of the chunk.
-    Batch(Changes, Option<Chunk>, Millis),
+    Batch(Box<Changes>, Option<Chunk>, Millis),
     /// Writes the events of what a round of a read-only capture has found at this time.
     Differences(Chunk, Millis),
     /// Records that such a round has compared these captures, each with the number of its rows without a key.

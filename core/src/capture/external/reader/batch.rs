@@ -70,7 +70,7 @@ impl Batch {
         if context.settings.barrier && depends_on_snapshot {
             file.reader.sync()?;
         }
-        match (outbox.commit(Work::Batch(changes, chunk, context.clock)), compared) {
+        match (outbox.commit(Work::Batch(Box::new(changes), chunk, context.clock)), compared) {
             (Err(error @ StoreError::Constraint(_)), Some(capture)) => set_aside(outbox, capture, error),
             (committed, _) => committed,
         }
