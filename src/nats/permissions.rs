@@ -9,6 +9,18 @@ pub(super) fn is_auth_failure(kind: ConnectErrorKind) -> bool {
     matches!(kind, ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation)
 }
 
+/// Followed by the name of a stream, the subject on which the server announces its creation.
+pub(super) const STREAM_CREATED: &str = "$JS.EVENT.ADVISORY.STREAM.CREATED.";
+
+/// Returns whether a server error denies the subscription to [`STREAM_CREATED`], which is optional.
+pub(super) fn is_advisory_denied(error: &str) -> bool {
+    denied_subscription(error).is_some_and(|subject| subject.starts_with(STREAM_CREATED))
+}
+
+fn denied_subscription(error: &str) -> Option<String> {
+    quoted_after(error, "Permissions Violation for Subscription to ")
+}
+
 /// A permissions violation. The server reports it separately and never responds to the offending request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum PermissionError {
@@ -25,12 +37,15 @@ pub(super) enum PermissionError {
 const NUID_LEN: usize = 22;
 
 impl PermissionError {
-    /// Parses a server error. Returns `None` if it is not a permissions violation.
+    /// Parses a server error. Returns `None` unless it denies something that outboxd needs.
     pub(super) fn parse(error: &str) -> Option<Self> {
         if let Some(subject) = quoted_after(error, "Permissions Violation for Publish to ") {
             return Some(Self::Publish(subject));
         }
-        let inbox = quoted_after(error, "Permissions Violation for Subscription to ");
+        if is_advisory_denied(error) {
+            return None;
+        }
+        let inbox = denied_subscription(error);
         let reply = || quoted_after(error, "Permissions Violation for Publish with Reply of ");
         // The token differs for each connection, so report the wildcard that the user needs.
         let is_shared = |token: &&str| {

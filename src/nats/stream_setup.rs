@@ -92,14 +92,21 @@ impl StreamView {
 
 /// Checks the stream, creating it first if it is missing and `stream.manage` is `create`.
 ///
+/// A session that `is_publishing` must stop first, or its next events would enter the new stream before the lost ones.
+///
 /// The error is a message for the operator. The session stays unusable until a later check succeeds.
-pub(super) async fn check_stream(api: &Api, settings: &PublishSettings) -> Result<StreamView, String> {
+pub(super) async fn check_stream(
+    api: &Api,
+    settings: &PublishSettings,
+    is_publishing: bool,
+) -> Result<StreamView, String> {
     let name = &settings.stream.name;
     let server = api.client.server_info();
     if let Some(info) = api.find_stream().await.map_err(|fault| describe_error(&fault, settings))? {
         return Ok(evaluate(&info, settings, &server, false));
     }
     match settings.stream.manage {
+        Manage::Create if is_publishing => return Err(format!("stream {name} does not exist; creating it again")),
         Manage::Create => {}
         Manage::Check | Manage::Off => {
             return Err(format!("stream {name} does not exist: create it, or set stream.manage = \"create\""));

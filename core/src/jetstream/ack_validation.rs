@@ -91,13 +91,16 @@ impl AckValidator {
         self.domain.as_deref().is_some_and(|ours| ours != domain)
     }
 
+    /// Returns whether `seq` is too low for the next new message.
+    pub fn is_behind(&self, seq: u64) -> bool {
+        seq <= self.initial_seq.max(self.highest_acked_seq)
+    }
+
     /// Returns whether a new message could have been stored at `seq`. `sent` is the total number of messages sent.
     pub(crate) fn is_plausible(&self, seq: u64, sent: u64, now: Instant) -> bool {
         let ours = sent.saturating_sub(self.completed_when_observed);
         let theirs = self.foreign_rate * BURST_FACTOR * now.duration_since(self.observed_at).as_secs_f64() * 1_000.0;
-        seq > self.initial_seq
-            && seq > self.highest_acked_seq
-            && seq <= self.observed_seq.saturating_add(ours).saturating_add(theirs as u64)
+        !self.is_behind(seq) && seq <= self.observed_seq.saturating_add(ours).saturating_add(theirs as u64)
     }
 
     /// Returns whether an unconfirmed ack is valid, given that the stream ends at `last_seq`.
@@ -110,6 +113,11 @@ impl AckValidator {
     /// Returns the highest sequence known to exist.
     pub fn highest_known_seq(&self) -> u64 {
         self.observed_seq.max(self.highest_acked_seq)
+    }
+
+    /// Returns whether another stream has replaced the one that was observed before.
+    pub fn is_recreated(&self, created: &str) -> bool {
+        !self.stream_created.is_empty() && self.stream_created != created
     }
 
     /// Returns whether the stream has lost its newest messages.

@@ -453,7 +453,9 @@ impl Simulator {
             self.mark_unusable(daemon, "JetStream does not respond");
             return self.resolve_no_responders(daemon, probe.number);
         };
-        if current.validator.is_truncated(&state.created, state.last_seq, probe.known_seq) {
+        if current.validator.is_recreated(&state.created)
+            || current.validator.is_truncated(&state.created, state.last_seq, probe.known_seq)
+        {
             // Reconnecting resets everything that depends on the stream's sequence numbers.
             return self.disconnect(daemon);
         }

@@ -74,6 +74,10 @@ impl PublishSession {
     fn on_stored(&mut self, id: u64, seq: u64, duplicate: DuplicateStatus, now: Instant) {
         let Some(count) = self.pipeline.in_flight_mut(id).map(|request| request.count) else { return };
         if duplicate == DuplicateStatus::New {
+            // The sequences may have started again.
+            if self.validator.is_behind(seq) {
+                self.checks.request();
+            }
             self.validator.stored(count, seq);
         }
         if self.health.on_stored(now) {

@@ -7,6 +7,7 @@
 //!
 //! - Nothing is published before `STREAM.INFO` has been read on this connection.
 //! - An ack is accepted only if its stream, domain and sequence are plausible.
+//! - A session ends when its stream is replaced or truncated, so a generation stands for one history of the stream.
 //! - However a session ends, it completes every open request.
 
 use std::future::poll_fn;
@@ -29,7 +30,7 @@ use crate::nats::PublishSettings;
 use crate::nats::api::{Api, RequestError};
 use crate::nats::connect::ClientEvents;
 use crate::nats::connect::probe::{self, CurrentLimits};
-use crate::nats::permissions::PermissionError;
+use crate::nats::permissions::{self, PermissionError, STREAM_CREATED};
 use crate::nats::publish::acks::UnconfirmedAck;
 use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
 use crate::nats::publish::session_state::{CheckSchedule, PublishHealth, SessionState};
@@ -102,6 +103,8 @@ pub(super) struct PublishSession {
     /// Another domain in which a stream of this name stores our events too.
     pub(super) copy_domain: Option<String>,
     checking_limits: bool,
+    /// Set if the stream may have been replaced. Nothing is sent until the check with this number has ended.
+    awaited_check: Option<u64>,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
@@ -139,12 +142,13 @@ impl PublishSession {
     ) -> SessionEnd {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
+        let announced = client.subscribe(format!("{STREAM_CREATED}{}", settings.stream.name)).await;
         let denials = inputs.events.permission_errors.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
         let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
-        let end = match subscribed {
-            Ok(mut acks) => session.event_loop(&mut inputs, &mut acks).await,
-            Err(error) => SessionEnd::Lost { reason: error.to_string() },
+        let end = match (subscribed, announced) {
+            (Ok(mut acks), Ok(mut creations)) => session.event_loop(&mut inputs, &mut acks, &mut creations).await,
+            (Err(error), _) | (_, Err(error)) => SessionEnd::Lost { reason: error.to_string() },
         };
         if let SessionEnd::Lost { reason } = &end {
             session.pipeline.record_connection_loss(SizeLimit::from_server_error(reason));
@@ -178,6 +182,7 @@ impl PublishSession {
             read_context,
             copy_domain: None,
             checking_limits: false,
+            awaited_check: None,
             max_message: 0,
             no_responders: HashMap::default(),
             unconfirmed_acks: Vec::new(),
@@ -190,7 +195,12 @@ impl PublishSession {
         }
     }
 
-    async fn event_loop(&mut self, inputs: &mut SessionInputs, acks: &mut Subscriber) -> SessionEnd {
+    async fn event_loop(
+        &mut self,
+        inputs: &mut SessionInputs,
+        acks: &mut Subscriber,
+        creations: &mut Subscriber,
+    ) -> SessionEnd {
         let timer = sleep(Duration::ZERO);
         tokio::pin!(timer);
         loop {
@@ -198,6 +208,7 @@ impl PublishSession {
             tokio::select! {
                 biased;
                 Some(event) = events.receiver.recv() => self.on_event(event),
+                Some(_) = creations.next() => self.on_stream_created(),
                 Some(result) = self.tasks.next() => self.on_task_result(result),
                 ack = acks.next() => match ack {
                     Some(ack) => self.on_ack(&ack, Instant::now()),
@@ -253,8 +264,12 @@ impl PublishSession {
             self.reporter.confirm_recovery();
         }
         // Bypass Tokio's cooperative budget, so that `Pending` really means that the client's queue is full.
-        self.send_progress =
-            unconstrained(poll_fn(|cx| Poll::Ready(self.pipeline.send_queued(&mut self.client, cx, now)))).await;
+        self.send_progress = match self.awaited_check {
+            Some(_) => SendProgress::Idle,
+            None => {
+                unconstrained(poll_fn(|cx| Poll::Ready(self.pipeline.send_queued(&mut self.client, cx, now)))).await
+            }
+        };
         self.check_stream_if_due(now);
         self.recheck_limits(now);
         self.pipeline.flush();
@@ -310,8 +325,17 @@ impl PublishSession {
         }
     }
 
+    /// Another client can replace the stream between two publishes, and the next event would overtake the lost ones.
+    fn on_stream_created(&mut self) {
+        if self.state == SessionState::Up {
+            self.awaited_check.get_or_insert(self.checks.last() + 1);
+            self.checks.request();
+        }
+    }
+
     fn on_event(&mut self, event: Event) {
         match event {
+            Event::ServerError(ServerError::Other(text)) if permissions::is_advisory_denied(&text) => {}
             Event::ServerError(ServerError::Other(text)) => match PermissionError::parse(&text) {
                 Some(PermissionError::Publish(subject)) => self.pipeline.complete_forbidden(&subject),
                 Some(denied @ PermissionError::Inbox(_)) => self.set_unusable(denied.to_string()),
@@ -382,15 +406,17 @@ impl PublishSession {
         let number = self.checks.begin(self.state, now);
         let completed = self.pipeline.settled();
         let known_seq = self.validator.highest_known_seq();
+        let is_publishing = self.state == SessionState::Up;
         let api = self.api.clone();
         let settings = self.settings.clone();
         self.tasks.push(Box::pin(async move {
-            let result = stream_setup::check_stream(&api, &settings).await;
+            let result = stream_setup::check_stream(&api, &settings, is_publishing).await;
             TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
         }));
     }
 
     fn on_stream_check(&mut self, StreamCheck { number, completed, known_seq, result }: StreamCheck) {
+        self.awaited_check.take_if(|awaited| *awaited <= number);
         if !self.checks.end(number, result.is_ok()) {
             return;
         }
@@ -403,6 +429,10 @@ impl PublishSession {
                     "stream {} has lost its last messages; reconnecting",
                     view.capabilities.stream
                 ));
+            }
+            Ok(view) if self.validator.is_recreated(&view.capabilities.created) => {
+                self.start_draining(&format!("stream {} was created again; reconnecting", view.capabilities.stream));
+                self.on_stream_view(view, number, completed);
             }
             Ok(view) => self.on_stream_view(view, number, completed),
             // Acks are still arriving, so the API may just be slow.
