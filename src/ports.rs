@@ -75,6 +75,11 @@ pub trait PublishSender: Send + 'static {
     /// may still be queued behind other requests. If the connection is down or is not the given `generation`, it
     /// completes immediately as `NotSent`.
     fn send(&mut self, generation: u64, requests: Vec<PublishRequest>);
+
+    /// Returns whether a newer connection has replaced the one of this `generation`.
+    fn is_replaced(&self, _generation: u64) -> bool {
+        false
+    }
 }
 
 /// Removes the messages of aggregates from streams. An error is a message for the operator.

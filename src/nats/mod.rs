@@ -29,6 +29,8 @@ pub mod read;
 mod reconnect;
 pub(crate) mod stream_setup;
 
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,6 +79,8 @@ pub struct ReconfigureError(pub String);
 pub struct JetStream {
     shared: Arc<BrokerState>,
     worker: Mutex<PublishWorker>,
+    /// For each database, the generation of the last connection on which the stream had lost none of its events.
+    checked: Mutex<HashMap<PathBuf, u64>>,
 }
 
 impl JetStream {
@@ -84,7 +88,7 @@ impl JetStream {
     pub fn start(settings: PublishSettings, clock: Arc<dyn Clock>) -> std::io::Result<Self> {
         let shared = BrokerState::new(clock);
         let thread = PublishWorker::start(&shared, Arc::new(settings), None)?;
-        Ok(Self { shared, worker: Mutex::new(thread) })
+        Ok(Self { shared, worker: Mutex::new(thread), checked: Mutex::default() })
     }
 
     /// Switches to new settings once they have connected and passed the stream check. The old connection finishes its
@@ -135,6 +139,15 @@ impl JetStream {
     pub(crate) fn throttle_backlogs(&self) {
         // Without a session, nothing is in flight.
         let _ = self.shared.send(SessionCommand::ThrottleBacklogs);
+    }
+
+    /// Returns whether a database was checked for lost events on this connection. A tenant's file is opened many times.
+    pub(crate) fn is_checked(&self, database: &Path, generation: u64) -> bool {
+        self.checked.lock().get(database) == Some(&generation)
+    }
+
+    pub(crate) fn set_checked(&self, database: &Path, generation: u64) {
+        self.checked.lock().insert(database.to_owned(), generation);
     }
 
     /// Returns the current connection settings.
@@ -197,5 +210,10 @@ impl PublishSender for SessionSender {
             let submission = Submission { sink: self.sink.clone(), requests: requests.into_iter() };
             let _ = self.shared.send(SessionCommand::Publish { generation, submission });
         }
+    }
+
+    fn is_replaced(&self, generation: u64) -> bool {
+        let state = self.shared.connection_state.borrow();
+        state.capabilities().is_some() && !state.is_up_in(generation)
     }
 }

@@ -169,9 +169,21 @@ impl Actor for Publisher {
 }
 
 impl PublisherState {
+    /// Returns the state of the connection. A replaced connection can still be reported as up while its successor is
+    /// checked for lost events. It counts as down, so that no event is ready to be sent ahead of the lost ones.
+    fn connection_state(&self) -> ConnectionState {
+        let reported = self.connection.borrow().clone();
+        match reported {
+            ConnectionState::Up { generation, .. } if self.sender.is_replaced(generation) => {
+                ConnectionState::connecting(self.args.shared.context.clock.now())
+            }
+            _ => reported,
+        }
+    }
+
     fn step(&mut self, input: PublisherInput) {
+        let connection = self.connection_state();
         let args = &mut self.args;
-        let connection = self.connection.borrow().clone();
         let env = PublisherEnv {
             now: args.shared.context.clock.now(),
             monotonic: self.started_at.elapsed().as_millis().try_into().unwrap_or(Millis::MAX / 4),

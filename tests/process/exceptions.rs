@@ -80,6 +80,9 @@ fn status_reports_a_deleted_stream_until_it_is_repaired() {
     await_published(&node, 5, s(60));
     assert_no_problems(&node.status().expect("status"));
 
+    // The daemon repairs the loss itself, unless the database is from a release that has never checked the stream.
+    let conn = application::open(&node.database()).expect("open database");
+    conn.execute_batch("DELETE FROM outboxd_meta WHERE key = 'checked_stream'").expect("forget the check");
     world.client().delete_stream("EVENTS").expect("delete stream");
     application.commit(&events.take(9)).expect("commit");
     await_published(&node, 14, s(60));

@@ -53,6 +53,7 @@ mod restore;
 mod service_manager;
 mod shared_database;
 mod storage;
+mod stream_loss;
 mod tenants;
 mod upgrade_rollback;
 mod verify;

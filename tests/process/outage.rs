@@ -237,8 +237,8 @@ fn deleted_stream_and_disabled_jetstream_are_outages() {
     assert_no_failed_attempts(&node);
     assert_eq!(
         world.client().count("EVENTS").expect("counted"),
-        100,
-        "the first ten were deleted with the first stream"
+        110,
+        "the first ten were deleted with the first stream, and published again"
     );
 }
 

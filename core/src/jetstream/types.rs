@@ -84,6 +84,11 @@ impl ConnectionState {
         matches!(self, ConnectionState::Down { reason, .. } if reason.is_empty())
     }
 
+    /// Returns whether the connection of this generation is up.
+    pub fn is_up_in(&self, generation: u64) -> bool {
+        matches!(self, ConnectionState::Up { generation: current, .. } if *current == generation)
+    }
+
     /// Returns the stream's capabilities if the connection is up.
     pub fn capabilities(&self) -> Option<&Arc<StreamCapabilities>> {
         if let ConnectionState::Up { capabilities, .. } = self { Some(capabilities) } else { None }

@@ -197,6 +197,11 @@ pub(crate) fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> 
         .step("read the leases")
 }
 
+/// Returns whether the publishers of an epoch hold any lease.
+pub fn any_of_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_leases WHERE epoch = ?1", [epoch]).step("read the leases")
+}
+
 /// Leases the rows of the request that are still pending.
 pub fn lease(tx: &Transaction<'_>, request: &LeaseRequest) -> Result<Fenced<LeaseGrant>> {
     const LEASE: &str = "INSERT INTO outboxd_leases

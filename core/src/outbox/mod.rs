@@ -7,7 +7,8 @@
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
-//! [`private_stream`] tells whether that was the stream of `outboxd dev`.
+//! [`private_stream`] tells whether that was the stream of `outboxd dev`. [`lost_events`] requeues the events that a
+//! stream has lost, and [`stream_gaps`] remembers the aggregate types whose earlier events the stream lacks.
 
 pub mod audit;
 #[cfg(feature = "daemon")]
@@ -15,6 +16,8 @@ pub(crate) mod destinations;
 pub mod generation;
 pub mod insert;
 pub mod lease;
+#[cfg(feature = "daemon")]
+pub mod lost_events;
 #[cfg(feature = "daemon")]
 pub mod operations;
 #[cfg(feature = "daemon")]
@@ -27,6 +30,7 @@ pub(crate) mod repeats;
 #[cfg(feature = "daemon")]
 pub mod replay;
 pub mod rows;
+pub mod stream_gaps;
 #[cfg(feature = "daemon")]
 pub mod stream_history;
 #[cfg(feature = "daemon")]

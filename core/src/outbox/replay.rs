@@ -197,7 +197,7 @@ pub struct ReplaySettings {
 }
 
 /// Resets a published row to pending. `?2` is the stream sequence that it must still have, or NULL for any.
-const RESET_TO_PENDING: &str = concat!(
+pub(super) const RESET_TO_PENDING: &str = concat!(
     "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
     published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
     WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2) AND NOT ",
@@ -318,7 +318,7 @@ fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
 }
 
 /// The lower bound for a row that is looked up from the stream's first message.
-const SEARCH_WHOLE_STREAM: i64 = 0;
+pub(super) const SEARCH_WHOLE_STREAM: i64 = 0;
 
 #[cfg(test)]
 mod tests {

@@ -2,9 +2,7 @@
 
 use rusqlite::Connection;
 
-use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
-use crate::outbox::private_stream;
 use crate::outbox::reconcile::STREAM_KEY;
 use crate::schema::meta_get;
 use crate::schema::webhooks::SUMMARY_MARKER;
@@ -29,39 +27,6 @@ pub fn published_stream(conn: &Connection) -> Result<Option<String>> {
     }
     let rows: i64 = conn.fetch_one("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP)?;
     Ok((rows < highest_seq(conn)?).then_some(stream))
-}
-
-/// The number of rows at each end of the outbox in which [`Ack::highest`] looks.
-const SAMPLED_ROWS: i64 = 256;
-
-/// A row's record that a stream has stored its event. A stream whose last sequence is lower has lost events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Ack {
-    pub seq: Seq,
-    pub stream_seq: u64,
-}
-
-impl Ack {
-    /// Returns the highest ack of `stream` among the oldest and the newest rows, which may all be pending.
-    /// The private stream of `dev` has the same name, but its acks do not count.
-    pub fn highest(conn: &Connection, stream: &str) -> Result<Option<Self>> {
-        const SQL: &str = "SELECT seq, stream_seq FROM (
-            SELECT * FROM (SELECT seq, status, stream, stream_seq, published_at FROM outbox_events ORDER BY seq LIMIT ?2) UNION ALL
-            SELECT * FROM (SELECT seq, status, stream, stream_seq, published_at FROM outbox_events ORDER BY seq DESC LIMIT ?2))
-            WHERE status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer' AND stream_seq > 0
-                AND (?3 IS NULL OR published_at > ?3)
-            ORDER BY stream_seq DESC LIMIT 1";
-        let read =
-            |row: &rusqlite::Row<'_>| Ok(Self { seq: row.get(0)?, stream_seq: row.get::<_, i64>(1)?.unsigned_abs() });
-        conn.fetch_optional(SQL, (stream, SAMPLED_ROWS, private_stream::used_until(conn)?), read).step(STEP)
-    }
-
-    /// Returns when the ack was recorded, or `None` if its row has been published again or deleted.
-    pub fn recorded_at(self, conn: &Connection) -> Result<Option<String>> {
-        const SQL: &str = "SELECT CAST(coalesce(published_at, '') AS TEXT) FROM outbox_events
-            WHERE seq = ?1 AND status = 'published' AND stream_seq = ?2";
-        conn.fetch_optional(SQL, (self.seq, self.stream_seq.cast_signed()), |row| row.get(0)).step(STEP)
-    }
 }
 
 #[cfg(test)]

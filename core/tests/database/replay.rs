@@ -6,6 +6,7 @@ use bytes::Bytes;
 use outboxd_core::event::{Seq, time};
 use outboxd_core::maintenance;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
+use outboxd_core::outbox::lost_events::{self, LostAck};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
 use outboxd_core::reports::browse;
@@ -221,4 +222,24 @@ fn verifiable_rows_are_read_with_payloads_in_bounded_pages() {
     assert_eq!(read(None, PageRequest { bytes: 1, ..PAGE }).len(), 1, "one row is always read");
     assert_eq!(read(Some(NOW - 250_000), PAGE).len(), 2);
     assert_eq!(replay::count_published(&db.conn).unwrap(), (3, 1));
+}
+
+#[test]
+fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
+    let mut db = TestDb::new();
+    let epoch = db.write(|tx| lease::take_over(tx, false)).unwrap();
+    let remaining = |db: &TestDb| {
+        let acks = lost_events::sample(&db.conn, "EVENTS").unwrap();
+        Vec::from_iter(acks.into_iter().map(|ack| LostAck { ack, may_have_moved: false }))
+    };
+    let lost = remaining(&db);
+    assert_eq!(db.write(|tx| lost_events::requeue(tx, epoch + 1, &lost)).unwrap(), Fenced::Lost);
+    db.write(|tx| lost_events::requeue(tx, epoch, &lost[1..])).unwrap();
+    assert_eq!(remaining(&db).len(), 4, "no event may follow the newest, which stays published");
+
+    db.write(|tx| lost_events::requeue(tx, epoch, &lost[..2])).unwrap();
+    let rest = remaining(&db);
+    assert_eq!(Vec::from_iter(rest.iter().map(|lost| lost.ack.seq)), [2, 1]);
+    db.write(|tx| lost_events::requeue(tx, epoch, &rest)).unwrap();
+    assert!(remaining(&db).is_empty());
 }

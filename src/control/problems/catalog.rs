@@ -561,7 +561,7 @@ impl Problem<'_> {
                     )
             }
             Self::StreamLostEvents { why } => {
-                let fix = format!("run `{}` to publish them again", suggest!(Verify, "--repair"));
+                let fix = format!("run `{}` to publish them again, after any newer events of their aggregates", suggest!(Verify, "--repair"));
                 let lost = format!("the stream has lost events: {why}");
                 Description::new("The stream has lost events", format!("The {why}; {fix}."))
                     .in_list(format!("{lost}; {fix}"))

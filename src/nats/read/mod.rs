@@ -18,6 +18,7 @@ mod direct;
 mod history;
 mod id_index;
 pub(crate) mod lookup;
+pub(crate) mod lost_acks;
 mod page;
 pub(crate) mod reverse_scan;
 mod route;
@@ -79,6 +80,7 @@ pub(super) struct ReadContext {
     /// The settings for opening a second connection.
     pub(super) nats: Nats,
     pub(super) lookups: LookupState,
+    recent_ids: lost_acks::RecentIds,
     pool: SharedConnection,
     history: Mutex<ReadHistory>,
     info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
@@ -87,7 +89,7 @@ pub(super) struct ReadContext {
 impl ReadContext {
     pub(super) fn new(api: Api, nats: Nats) -> Arc<Self> {
         let (lookups, pool, history, info) = Default::default();
-        Arc::new(Self { api, nats, lookups, pool, history, info })
+        Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, info })
     }
 }
 

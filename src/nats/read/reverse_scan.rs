@@ -96,11 +96,6 @@ impl ReverseScan {
         Some(Self::new(reader, self.filters.clone()))
     }
 
-    /// Returns the last sequence of the stream.
-    pub(crate) fn last_seq(&self) -> u64 {
-        self.reader.info.state.last_seq
-    }
-
     /// Returns the name of the stream.
     pub(crate) fn stream(&self) -> &str {
         &self.reader.context.api.stream
@@ -172,6 +167,7 @@ impl ReverseScan {
         for (index, filter) in self.filters.iter().enumerate() {
             let found = self.reader.context.api.get_message(json!({ "last_by_subj": filter })).await?;
             let Some(message) = found else { continue };
+            self.reader.context.recent_ids.record(&message);
             let event = StoredEvent::from_message(&message, source);
             if event.is_none() && index > 0 {
                 shared.push(filter.clone());
