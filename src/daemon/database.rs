@@ -16,7 +16,7 @@ use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
-use crate::daemon::{StartError, exclusions, fail, store_failure};
+use crate::daemon::{StartError, exclusions, fail, store_failure, stream_backfill};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext};
@@ -113,6 +113,10 @@ impl Database {
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
+            // A tenant's file can be closed at any time, so its resync is left to the operator.
+            if has_relay && config.capture.backfill && config.tenant.is_none() {
+                tasks.spawn(stream_backfill::run(context.clone(), leadership.clone(), gate.connection_state()));
+            }
             tasks.spawn(gate.run(context.clone(), source.clone(), has_relay));
         }
         let mut monitors = Monitors::new(context.clone(), &config.capture);

@@ -35,6 +35,7 @@ mod schema_repair;
 mod settings;
 mod shutdown;
 mod start;
+mod stream_backfill;
 mod stream_loss;
 pub mod supervisor;
 mod tenants;

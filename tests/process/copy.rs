@@ -1,6 +1,7 @@
 //! Table copies: `outboxd copy`, `run --copy`, and convergence through crashes.
 
 mod compare;
+mod gaps;
 mod kills;
 mod repair;
 mod resync;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
 use crate::outbox::reconcile::RESYNC_DUE_KEY;
+use crate::outbox::stream_gaps;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
@@ -52,6 +53,7 @@ impl Scan {
     pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         const SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
         tx.execute_cached(SETTLED, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
+        stream_gaps::clear(tx, aggregate_type)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
     }
 }

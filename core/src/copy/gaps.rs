@@ -3,7 +3,8 @@
 use rusqlite::Connection;
 
 use super::TableCopy;
-use super::handler::Divergence;
+use super::handler::{Divergence, has_source};
+use crate::outbox::{origin, stream_gaps};
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
@@ -17,15 +18,40 @@ pub(super) fn find(
     outbox: &Connection,
     receiver: Option<&Connection>,
 ) -> Result<Option<Divergence>> {
-    let existing = receiver.map(|receiver| TableDefinition::read(receiver, &table.target)).transpose()?;
-    match existing.flatten().zip(receiver) {
-        None => {
-            let rows = table.source.count_if_some_have_no_event(source, outbox)?;
-            Ok(rows.map(|rows| Divergence::OlderRows { rows, has_backfill: false }))
-        }
-        Some(_) if table.sends_new_values => Ok(None),
-        Some((existing, receiver)) => new_column_with_other_values(table, &existing, source, receiver),
+    let aggregate_type = &table.source.aggregate_type;
+    let until = stream_gaps::recorded_end(outbox, aggregate_type)?;
+    if until.is_some() || stream_gaps::has_unrecorded_gap(outbox, aggregate_type)? {
+        return Ok(Some(Divergence::StreamGap { until }));
     }
+    let existing = receiver.map(|receiver| TableDefinition::read(receiver, &table.target)).transpose()?;
+    let Some((existing, receiver)) = existing.flatten().zip(receiver) else { return older_rows(table, source, outbox) };
+    if is_new_source(table, outbox, receiver)?
+        && let Some(gap) = older_rows(table, source, outbox)?
+    {
+        return Ok(Some(gap));
+    }
+    if table.sends_new_values {
+        return Ok(None);
+    }
+    new_column_with_other_values(table, &existing, source, receiver)
+}
+
+fn older_rows(table: &TableCopy, source: &Connection, outbox: &Connection) -> Result<Option<Divergence>> {
+    let rows = table.source.count_if_some_have_no_event(source, outbox)?;
+    Ok(rows.map(|rows| Divergence::OlderRows { rows, has_backfill: false }))
+}
+
+/// Returns whether an existing table has nothing of this source, because it is empty or merges only other sources.
+fn is_new_source(table: &TableCopy, outbox: &Connection, receiver: &Connection) -> Result<bool> {
+    if table.source_column.is_none() {
+        return is_empty(table, receiver);
+    }
+    let source = origin::source(outbox)?;
+    Ok(!has_source(receiver, &source, Some(&table.source.aggregate_type))?)
+}
+
+fn is_empty(table: &TableCopy, receiver: &Connection) -> Result<bool> {
+    Ok(!receiver.exists(&format!("SELECT 1 FROM {}", quote(&table.target)), []).step(STEP)?)
 }
 
 /// The copy's older rows get the default of a new column. More rows of the source may have another value than have
@@ -38,7 +64,7 @@ fn new_column_with_other_values(
 ) -> Result<Option<Divergence>> {
     const WAITING: &str =
         "SELECT count(DISTINCT lane) FROM outboxd_inbox_waiting WHERE instr(lane, char(10) || ?1 || char(10))";
-    if !receiver.exists(&format!("SELECT 1 FROM {}", quote(&table.target)), []).step(STEP)? {
+    if is_empty(table, receiver)? {
         return Ok(None);
     }
     for column in table.source_definition(source)?.columns.iter().filter(|column| column.expression.is_none()) {

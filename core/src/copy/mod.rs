@@ -93,6 +93,11 @@ impl CopyPlan {
         Ok(self.tables.iter().any(|table| matches!(table.gap, Some(Divergence::OlderRows { .. }))))
     }
 
+    /// Returns whether [`CopyPlan::find_gaps`] has found a table whose earlier events the stream lacks.
+    pub fn has_stream_gap(&self) -> bool {
+        self.tables.iter().any(|table| matches!(table.gap, Some(Divergence::StreamGap { .. })))
+    }
+
     /// Pairs the source's captured tables with the tables that the receiver's handlers write.
     ///
     /// # Errors

@@ -20,8 +20,8 @@ use crate::capture::published::PublishedTable;
 use crate::capture::spec::CaptureSpec;
 use crate::capture::{Captures, Image};
 use crate::event::{Millis, Seq};
-use crate::outbox::audit;
 use crate::outbox::reconcile::RESYNC_DUE_KEY;
+use crate::outbox::{audit, stream_gaps};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
@@ -137,6 +137,17 @@ fn follow_reader(tx: &Transaction<'_>, scan: &mut Scan, is_new: bool) -> Result<
 /// Returns the captured tables that can have copies.
 pub fn tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(copyable(conn)?.into_iter().map(|(table, _)| table).collect())
+}
+
+/// Returns the [`tables`] whose earlier events the stream is recorded to lack.
+pub fn tables_with_stream_gap(conn: &Connection) -> Result<Vec<String>> {
+    let mut tables = Vec::new();
+    for (table, spec) in copyable(conn)? {
+        if stream_gaps::recorded_end(conn, &spec.aggregate_type)?.is_some() {
+            tables.push(table);
+        }
+    }
+    Ok(tables)
 }
 
 /// Returns whether one of these events is a change of a table that can have copies.

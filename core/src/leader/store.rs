@@ -15,7 +15,7 @@ use crate::outbox::destinations::{self, Destination};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::rows::{self, ModifiedAggregate};
-use crate::outbox::{private_stream, reconcile, subjects};
+use crate::outbox::{private_stream, reconcile, stream_gaps, subjects};
 use crate::publisher::settings::RelaySettings;
 use crate::schema::{self, meta_number, meta_set};
 use crate::sqlite::error::{Result, Step};
@@ -156,7 +156,12 @@ pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Res
     if !settings.has_stream {
         return Ok(Vec::new());
     }
-    private_stream::record_relay(tx)?;
+    let follows_dev = private_stream::record_relay(tx)?;
+    let follows_other_stream =
+        schema::meta_get(tx, reconcile::STREAM_KEY)?.is_some_and(|name| *name != *settings.stream);
+    if follows_dev || follows_other_stream || webhook::store::is_summarizing(tx)? {
+        stream_gaps::record(tx)?;
+    }
     meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
     destinations::record(tx, Destination { stream: settings.stream.clone(), source: settings.source.clone() })?;
     subjects::record(tx, &settings.template.to_string())

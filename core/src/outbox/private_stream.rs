@@ -25,12 +25,13 @@ pub(crate) fn claim(tx: &Transaction<'_>) -> Result<()> {
     meta_set(tx, KEY, IN_USE)
 }
 
-/// Records that this process is about to publish to a stream.
-pub(crate) fn record_relay(tx: &Transaction<'_>) -> Result<()> {
+/// Records that this process is about to publish to a stream. Returns whether that ends the use of the private one.
+pub(crate) fn record_relay(tx: &Transaction<'_>) -> Result<bool> {
     if IS_CLAIMED.load(Ordering::Relaxed) || meta_get(tx, KEY)?.as_deref() != Some(IN_USE) {
-        return Ok(());
+        return Ok(false);
     }
-    meta_set(tx, KEY, latest_publish(tx)?)
+    meta_set(tx, KEY, latest_publish(tx)?)?;
+    Ok(true)
 }
 
 /// Returns whether the database has used the private stream, and has published to no other since.

@@ -116,6 +116,12 @@ pub(crate) fn exist(conn: &Connection, aggregate_type: &str) -> Result<bool> {
     conn.exists("SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(READ)
 }
 
+/// Returns whether an aggregate has had an event.
+pub(crate) fn has_counter(conn: &Connection, aggregate_type: &str, id: &OwnedValue) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2";
+    conn.exists(SQL, (aggregate_type, id)).step(READ)
+}
+
 /// Deletes the counters of a type, whose versions then begin at 1 again.
 pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(STEP).map(drop)

@@ -24,14 +24,18 @@ struct SourceTables {
     skipped: BTreeSet<String>,
     /// A table that the receiver does not have yet has rows that have had no event.
     needs_backfill: bool,
+    /// The stream lacks earlier events of a table.
+    has_stream_gap: bool,
 }
 
 fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOptions) -> Result<SourceTables, CliError> {
     let mut setup = CopySetup::new(context::now());
     let mut skipped = BTreeSet::new();
     let mut needs_backfill = false;
+    let mut has_stream_gap = false;
     let failed = sources.visit(receiver, options, |source, mut plan| {
         needs_backfill |= plan.find_gaps(source.tables(), &source.outbox, receiver)?;
+        has_stream_gap |= plan.has_stream_gap();
         setup.add(source.tables(), &source.identity, &plan, options)?;
         for omission in source.tables().read(|tables| plan.unpublished_columns(tables))? {
             skipped.insert(format!("not copied: {omission}"));
@@ -40,7 +44,7 @@ fn read(sources: &Sources<'_>, receiver: Option<&Connection>, options: &CopyOpti
         Ok(())
     })?;
     skipped.extend(failed.into_iter().map(|(name, error)| format!("tenant {name}: skipped; {}", error.message)));
-    Ok(SourceTables { setup, skipped, needs_backfill })
+    Ok(SourceTables { setup, skipped, needs_backfill, has_stream_gap })
 }
 
 pub(super) fn print_schema(source: &Path, selection: CopySelection) -> Result<Exit, CliError> {
@@ -74,7 +78,8 @@ pub(super) fn init(
         read(&sources, None, &options)?;
     }
     let mut notes = maintenance::init(path, &context.config().source, false)?.all_notes();
-    let SourceTables { setup, skipped, needs_backfill } = read(&sources, Some(&direct::open(path)?), &options)?;
+    let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =
+        read(&sources, Some(&direct::open(path)?), &options)?;
     source::print_skipped(&skipped);
     let SetupResult { notes: changes, differences, needs_resync } = direct::write(path, |tx| {
         let result = setup.apply(tx, alters)?;
@@ -91,6 +96,9 @@ pub(super) fn init(
     let tables = setup.table_count() as u64;
     if needs_backfill {
         notes.push("the source has rows from before its capture, which no event brings".into());
+    }
+    if has_stream_gap {
+        notes.push("earlier events of the source went only to webhooks or to another stream".into());
     }
     Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
 }

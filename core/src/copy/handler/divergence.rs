@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::event::Millis;
+
 /// Evidence that a table may differ from its source. It stands until a later resync has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
@@ -29,6 +31,10 @@ pub(crate) enum Divergence {
     OlderRows {
         rows: u64,
         has_backfill: bool,
+    },
+    /// The stream lacks earlier events of the source. A resync from before `until` does not make up for them.
+    StreamGap {
+        until: Option<Millis>,
     },
     ReplacedTable,
     /// The source has repaired a gap in its capture with a backfill.
@@ -73,6 +79,7 @@ impl fmt::Display for Divergence {
             Self::AddedColumn { column } => write!(f, "older rows have no value for the new column {column}"),
             Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again"),
             Self::OlderRows { .. } => f.write_str("it lacks rows from before the capture"),
+            Self::StreamGap { .. } => f.write_str("its earlier events went only to webhooks or to another stream"),
             Self::FormerKey => f.write_str("events from before a change of the key were skipped"),
             Self::ReplacedTable => f.write_str("two tables of the source have had its name"),
             Self::SourceGap => f.write_str("the source has missed changes, and its backfill brings no deletions"),

@@ -61,7 +61,7 @@ fn data<T: DeserializeOwned>(event: &InboundEvent<'_>) -> std::result::Result<T,
 /// Begins a resync, and returns false if it is replayed or superseded.
 fn start(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: Start) -> Result<bool> {
     const BEGIN: &str =
-        "UPDATE outboxd_copy_tables SET generation = generation + 1, arrived = 0, is_recent = 0 WHERE id = ?1";
+        "UPDATE outboxd_copy_tables SET generation = generation + 1, arrived = 0, is_recent = ?2 WHERE id = ?1";
     let Arrival { tx, context, .. } = *arrival;
     let version = arrival.event.aggregate_version.unwrap_or(0);
     let at = arrival.at.unwrap_or(0);
@@ -73,7 +73,8 @@ fn start(arrival: &Arrival<'_>, copy: &CopiedTable, id: &str, marker: Start) -> 
     if copy.shape.as_ref().is_none_or(|shape| shape.at <= at) {
         copy.set_shape(tx, &Shape::new(key.clone(), columns, at), &[])?;
     }
-    tx.execute_cached(BEGIN, [copy.id]).step(WRITE)?;
+    let precedes_gap = matches!(copy.divergence, Some(Divergence::StreamGap { until: Some(until) }) if at < until);
+    tx.execute_cached(BEGIN, (copy.id, precedes_gap)).step(WRITE)?;
     let stream_seq = context.message.stream_seq;
     let resync =
         Resync { id: id.into(), version, at, stream_seq, seq: arrival.seq(), key, end: None, phase: Phase::Receiving };
