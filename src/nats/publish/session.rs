@@ -7,7 +7,7 @@
 //!
 //! - Nothing is published before `STREAM.INFO` has been read on this connection.
 //! - An ack is accepted only if its stream, domain and sequence are plausible.
-//! - A session ends when its stream is replaced or truncated, so a generation stands for one history of the stream.
+//! - A session ends when its stream is replaced or truncated, so sequences never restart within a generation.
 //! - However a session ends, it completes every open request.
 
 use std::future::poll_fn;
