@@ -35,7 +35,7 @@ pub struct CheckedStream {
 }
 
 impl CheckedStream {
-    const KEY: &str = "checked_stream";
+    pub(super) const KEY: &str = "checked_stream";
 
     pub fn read(conn: &Connection) -> Result<Option<Self>> {
         Ok(meta_get(conn, Self::KEY)?.and_then(|json| serde_json::from_str(&json).ok()))

@@ -13,7 +13,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 /// The key of the mark in `outboxd_meta`. Its value is [`IN_USE`] or the result of [`latest_publish`].
-const KEY: &str = "private_stream";
+pub(super) const KEY: &str = "private_stream";
 const IN_USE: &str = "in use";
 
 /// Whether this process is `outboxd dev`, which serves a single database.

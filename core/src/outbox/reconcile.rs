@@ -77,8 +77,12 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
 
 /// Takes what `replaced` knows about the stream, for a backup that has got all its events. Call [`mark_as_backup`]
 /// afterwards, so that the reconciliation looks only for later events.
+#[cfg(feature = "daemon")]
 pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
-    for key in [BACKUP_KEY, RECONCILED_KEY, STREAM_KEY, RESYNC_DUE_KEY, ADOPTED_KEY, stored_ids::KEY] {
+    use super::{lost_events::CheckedStream, private_stream, stream_gaps};
+    let own = [BACKUP_KEY, RECONCILED_KEY, STREAM_KEY, RESYNC_DUE_KEY, ADOPTED_KEY];
+    let others = [stored_ids::KEY, stream_gaps::KEY, private_stream::KEY, CheckedStream::KEY];
+    for key in own.into_iter().chain(others) {
         schema::meta_take(tx, replaced, key)?;
     }
     Ok(())

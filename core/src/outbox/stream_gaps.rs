@@ -15,7 +15,7 @@ use crate::sqlite::statements::CachedStatements;
 const STEP: &str = "track the events that the stream lacks";
 
 /// Followed by an aggregate type, the key in `outboxd_meta` for the time at which its gap ended.
-const KEY: &str = "stream gap ";
+pub(super) const KEY: &str = "stream gap ";
 
 /// Records a gap for every aggregate type that has had an event.
 pub fn record(tx: &Transaction<'_>) -> Result<()> {
