@@ -22,6 +22,9 @@ use crate::text::count;
 pub(crate) const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
     since the backup was made; repeat those erasures before you start the daemon";
 
+const NO_AUDIT_LOG: &str = "the audit log of the previous file is unreadable, so nothing shows what was erased since the \
+    backup was made; repeat those erasures before you start the daemon";
+
 /// The most aggregates that the note names.
 const NAMED: usize = 10;
 
@@ -46,7 +49,7 @@ impl Knowledge {
 pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Option<String>> {
     // The replaced database may be damaged.
     let Ok(Knowledge { mut erasures, destinations, templates }) = Knowledge::read(replaced) else {
-        return Ok(Some(NO_HISTORY.into()));
+        return Ok(Some(NO_AUDIT_LOG.into()));
     };
     for destination in destinations.into_iter().rev() {
         destinations::record(tx, destination)?;

@@ -30,7 +30,7 @@ use crate::event::{Millis, time};
 use crate::maintenance::{backup, direct, upgrade};
 use crate::outbox::{origin, pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError, chain};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal;
@@ -87,9 +87,12 @@ impl PreparedRestore {
         }
         // A file that was created after a loss has another source, but has delivered rows of the same table.
         if let Some(replaced) = &replaced
-            && let Err(error) = direct::write(&candidate.file, |tx| emit::store::keep_finished_ids(tx, replaced))
+            && direct::write(&candidate.file, |tx| emit::store::keep_finished_ids(tx, replaced)).is_err()
         {
-            candidate.notes.push(format!("rows of outboxd_emit may be sent again: {}", chain(&error)));
+            candidate.notes.push(
+                "the previous file does not show which rows of outboxd_emit were delivered, so they may be sent again"
+                    .into(),
+            );
         }
         let source = origin::source(&opened.conn)?;
         let of_same_source = replaced.as_ref().filter(|conn| origin::source(conn).is_ok_and(|other| other == source));

@@ -213,6 +213,11 @@ fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
         source.stop(s(30)).expect("stopped");
         let client = world.client();
         client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
+        if kind == Kind::External {
+            // The later events would otherwise be carried over, and the restore would take nothing back.
+            let outbox = Connection::open(source.database()).expect("opened");
+            outbox.execute_batch("DELETE FROM outboxd_meta WHERE key = 'capture source'").expect("damaged");
+        }
         let restored = run(&source, &["db", "restore", "backup.db"]);
         assert!(restored.contains("the stream no longer has the events"), "{restored}");
         source.start().expect("up");

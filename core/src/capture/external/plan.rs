@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::log::Position;
 use super::newcomers::{Newcomers, Unmatched};
 use super::store::{self, RULES, Record, Source, State};
-use super::{emit, renames, triggers};
+use super::{emit, renames, restored, triggers};
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
@@ -94,6 +94,8 @@ pub(crate) struct Revision {
     survey: Survey,
     captures: Vec<Capture>,
     removed: Vec<i64>,
+    /// The tables that were captured after the backup from which the outbox was restored.
+    resumed: Vec<String>,
     pub(super) position: Position,
     /// The fingerprint of the schema for which it holds. `None` until the triggers are in place.
     pub(super) schema: Option<i64>,
@@ -123,6 +125,12 @@ impl Revision {
                 store::save_layout(tx, layout)?;
             }
             store::save_comparison(tx, id, comparison.as_ref())?;
+            if self.resumed.contains(&record.table) {
+                restored::resume_capture(tx, id, record)?;
+            }
+        }
+        if self.schema.is_some() {
+            restored::record_plan(tx)?;
         }
         Ok(())
     }
@@ -629,6 +637,21 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
+    /// Returns the new captures of a restored outbox whose tables may have had events. Without triggers, nothing shows that.
+    fn captured_after_backup(&self, own: &Connection) -> Result<Vec<String>> {
+        let mut tables = Vec::new();
+        if !restored::is_unplanned(own)? {
+            return Ok(tables);
+        }
+        for Capture { record, .. } in self.captures.iter().filter(|capture| capture.id.is_none()) {
+            let may_have_events = self.state.source.is_read_only() || self.schema.of(&record.table).is_captured();
+            if may_have_events || versions::exist(own, &record.spec.aggregate_type)? {
+                tables.push(record.table.clone());
+            }
+        }
+        Ok(tables)
+    }
+
     fn finish(mut self, own: &Connection) -> Result<Plan> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
             // A table may come back or be declared again, and is then compared with what it had.
@@ -650,6 +673,7 @@ impl<'a> Planner<'a> {
                 self.notices.push(Notice::Removed { table: record.table.clone() });
             }
         }
+        let resumed = self.captured_after_backup(own)?;
         let Self { state, given, captures, deferred, mut installation, mut notices, .. } = self;
         let has_emit_table = installation.has_emit_table;
         let is_kept = |table: &str| {
@@ -683,8 +707,15 @@ impl<'a> Planner<'a> {
         }
         let source =
             Source { declarations: given.declarations.clone(), rules: RULES, has_emit_table, ..state.source.clone() };
-        let revision =
-            Revision { source, survey, captures, removed: self.removed, position: given.position, schema: None };
+        let revision = Revision {
+            source,
+            survey,
+            captures,
+            removed: self.removed,
+            resumed,
+            position: given.position,
+            schema: None,
+        };
         Ok(Plan { revision, installation, notices, deferred })
     }
 }

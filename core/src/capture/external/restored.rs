@@ -10,12 +10,13 @@ use rusqlite::{Connection, Transaction};
 use super::comparison::{Purpose, Repair};
 use super::report::Report;
 use super::row;
-use super::store::{self, READ, Source, State, WRITE};
+use super::store::{self, READ, Record, Source, State, WRITE};
 use crate::event::AggregateKey;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values;
 
 /// The hash of a row whose last event is unknown. It differs from that of any row.
 pub(super) const DOUBTED: i64 = 0;
@@ -23,14 +24,47 @@ pub(super) const DOUBTED: i64 = 0;
 /// Followed by an aggregate type, the key in `outboxd_meta` that says that webhooks may have later events of it.
 const AHEAD_KEY: &str = "receivers ahead ";
 
+/// The key in `outboxd_meta` that is present from a backup until its first complete plan. Tables may have been captured
+/// in between.
+const UNPLANNED_KEY: &str = "capture restored";
+
 /// Records in a backup that the receivers of its webhooks will be ahead of it.
 pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
     if schema::stored_sql(conn, ddl::LOG_TABLES[2].name)?.is_some() {
         conn.execute(SQL, [AHEAD_KEY]).step(WRITE)?;
+        conn.execute("REPLACE INTO outboxd_meta (key, value) VALUES (?1, 1)", [UNPLANNED_KEY]).step(WRITE)?;
     }
     Ok(())
+}
+
+/// Returns whether the outbox is a restored backup whose captures have not been planned since.
+pub(super) fn is_unplanned(conn: &Connection) -> Result<bool> {
+    Ok(schema::meta_get(conn, UNPLANNED_KEY)?.is_some())
+}
+
+pub(super) fn record_plan(tx: &Transaction<'_>) -> Result<()> {
+    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [UNPLANNED_KEY]).step(WRITE).map(drop)
+}
+
+/// Continues a capture that began after the backup. Each row is sent, and so is the deletion of each other id that has
+/// a version counter. The table is reported too, because the counters may be incomplete.
+pub(super) fn resume_capture(tx: &Transaction<'_>, capture: i64, record: &Record) -> Result<()> {
+    const IDS: &str = "SELECT aggregate_id FROM outboxd_versions WHERE aggregate_type = ?1";
+    let aggregate_type = &record.spec.aggregate_type;
+    let mut statement = tx.prepare(IDS).step(READ)?;
+    let mut ids = statement.query([aggregate_type]).step(READ)?;
+    while let Some(found) = ids.next().step(READ)? {
+        let id = values::text(found, 0).step(READ)?;
+        if !spoil(tx, capture, id.as_bytes())?
+            && let Some(key) = row::key_of_id(&id, record.spec.key.len(), &[])
+        {
+            add(tx, capture, id.as_bytes(), record.layout, &row::encode_key(&key))?;
+        }
+    }
+    schema::meta_set(tx, &format!("{AHEAD_KEY}{aggregate_type}"), 1)?;
+    store::begin_comparison(tx, capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))
 }
 
 /// Removes the marks of [`mark_backup`].

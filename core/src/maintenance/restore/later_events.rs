@@ -103,7 +103,7 @@ fn describe_merge(merged: &Merged) -> Vec<String> {
         notes.push(CUSTOM_EVENTS_REPEAT.into());
     }
     if !merged.has_webhook_progress {
-        notes.push("the progress of the webhooks is unreadable, so they receive all events since the backup again, with the same ids".into());
+        notes.push("the progress of the webhooks is unreadable, so they continue from the backup; a repeated event has the same id".into());
     }
     if !merged.has_hashes {
         notes.push("the row hashes are unreadable, so rows that have changed since the backup are sent again".into());

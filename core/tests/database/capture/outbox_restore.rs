@@ -202,3 +202,26 @@ fn events_of_transactions_that_the_restore_undoes_are_counted_and_not_sent() {
     });
     assert!(file.history().is_empty());
 }
+
+#[test]
+fn table_that_was_captured_after_the_backup_is_repaired_without_its_hashes() {
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut file = shop(kind);
+        file.run("CREATE TABLE later (id INTEGER PRIMARY KEY, n)");
+        file.settle();
+        file.back_up_outbox();
+        file.capture(&of("later"));
+        file.run("INSERT INTO later VALUES (1, 0), (2, 0)");
+        file.deliver_to_webhook();
+        let application = file.path.clone();
+        file.restore_after(|path| {
+            connect(path).execute_batch("DROP TABLE outboxd_log_rows").unwrap();
+            let changes = "DELETE FROM later WHERE id = 1; UPDATE later SET n = 1; INSERT INTO later VALUES (3, 0)";
+            connect(&application).execute_batch(changes).unwrap();
+        });
+        let owed = describe(&file.owed());
+        for expected in ["later.deleted 1 ", "later.updated 2 ", " 3 1"] {
+            assert!(owed.iter().any(|event| event.contains(expected)), "{owed:?}");
+        }
+    }
+}
