@@ -180,7 +180,8 @@ impl Repair<'_> {
             tenant,
             %stream,
             events,
-            "the stream has lost events; publishing those that are still retained again, before any newer ones"
+            "the stream has lost events; publishing those that are still retained again, before any newer ones; if \
+             the server's store was restored, repeat the erasures since its backup"
         );
         let detail = count(events, "event");
         let write = move |tx: &Transaction<'_>| audit::write(tx, "outboxd", "republish", &stream, &detail);

@@ -96,6 +96,39 @@ fn restored_log_does_not_bring_back_the_values_of_an_anonymized_row() {
 }
 
 #[test]
+fn anonymized_row_stays_withheld_through_migrations_although_its_events_had_expired() {
+    const ADD_COLUMN: &str = "ALTER TABLE people ADD COLUMN added DEFAULT 'by default'";
+    for has_expired in [false, true] {
+        let mut shop = Shop::with_people(Kind::External, false);
+        shop.back_up_application();
+        shop.change("UPDATE people SET note = 'anonymous' WHERE id = 'p1'", 1);
+        if has_expired {
+            sql(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
+        }
+        shop.erase("");
+        shop.stop();
+        shop.restore_application();
+        sql(&shop.node.database(), ADD_COLUMN);
+        shop.restart();
+        shop.await_report();
+        shop.change("ALTER TABLE people RENAME COLUMN note TO remark", 1);
+        shop.change(DELETE, 1);
+        assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
+    }
+}
+
+#[test]
+fn migration_of_an_anonymized_row_is_sent_and_not_reported() {
+    let shop = Shop::with_people(Kind::External, false);
+    shop.change("UPDATE people SET note = 'anonymous' WHERE id = 'p1'", 1);
+    sql(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
+    shop.erase("");
+    shop.change("ALTER TABLE people ADD COLUMN added DEFAULT 1", 2);
+    shop.change("ALTER TABLE people RENAME COLUMN note TO remark", 2);
+    shop.assert_no_report();
+}
+
+#[test]
 fn reassigned_row_that_a_restore_gives_back_to_its_erased_owner_is_withheld() {
     let setup = format!(
         "CREATE TABLE people (id TEXT PRIMARY KEY); INSERT INTO people VALUES ('p1'), ('p2');

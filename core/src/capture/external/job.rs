@@ -445,7 +445,8 @@ impl<'a> Batch<'a> {
                 }
                 Some(_) => None,
             };
-            let differing = match self.erased.check(chunk, row, stored.map(|stored| stored.hash))? {
+            let has_new_columns = comparison.differing == EventKind::Snapshot;
+            let differing = match self.erased.check(chunk, row, stored.map(|stored| stored.hash), has_new_columns)? {
                 Treatment::Ordinary => differing,
                 Treatment::Snapshot => Some(EventKind::Snapshot),
                 Treatment::Withhold => continue,

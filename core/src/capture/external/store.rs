@@ -278,6 +278,12 @@ pub(super) fn save_record(tx: &Transaction<'_>, id: Option<i64>, record: &Record
     tx.fetch_one(SQL, (id, &record.spec.aggregate_type, to_json(record)), |row| row.get(0)).step(WRITE)
 }
 
+pub(super) fn layout(conn: &Connection, id: i64) -> Result<Layout> {
+    const SQL: &str = "SELECT layout FROM outboxd_log_layouts WHERE id = ?1";
+    let json: String = conn.fetch_one(SQL, [id], |row| row.get(0)).step(READ)?;
+    Layout::from_json(id, &json).map_err(unreadable)
+}
+
 pub(super) fn save_layout(tx: &Transaction<'_>, layout: &Layout) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_log_layouts (id, layout) VALUES (?1, ?2) ON CONFLICT DO NOTHING";
     tx.execute_cached(SQL, (layout.id, layout.to_json())).step(WRITE).map(drop)

@@ -3,8 +3,12 @@
 use rusqlite::{Connection, Transaction};
 
 use super::comparison::{Purpose, Repair};
+use super::restored;
+use super::returned::tombstone;
 use super::store::{self, Cursor, READ, Source, State};
 use crate::capture::exclusion;
+use crate::event::AggregateKey;
+use crate::outbox::rows;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -41,6 +45,7 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
         "SELECT 1 WHERE (SELECT total(known_rows) FROM outboxd_log_captures) = (SELECT count(*) FROM outboxd_log_rows)";
     let incomplete = || StoreError::Refused("the state of the captures is incomplete".into());
     let former = State::read(tx, None)?.ok_or_else(incomplete)?;
+    let doubted = doubted_rows(tx)?;
     for table in ddl::LOG_TABLES {
         transfer::replace_table(tx, replaced, table.name)?;
     }
@@ -60,7 +65,21 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
     }
     cursor.emitted = former.cursor.emitted;
     cursor.lose_mark();
-    cursor.write(tx)
+    cursor.write(tx)?;
+    for row in doubted {
+        if tombstone::stored_hash(tx, &row)?.is_some() {
+            restored::doubt_published(tx, &row)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rows that are due to be checked, such as the erased ones that a restore of both files brings back.
+fn doubted_rows(conn: &Connection) -> Result<Vec<AggregateKey>> {
+    const SQL: &str =
+        "SELECT c.aggregate_type, r.id FROM outboxd_log_rows r JOIN outboxd_log_captures c ON c.id = r.capture
+        WHERE r.hash = ?1";
+    conn.fetch_all(SQL, [restored::DOUBTED], |row| rows::key(row, 0)).step(READ)
 }
 
 /// Moves past the changes that `replaced` has turned into events, and has all tables compared with the backup's hashes.

@@ -10,6 +10,7 @@ use crate::capture::external::event::{Draft, EventWriter};
 use crate::capture::external::layout::Layout;
 use crate::capture::external::restored::DOUBTED;
 use crate::capture::external::row::Row;
+use crate::capture::external::store;
 use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::values::lossy;
@@ -49,11 +50,17 @@ impl<'a> ErasureGuard<'a> {
         chunk: &Chunk,
         row: &Row,
         stored: Option<i64>,
+        has_new_columns: bool,
     ) -> Result<Treatment> {
-        let Some((aggregate, tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
         let is_doubted = stored == Some(DOUBTED);
         if is_doubted && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
             return Ok(Treatment::Snapshot);
+        }
+        let was_withheld = stored.is_some_and(|hash| tombstone.has_state(hash)) && is_reported(self.tx, &aggregate)?;
+        let is_only_migrated = was_withheld && has_new_columns;
+        if is_only_migrated || self.may_be_expired_state(&tombstone, chunk, row, stored, has_new_columns)? {
+            return self.withhold(&aggregate, &mut tombstone, chunk, row);
         }
         if !tombstone.matches(&chunk.layout, row) {
             if is_doubted && tombstone.is_id_unused(self.tx, &aggregate)? {
@@ -65,10 +72,44 @@ impl<'a> ErasureGuard<'a> {
         if is_already_sent {
             return Ok(Treatment::Ordinary);
         }
-        report(self.tx, &aggregate)?;
         let has_changed = !is_doubted && stored != Some(row.hash);
         let may_be_ordinary_update = has_changed && chunk.is_read_only && tombstone.status != RowStatus::Deleted;
-        Ok(if may_be_ordinary_update { Treatment::Ordinary } else { Treatment::Withhold })
+        if may_be_ordinary_update {
+            report(self.tx, &aggregate)?;
+            return Ok(Treatment::Ordinary);
+        }
+        self.withhold(&aggregate, &mut tombstone, chunk, row)
+    }
+
+    fn withhold(
+        &self,
+        aggregate: &AggregateKey,
+        tombstone: &mut Tombstone,
+        chunk: &Chunk,
+        row: &Row,
+    ) -> Result<Treatment> {
+        tombstone.add_state(self.tx, aggregate, &chunk.layout, row)?;
+        report(self.tx, aggregate)?;
+        Ok(Treatment::Withhold)
+    }
+
+    /// Returns whether an anonymized row has changed without a logged update, and retention had removed some of its states
+    /// before the erasure.
+    fn may_be_expired_state(
+        &self,
+        tombstone: &Tombstone,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+        has_new_columns: bool,
+    ) -> Result<bool> {
+        let has_changed = stored.is_some_and(|hash| hash != row.hash && hash != DOUBTED);
+        if chunk.is_read_only || tombstone.is_complete || !has_changed {
+            return Ok(false);
+        }
+        let may_be_migration = has_new_columns && stored != tombstone.kept_hash();
+        let may_be_renumbered = store::record(self.tx, chunk.capture)?.spec.rowid_key().is_some();
+        Ok(!may_be_migration && !may_be_renumbered && tombstone.differs_from_kept_state(&chunk.layout, row))
     }
 
     /// Writes the event of a logged change without the erased states of its row.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +15,6 @@ use crate::capture::external::store::{self, READ, Source};
 use crate::event::{AggregateKey, Millis};
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
 /// Followed by an aggregate, the key of its tombstone.
@@ -42,6 +42,8 @@ pub(super) struct Tombstone {
     checksums: BTreeSet<u32>,
     /// No state that has had an event is missing from `checksums`.
     pub(super) is_complete: bool,
+    /// The published columns at the erasure. A migration may add others to a restored row.
+    columns: Vec<String>,
 }
 
 /// Keeps no more of a row's hash than it takes to distinguish the rows that have had one id.
@@ -63,14 +65,55 @@ impl Tombstone {
         schema::meta_set_json(tx, &meta_key(KEY, aggregate), Some(self))
     }
 
+    /// Counts the row's state among the erased ones, so that no later event carries it.
+    pub(super) fn add_state(
+        &mut self,
+        tx: &Transaction<'_>,
+        aggregate: &AggregateKey,
+        layout: &Layout,
+        row: &Row,
+    ) -> Result<()> {
+        let without_later_columns = layout.hash(self.earlier_values(layout, row));
+        self.checksums.extend([row.hash, without_later_columns].map(checksum));
+        self.write(tx, aggregate)
+    }
+
+    /// Returns whether the hash is that of an erased state.
+    pub(super) fn has_state(&self, hash: i64) -> bool {
+        self.kept_hash() != Some(hash) && self.checksums.contains(&checksum(hash))
+    }
+
     /// Returns whether the row is in one of the erased states.
     pub(super) fn matches(&self, layout: &Layout, row: &Row) -> bool {
-        if matches!(self.status, RowStatus::Living { hash } | RowStatus::Reassigned { hash } if hash == row.hash) {
+        let without_later_columns = layout.hash(self.earlier_values(layout, row));
+        if self.kept_hash().is_some_and(|kept| kept == row.hash || kept == without_later_columns) {
             return false;
         }
         // An event has the values of virtual columns, which a stored hash omits.
-        let as_in_event = layout.hash_of_values(row.values.iter().map(OwnedValue::as_value));
-        [row.hash, as_in_event].into_iter().any(|hash| self.checksums.contains(&checksum(hash)))
+        let as_in_event = layout.hash_of_values(self.earlier_values(layout, row));
+        [row.hash, without_later_columns, as_in_event].into_iter().any(|hash| self.checksums.contains(&checksum(hash)))
+    }
+
+    /// Returns the hash with which the row has outlived its erasure.
+    pub(super) fn kept_hash(&self) -> Option<i64> {
+        match self.status {
+            RowStatus::Living { hash } | RowStatus::Reassigned { hash } => Some(hash),
+            RowStatus::Deleted => None,
+        }
+    }
+
+    /// Returns whether the row is known to have other values than it was left with.
+    pub(super) fn differs_from_kept_state(&self, layout: &Layout, row: &Row) -> bool {
+        let has_column = |name: &String| (0..layout.width()).any(|index| layout.label(index) == name);
+        let hash = layout.hash(self.earlier_values(layout, row));
+        self.columns.iter().all(has_column) && self.kept_hash().is_some_and(|kept| kept != hash)
+    }
+
+    /// Returns the row's values with NULL, which no hash counts, for the columns that were added after the erasure.
+    fn earlier_values<'a>(&'a self, layout: &'a Layout, row: &'a Row) -> impl Iterator<Item = ValueRef<'a>> {
+        row.values.iter().enumerate().map(|(index, value)| {
+            if self.columns.contains(layout.label(index)) { value.as_value() } else { ValueRef::Null }
+        })
     }
 
     /// Returns whether the row was deleted, and no event has given its id to another row since.
@@ -84,6 +127,12 @@ impl Tombstone {
 
 fn is_captured(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
     Ok(Source::read(conn)?.is_some() && store::find(conn, &aggregate.kind)?.is_some())
+}
+
+fn published_columns(conn: &Connection, aggregate: &AggregateKey) -> Result<Vec<String>> {
+    let Some((capture, _)) = store::find(conn, &aggregate.kind)? else { return Ok(Vec::new()) };
+    let layout = store::layout(conn, store::record(conn, capture)?.layout)?;
+    Ok((0..layout.width()).map(|index| layout.label(index).clone()).collect())
 }
 
 /// Returns the hash of a row, if its table had the row when it was last read.
@@ -109,6 +158,7 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
     tombstone.status = stored_hash(tx, aggregate)?.map_or(RowStatus::Deleted, |hash| RowStatus::Living { hash });
     tombstone.erased_at = tx.fetch_one(NOW, [], |row| row.get(0)).step(READ)?;
     tombstone.version = version;
+    tombstone.columns = published_columns(tx, aggregate)?;
     tombstone.checksums.extend(history.hashes.into_iter().map(checksum));
     tombstone.write(tx, aggregate)
 }
@@ -118,6 +168,7 @@ pub(crate) fn record_reassignment(tx: &Transaction<'_>, aggregate: &AggregateKey
     let hash = stored_hash(tx, aggregate)?.unwrap_or(restored::DOUBTED);
     let mut tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
     tombstone.status = RowStatus::Reassigned { hash };
+    tombstone.columns = published_columns(tx, aggregate)?;
     tombstone.checksums = History::read(tx, aggregate, version)?.hashes.into_iter().map(checksum).collect();
     tombstone.write(tx, aggregate)?;
     restored::doubt_published(tx, aggregate)
@@ -136,7 +187,7 @@ pub(crate) fn carry_over(
     let mut tombstone = match (Tombstone::read(replaced, aggregate), stored_hash(replaced, aggregate)) {
         (Ok(Some(tombstone)), _) => tombstone,
         // An earlier release has erased the row, or the replaced database is damaged.
-        (_, Ok(None)) => Tombstone { version, ..Tombstone::default() },
+        (_, Ok(None)) => Tombstone { version, columns: published_columns(backup, aggregate)?, ..Tombstone::default() },
         (_, Ok(Some(_)) | Err(_)) => return Ok(()),
     };
     let backup_hash = stored_hash(backup, aggregate)?;
