@@ -30,6 +30,7 @@ impl CustomAggregates {
     /// `owned` are the `erased` rows that have not passed to another owner.
     pub fn find(outbox: &Connection, references: &References, erased: &Aggregates, owned: &Aggregates) -> Result<Self> {
         let tables = SourceTable::read_all(outbox)?;
+        let is_django = tables.values().any(|table| table.name == "django_migrations");
         let is_row = |aggregate: &&AggregateKey| tables.contains_key(&*aggregate.kind);
         let ids = BTreeSet::from_iter(erased.iter().filter(is_row).map(|row| &*row.id));
         let mut found = Self::default();
@@ -38,7 +39,10 @@ impl CustomAggregates {
         }
         for aggregate in with_ids(outbox, &ids)?.difference(erased) {
             let mut namesakes = tables.iter().filter(|(aggregate_type, table)| {
-                are_same_noun(&aggregate.kind, aggregate_type) || are_same_noun(&aggregate.kind, &table.name)
+                // Django puts the application's label before the name of a model.
+                let model = if is_django { table.name.rsplit('_').next() } else { None };
+                let mut names = [aggregate_type.as_str(), &table.name].into_iter().chain(model);
+                names.any(|name| are_same_noun(&aggregate.kind, name))
             });
             let (Some((aggregate_type, table)), None) = (namesakes.next(), namesakes.next()) else {
                 found.uncertain.insert(aggregate.clone());

@@ -119,3 +119,18 @@ fn custom_event_that_the_daemon_has_not_read_is_found() {
     assert!(refusal.contains("person/p1 has 1 unsent row"), "{refusal}");
     assert_eq!(shop.erase("--related --force")["removed"]["emit_table"], 1);
 }
+
+#[test]
+fn custom_events_are_matched_with_the_models_of_django() {
+    let setup = format!(
+        "{PEOPLE}; CREATE TABLE django_migrations (id INTEGER PRIMARY KEY);
+        CREATE TABLE shop_order (id INTEGER PRIMARY KEY, person REFERENCES people ON DELETE CASCADE);
+        INSERT INTO shop_order VALUES (7, 'p1')"
+    );
+    let shop = Shop::start(Kind::External, false, &setup);
+    shop.await_events(3);
+    shop.change(&emit("order/7", &format!("'note', '{MARK}'")), 1);
+    shop.change("DELETE FROM people WHERE id = 'p1'", 2);
+    assert_eq!(shop.erase("--related")["related"], json!(["order/7", "shop_order/7"]));
+    assert!(!shop.stored().contains(MARK));
+}
