@@ -127,7 +127,7 @@ impl Job {
                     cursor.require_new_plan();
                 }
             }
-            Work::Differences(chunk, at) => write_differences(tx, chunk, *at, &cursor)?,
+            Work::Differences(chunk, at) => write_differences(tx, chunk, *at, &mut cursor)?,
             Work::EndRound(captures, at) => notices = end_round(tx, captures, *at, &mut cursor)?,
             Work::Versions(aggregate_type, counters) => {
                 counters.write(tx, aggregate_type)?;
@@ -164,7 +164,11 @@ impl Job {
     }
 }
 
-fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &Cursor) -> Result<()> {
+fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<()> {
+    let has_null_key = matches!(chunk.end, ChunkEnd::Table { without_key: 1.., .. });
+    if has_null_key && keyless::replace_unused_key(tx, chunk.capture, cursor)? {
+        return Ok(());
+    }
     let hidden = HiddenColumns::new();
     let mut batch = Batch::new(tx, &hidden).step(WRITE)?;
     batch.write_differences(chunk, &mut Comparison::begin(Purpose::Verification, None), at, cursor)?;

@@ -50,7 +50,7 @@ fn first_null_replaces_a_key_that_no_event_has_used() {
         let mut file = kind.file("CREATE TABLE t (a UNIQUE, b); CREATE TABLE u (a UNIQUE, b, c, UNIQUE (b, c))");
         file.declare_all();
         assert_eq!(file.keys(), ["t: a", "u: a"]);
-        file.run("INSERT INTO t VALUES (NULL, 1); INSERT INTO u VALUES (NULL, 2, 3)");
+        file.run("INSERT INTO t VALUES (NULL, 1); INSERT INTO u VALUES (NULL, 2, 3), (1, 4, 5)");
         file.daemon().catch_up();
         file.restart_daemon();
         file.run("INSERT INTO t VALUES ('x', 2)");
@@ -58,7 +58,7 @@ fn first_null_replaces_a_key_that_no_event_has_used() {
         assert_eq!(file.keys(), ["t: rowid", "u: b,c"]);
         let mut history = file.history();
         history.sort();
-        assert_eq!(history, ["t.created 1 1", "t.created 2 1", "u.created 2/3 1"]);
+        assert_eq!(history, ["t.created 1 1", "t.created 2 1", "u.created 2/3 1", "u.created 4/5 1"]);
         assert!(file.list().iter().all(|capture| capture.detail.is_empty()), "{:?}", file.list());
     }
 }
