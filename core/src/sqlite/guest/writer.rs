@@ -67,12 +67,21 @@ pub(crate) struct GuestWriter {
     pacer: Pacer,
     /// How long the last transaction has held the lock, until the pause for it is over.
     held: Option<Duration>,
+    has_lacked_space: bool,
 }
 
 impl GuestWriter {
     /// The first use asks the gate, and opens the file.
     pub(crate) fn new(path: &Path, request: Request, urgency: Urgency) -> Self {
-        Self { path: path.into(), request, urgency, connection: None, pacer: Pacer::default(), held: None }
+        Self {
+            path: path.into(),
+            request,
+            urgency,
+            connection: None,
+            pacer: Pacer::default(),
+            held: None,
+            has_lacked_space: false,
+        }
     }
 
     /// Opens the file unless it is open, which rolls back a hot journal.
@@ -136,8 +145,11 @@ impl GuestWriter {
             let rows = *limit;
             let error = match self.write(|tx| job(tx, rows)) {
                 Err(error) if may_lack_space(&error) => error,
+                // The application checkpoints only after a commit, for which this transaction may have left no space.
+                Ok(deleted) if self.has_lacked_space => return self.checkpoint().map(|_| deleted),
                 result => return result,
             };
+            self.has_lacked_space = true;
             if !has_checkpointed && self.checkpoint()? {
                 has_checkpointed = true;
             } else if rows > 1 {
