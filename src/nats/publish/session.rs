@@ -105,6 +105,8 @@ pub(super) struct PublishSession {
     checking_limits: bool,
     /// Set if the stream may have been replaced. Nothing is sent until the check with this number has ended.
     awaited_check: Option<u64>,
+    has_created_stream: bool,
+    has_seen_advisory: bool,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
@@ -183,6 +185,8 @@ impl PublishSession {
             copy_domain: None,
             checking_limits: false,
             awaited_check: None,
+            has_created_stream: false,
+            has_seen_advisory: false,
             max_message: 0,
             no_responders: HashMap::default(),
             unconfirmed_acks: Vec::new(),
@@ -327,7 +331,10 @@ impl PublishSession {
 
     /// Another client can replace the stream between two publishes, and the next event would overtake the lost ones.
     fn on_stream_created(&mut self) {
-        if self.state == SessionState::Up {
+        // The advisory of our own creation can arrive before or after its reply.
+        let is_own = self.has_created_stream && !self.has_seen_advisory;
+        self.has_seen_advisory = true;
+        if self.state == SessionState::Up && !is_own {
             self.awaited_check.get_or_insert(self.checks.last() + 1);
             self.checks.request();
         }
@@ -460,6 +467,7 @@ impl PublishSession {
         view.findings.extend(
             self.copy_domain.as_deref().map(|other| stream_setup::remote_copy_finding(&self.api.domain, other)),
         );
+        self.has_created_stream |= view.newly_created;
         let last_seq = view.capabilities.last_seq;
         self.validator.observe_stream(&view.capabilities.created, last_seq, settled, now.into_std());
         self.validator.observe_domain(view.domain.take());
