@@ -238,7 +238,7 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
                 newest.event_id,
                 duration((at - context::now()) as f64 / 1_000.0)
             ),
-            "omit created_at from the INSERT to use its default; timestamps are in UTC",
+            "write the time in UTC or with its offset, or omit created_at from the INSERT if it has a default",
         ),
         Some(_) => Finding::ok(NAME, ""),
     }

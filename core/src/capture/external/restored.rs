@@ -32,9 +32,12 @@ const UNPLANNED_KEY: &str = "capture restored";
 pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
+    const REQUIRE_PLAN: &str =
+        "UPDATE outboxd_meta SET value = json_set(value, '$.schema', NULL) WHERE key = ?1 AND json_valid(value)";
     if schema::stored_sql(conn, ddl::LOG_TABLES[2].name)?.is_some() {
         conn.execute(SQL, [AHEAD_KEY]).step(WRITE)?;
         conn.execute("REPLACE INTO outboxd_meta (key, value) VALUES (?1, 1)", [UNPLANNED_KEY]).step(WRITE)?;
+        conn.execute(REQUIRE_PLAN, [store::CURSOR_KEY]).step(WRITE)?;
     }
     Ok(())
 }

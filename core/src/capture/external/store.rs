@@ -27,7 +27,7 @@ pub(super) const WRITE: &str = "record the state of the captures";
 
 /// The keys in `outboxd_meta`.
 const SOURCE_KEY: &str = "capture source";
-const CURSOR_KEY: &str = "capture cursor";
+pub(super) const CURSOR_KEY: &str = "capture cursor";
 
 /// The version of the rules that choose keys and hash rows. Under version 0, a table needed a primary key or a unique
 /// constraint on NOT NULL columns, and hashes included the values of virtual columns.
