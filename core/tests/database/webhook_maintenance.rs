@@ -414,7 +414,11 @@ fn restore_without_webhooks_takes_no_counters() {
     let db = TestDb::new();
     db.backup();
     db.emit("a");
-    assert_eq!(db.restore(), "");
+    assert_eq!(
+        db.restore(),
+        "the previous file has 1 undelivered event from after the backup, which will not be sent, because the restore \
+         undoes those transactions"
+    );
     assert_eq!(db.list("SELECT version FROM outboxd_versions"), "");
     assert!(!webhooks::exist(&db.conn()).unwrap());
 }

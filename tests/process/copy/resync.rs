@@ -215,7 +215,7 @@ fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
         client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
         if kind == Kind::External {
             // The later events would otherwise be carried over, and the restore would take nothing back.
-            let outbox = Connection::open(source.database()).expect("opened");
+            let outbox = Connection::open(source.dir().join("outboxd.db")).expect("opened");
             outbox.execute_batch("DELETE FROM outboxd_meta WHERE key = 'capture source'").expect("damaged");
         }
         let restored = run(&source, &["db", "restore", "backup.db"]);
