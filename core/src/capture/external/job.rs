@@ -98,9 +98,10 @@ impl Job {
         match &self.work {
             Work::Begin(source) => {
                 store::create_tables(tx)?;
+                let has_same_path = Source::read(tx)?.is_some_and(|former| former.path == source.path);
                 source.write(tx)?;
                 // What was noted about a path that was never captured does not apply to another one.
-                if cursor.position.is_none() {
+                if cursor.position.is_none() && !has_same_path {
                     Survey::write(tx, None)?;
                 }
                 cursor.planned = cursor.revision;

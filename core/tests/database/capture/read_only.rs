@@ -175,3 +175,21 @@ fn other_file_is_refused_while_the_captured_one_exists() {
     file.settle();
     assert_eq!(file.history(), NO_EVENTS);
 }
+
+#[test]
+fn rows_of_an_awaited_file_are_new_although_the_mode_has_changed() {
+    let mut file = Kind::ReadOnly.file("");
+    file.reconfigure(|settings| settings.declarations.tables = vec!["*".into()]);
+    let daemon = file.daemon.take().unwrap();
+    file.while_closed(|path| {
+        super::kinds::replace_file(path, None);
+        // The steps report that the file is missing.
+        (0..3).for_each(|_| drop(daemon.step(true)));
+    });
+    file.daemon = Some(daemon);
+    file.run("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)");
+    file.reconfigure(|settings| settings.read_only = false);
+    file.restart_daemon();
+    file.settle();
+    assert_eq!(file.history(), ["t.created 1 1"]);
+}
