@@ -28,7 +28,7 @@ const STEP: &str = "record which events the stream has";
 /// Where the stream has an event.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StoredId {
-    /// A hash of the aggregate, which tells another event with the same id from a repeat.
+    /// A hash of the aggregate, which distinguishes another event with the same id from a repeat.
     aggregate: u64,
     pub(crate) version: i64,
     stream: String,

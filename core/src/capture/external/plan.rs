@@ -328,7 +328,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Replaces a capture whose ids no receiver knows, so that they get no `deleted` events. Under the new key, old rows
-    /// cannot be told from new ones, so each gets a snapshot.
+    /// cannot be distinguished from new ones, so each gets a snapshot.
     fn restart_with_backfill(&mut self, id: i64, spec: CaptureSpec, plan: &TriggerPlan) {
         self.removed.push(id);
         self.capture(None, spec, plan, true);
