@@ -73,6 +73,7 @@ fn take_all(tx: &Transaction<'_>, replaced: &Connection) -> Result<Merged> {
     let backup_end = generation::highest_seq(tx)?;
     let revived = find_revived(tx, replaced)?;
     let has_all_events = take_events(tx, replaced, backup_end)?;
+    try_part(tx, || emit::store::keep_carried_ids(tx, replaced))?;
     let has_leases = try_part(tx, || take_leases(tx, replaced))?;
     let has_webhook_progress = try_part(tx, || take_webhook_progress(tx, replaced, &revived))?;
     let has_hashes = try_part(tx, || succession::take_state(tx, replaced))?;

@@ -225,3 +225,17 @@ fn table_that_was_captured_after_the_backup_is_repaired_without_its_hashes() {
         }
     }
 }
+
+#[test]
+fn carried_custom_event_that_is_discarded_before_the_start_is_not_read_again() {
+    let mut file = shop(Kind::External);
+    file.back_up_outbox();
+    file.run(EMIT);
+    assert_eq!(file.history(), ["paid 1 1"]);
+    let settings = file.daemon.take().unwrap().settings.clone();
+    PreparedRestore::prepare(&settings.outbox, &file.backup_path()).unwrap().install(0).unwrap();
+    connect(&settings.outbox).execute_batch("DELETE FROM outbox_events").unwrap();
+    file.daemon = Some(Daemon::start(settings));
+    file.daemon().settle();
+    assert!(file.history().is_empty());
+}

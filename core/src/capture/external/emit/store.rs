@@ -198,3 +198,22 @@ pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection)
     }
     Ok(())
 }
+
+/// Adds to a backup the ids of the events that were carried over. Such an event may be delivered or discarded, and be
+/// gone, before its row is read again.
+pub(crate) fn keep_carried_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    const IDS: &str = "SELECT event_id, content FROM outboxd_emit_ids";
+    const IS_CARRIED: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
+    if !exists(replaced)? {
+        return Ok(());
+    }
+    create_tables(backup)?;
+    let mut statement = replaced.prepare(IDS).step(READ)?;
+    for id in statement.query_map([], |row| <(String, Option<i64>)>::try_from(row)).step(READ)? {
+        let (event_id, content) = id.step(READ)?;
+        if backup.exists(IS_CARRIED, [&event_id]).step(READ)? {
+            remember_removed(backup, &event_id, content)?;
+        }
+    }
+    Ok(())
+}
