@@ -107,6 +107,16 @@ pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
     middle.and_then(find_all).is_some()
 }
 
+/// Decodes lowercase hexadecimal digits, which is how events represent a blob.
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let digit = |byte: u8| match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    };
+    text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

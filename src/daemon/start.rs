@@ -62,6 +62,12 @@ impl Startup {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }
+        if loaded.config.capture.declarations().has_pattern() {
+            tracing::info!(
+                "a pattern publishes every column that is not excluded or recognized as a secret; check them with `{}`",
+                outboxd_core::suggest!(CaptureList)
+            );
+        }
         let config = environment.user.with_readable_files(&loaded.config);
         let webhooks = WebhookClients::start(&config, shared_status.clone())?;
         let control = mpsc::channel(16);

@@ -11,6 +11,7 @@
 
 pub mod publisher;
 pub(crate) mod reporter;
+mod screen;
 mod supervisor;
 mod webhook;
 

@@ -19,13 +19,13 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, forward_changes};
 use crate::ports::{Broker, ConnectionState, PublishSender};
 use crate::relay::reporter::TelemetryReporter;
-use crate::relay::{RelayArgs, RelayMsg};
+use crate::relay::{RelayArgs, RelayMsg, screen};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::trace;
 use outboxd_core::event::Millis;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::{Epoch, Fenced};
-use outboxd_core::outbox::rows;
+use outboxd_core::outbox::rows::{self, HasEvents};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::rate_limiter::{SenderId, SharedRateLimiter};
 use outboxd_core::sqlite::error::Result;
@@ -217,15 +217,18 @@ impl PublisherState {
                     store.writes().begin_read();
                     job.run(conn)
                 };
-                self.spawn_read(read, PublisherInput::RowsRead);
+                self.spawn_event_read(read, PublisherInput::RowsRead);
             }
             PublisherEffect::ReadAndLease(job) => {
-                let store = args.shared.context.store.clone();
+                let context = args.shared.context.clone();
+                let store = context.store.clone();
                 let take = move |tx: &Transaction<'_>| {
                     store.writes().begin_read();
                     job.run(tx)
                 };
-                self.spawn_write(JobKind::Lease, take, PublisherInput::RowsReadAndLeased);
+                self.spawn_input(async move {
+                    PublisherInput::RowsReadAndLeased(screen::read_and_lease(&context, take).await)
+                });
             }
             PublisherEffect::ReadUnderOpenLease(job) => {
                 let barrier = args.machine.settings().barrier;
@@ -239,7 +242,7 @@ impl PublisherState {
                     }
                     Ok(output)
                 };
-                self.spawn_read(join, PublisherInput::RowsReadAndLeased);
+                self.spawn_event_read(join, PublisherInput::RowsReadAndLeased);
             }
             PublisherEffect::Lease(job) => {
                 self.spawn_write(JobKind::Lease, move |tx| job.run(tx), PublisherInput::Leased)
@@ -253,7 +256,9 @@ impl PublisherState {
                 PublisherInput::ResultsRecorded,
             ),
             PublisherEffect::ReadAggregateKey(seq) => {
-                self.spawn_read(move |_, conn| rows::read_key(conn, seq), PublisherInput::AggregateKeyRead)
+                let store = args.shared.context.store.clone();
+                let read = move |conn: &Connection| rows::read_key(conn, seq);
+                self.spawn_input(async move { PublisherInput::AggregateKeyRead(store.read(read).await) });
             }
             PublisherEffect::Release(job) => {
                 self.spawn_write(JobKind::Release, move |tx| job.run(tx), PublisherInput::Released)
@@ -294,14 +299,14 @@ impl PublisherState {
         });
     }
 
-    fn spawn_read<T: Send + 'static>(
+    fn spawn_event_read<T: HasEvents + Send + 'static>(
         &self,
-        job: impl FnOnce(&Store, &Connection) -> Result<T> + Send + 'static,
-        into_input: fn(Result<T>) -> PublisherInput,
+        job: impl FnOnce(&Store, &Connection) -> Result<Fenced<T>> + Send + 'static,
+        into_input: fn(Result<Fenced<T>>) -> PublisherInput,
     ) {
-        let store = self.args.shared.context.store.clone();
-        let job_store = store.clone();
-        self.spawn_input(async move { into_input(store.read(move |conn| job(&job_store, conn)).await) });
+        let context = self.args.shared.context.clone();
+        let store = context.store.clone();
+        self.spawn_input(async move { into_input(screen::read(&context, move |conn| job(&store, conn)).await) });
     }
 
     fn spawn_write<T: Send + 'static>(

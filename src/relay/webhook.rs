@@ -13,11 +13,10 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::AbortHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::database::ActorResult;
-use crate::database::pool::Store;
 use crate::database::writer::JobKind;
+use crate::database::{ActorResult, DatabaseContext};
 use crate::ports::WebhookEndpoint;
-use crate::relay::{RelayArgs, RelayMsg};
+use crate::relay::{RelayArgs, RelayMsg, screen};
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::Fenced;
@@ -171,7 +170,7 @@ impl WebhookState {
         let name = &self.args.machine.settings().name;
         match effect {
             WebhookEffect::Read(job) => {
-                let read = read(context.store.clone(), job, self.builder.clone(), self.barrier);
+                let read = read(context.clone(), job, self.builder.clone(), self.barrier);
                 self.spawn_input(async move { WebhookInput::Read(read.await) });
             }
             WebhookEffect::Write(job) => {
@@ -283,13 +282,13 @@ async fn send(
 
 /// Runs a read and prepares the requests for its events. With `barrier`, their commits are on disk afterwards.
 async fn read(
-    store: Store,
+    context: DatabaseContext,
     job: ReadJob,
     builder: Arc<RequestBuilder>,
     barrier: bool,
 ) -> Result<Fenced<Box<ReadOutput>>> {
-    let job_store = store.clone();
-    let found = store.read(move |conn| {
+    let job_store = context.store.clone();
+    let found = screen::read(&context, move |conn| {
         if job.new_after.is_some() {
             job_store.writes().begin_read();
         }

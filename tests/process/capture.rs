@@ -7,6 +7,7 @@ mod drift;
 mod external;
 mod options;
 mod resets;
+mod secrets;
 
 use outboxd_lab::application;
 use outboxd_lab::http::HttpClient;

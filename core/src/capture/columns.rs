@@ -15,6 +15,8 @@ pub(crate) struct ColumnPolicy<'a> {
     pub(crate) screens: bool,
     /// The columns whose names do not count.
     pub(crate) integer_ids: &'a [String],
+    /// The columns that are withheld if they are new, whatever their names.
+    pub(crate) suspects: &'a [String],
 }
 
 /// How the events differ from those before.
@@ -72,6 +74,7 @@ pub(crate) fn follow(
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
     let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
     let is_secret = |column: &str| policy.screens && (looks_secret(column) || resembles_hidden(column));
+    let is_doubtful = |column: &str| is_secret(column) || policy.screens && contains(policy.suspects, column);
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
@@ -86,6 +89,7 @@ pub(crate) fn follow(
         pending: Vec::new(),
         labels: Default::default(),
         former_names: Default::default(),
+        secrets: spec.secrets.iter().map(|(name, evidence)| (last_name(name), *evidence)).collect(),
         ..spec.clone()
     };
     let mut changes = ColumnChanges::default();
@@ -94,7 +98,7 @@ pub(crate) fn follow(
         let before = inherited_role(spec, &known, current, column, is_key);
         let role = match before.clone() {
             ColumnRole::New if hidden_has_vanished => ColumnRole::Withheld,
-            ColumnRole::New if policy.accepts && spec.only.is_none() && is_secret(column) => ColumnRole::Withheld,
+            ColumnRole::New if policy.accepts && spec.only.is_none() && is_doubtful(column) => ColumnRole::Withheld,
             ColumnRole::New if policy.accepts => {
                 changes.added.push(column.clone());
                 ColumnRole::Published(column.clone())
@@ -141,6 +145,7 @@ pub(crate) fn follow(
             ColumnRole::Withheld | ColumnRole::Unlisted | ColumnRole::New => {}
         }
     }
+    next.secrets.retain(|name, _| contains(current, name));
     next.retired.retain(|name| !contains(current, name));
     if let Some(only) = &mut next.only {
         // A listed column that is gone is published again if it comes back.

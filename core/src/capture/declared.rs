@@ -11,8 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::{self, Hold};
 use super::plan::TriggerPlan;
-use super::secrets::may_be_secret;
-use super::settings::SecretSettings;
+use super::secrets::{may_be_secret, related, rows};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use super::table;
 use crate::schema;
@@ -49,6 +48,11 @@ pub struct Declarations {
 impl Declarations {
     pub fn is_empty(&self) -> bool {
         self.tables.is_empty() && self.options.is_empty()
+    }
+
+    /// Returns whether tables are declared by a pattern.
+    pub fn has_pattern(&self) -> bool {
+        self.tables.iter().any(|name| name.contains('*'))
     }
 
     /// Returns the options of a declared table, without its name.
@@ -163,7 +167,11 @@ impl Declarations {
         let options = inherited.as_ref().unwrap_or(options);
         let spec = match previous {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
-            _ => self.new_spec(conn, table, options, previous, setting)?,
+            _ => {
+                let mut spec = self.new_spec(conn, table, options, previous, setting)?;
+                rows::judge_new_record(conn, table, &mut spec, previous);
+                spec
+            }
         };
         let with_own_key = || {
             let key = own_key(conn, table, &spec)?;
@@ -205,7 +213,6 @@ impl Declarations {
         let previous = previous.unwrap_or(&none);
         let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
-        let settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
         let mut hidden = self.hidden_in_originals(conn, table, &spec.columns, previous, is_undecided)?;
         if let Setting::External(others) = setting
             && is_undecided
@@ -216,6 +223,9 @@ impl Declarations {
             hidden.extend(inherited.filter(|name| !contains(&key, name)));
         }
         let integer_ids = table::integer_ids(conn, table, &spec)?;
+        let related = related::secret_columns(conn, table)?;
+        let has_secret_name =
+            |column: &String| may_be_secret(table, column) && !integer_ids.contains(column) || related.contains(column);
         // Its name has passed the rules of the release that first published it.
         let was_screened = |column: &str| {
             let is_listed = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| contains(list, column));
@@ -225,8 +235,7 @@ impl Declarations {
             former.is_some_and(is_by_default) && previous.only.is_none() && previous.publishes(column)
         };
         let is_doubtful = |column: &&String| {
-            may_be_secret(table, column) && !integer_ids.contains(column) && !was_screened(column)
-                || contains(&settings, column)
+            has_secret_name(column) && !was_screened(column)
                 || contains(&hidden, column)
                 || contains(&previous.withheld, column)
                 || was_renamed(column)
@@ -300,6 +309,9 @@ pub struct Survey {
     /// Those that a capture from another file holds back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) held: BTreeMap<String, Hold>,
+    /// Tables are declared by a pattern.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pattern: bool,
 }
 
 impl Survey {

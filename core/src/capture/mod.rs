@@ -10,7 +10,8 @@
 //! | `table`, `key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
-//! | `columns`, `secrets`, `settings` | Decide what to publish after a schema change |
+//! | `columns` | Decide what to publish after a schema change |
+//! | `secrets` | Guess which columns hold secrets |
 //! | `identity` | Decide whether a new table may be a captured one |
 //! | `exclusion` | Record that earlier events must lose a column |
 //! | `backfill`, `markers` | Describe a backfill, and write the events around the rows of a resync |
@@ -39,8 +40,7 @@ pub(crate) mod plan;
 pub(crate) mod published;
 mod report;
 mod row_json;
-mod secrets;
-mod settings;
+pub(crate) mod secrets;
 pub(crate) mod spec;
 mod sqlite_limits;
 pub mod table;
@@ -53,6 +53,7 @@ pub(crate) use fault::Difference;
 pub use kind::{Captures, application_path, list, require_inline};
 pub use plan::Image;
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
+pub use secrets::rows::Evidence;
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;
 pub use table::{application_tables, belongs_to_tool};

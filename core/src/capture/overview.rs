@@ -7,9 +7,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backfill::BackfillPosition;
-use super::secrets::{extends, may_be_secret};
+use super::secrets::{extends, may_be_secret, related, settings};
 use super::spec::{CaptureSpec, contains};
-use super::{Captures, Image, inline, settings};
+use super::{Captures, Evidence, Image, inline};
 use crate::sqlite::error::{Result, Step};
 
 /// A captured table.
@@ -50,13 +50,15 @@ pub enum ColumnState {
     Pending,
 }
 
-/// Why a column is withheld. The record does not store this, so it is derived from the names.
+/// Why a column is withheld. Unless a row has shown it, the reason is derived from the names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldReason {
     SecretName,
+    /// A value has had the form of a private key or a password hash.
+    SecretValue,
     ResemblesExcluded,
-    /// It may hold the values of an excluded or withheld column that is gone.
+    /// It may hold the values of another column, which is excluded or withheld.
     ReplacesHidden,
 }
 
@@ -93,7 +95,11 @@ fn column(table: &str, spec: &CaptureSpec, name: &str) -> CapturedColumn {
 
 fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReason {
     let may_be_secret_setting = spec.declared.is_some() && settings::is_value_column(name);
-    if may_be_secret(table, name) || may_be_secret_setting {
+    let evidence = spec.secrets.get(name);
+    let has_secret_name = may_be_secret(table, name) || related::has_salt(name, &spec.columns);
+    if evidence == Some(&Evidence::Value) {
+        WithheldReason::SecretValue
+    } else if has_secret_name || may_be_secret_setting || evidence.is_some() {
         WithheldReason::SecretName
     } else if spec.exclude.iter().chain(&spec.retired).any(|excluded| extends(name, excluded)) {
         WithheldReason::ResemblesExcluded

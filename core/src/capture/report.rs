@@ -22,6 +22,12 @@ pub struct CaptureInfo {
     /// The allow-list, or empty.
     pub columns: Vec<String>,
     pub withheld: Vec<String>,
+    /// The published columns of which events have omitted private keys or password hashes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub withheld_values: Vec<String>,
+    /// For a declared capture, the columns that its events have.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub published: Vec<String>,
     pub follow: bool,
     pub skip_unchanged: bool,
     pub by_name: bool,
@@ -36,8 +42,15 @@ pub struct CaptureInfo {
 impl CaptureInfo {
     /// `fault` says why the capture does not match its table.
     pub(crate) fn new(table: String, spec: CaptureSpec, fault: Option<String>) -> Self {
+        let published = match (&spec.declared, spec.image) {
+            (None, _) => Vec::new(),
+            (Some(_), Image::Key) => spec.key.clone(),
+            (Some(_), _) => spec.columns.iter().filter(|column| spec.publishes(column)).cloned().collect(),
+        };
         Self {
             table,
+            published,
+            withheld_values: spec.partly_withheld().cloned().collect(),
             withheld: if spec.image == Image::Key { Vec::new() } else { spec.withheld },
             aggregate_type: spec.aggregate_type,
             key: spec.key,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::plan::Image;
+use super::secrets::rows::Evidence;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 
@@ -75,6 +76,9 @@ pub(crate) struct CaptureSpec {
     /// Columns that may hold a secret and wait for the operator's decision.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) withheld: Vec<String>,
+    /// The columns in which a row has had a secret. If such a column is not `withheld`, events omit only its secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) secrets: BTreeMap<String, Evidence>,
     /// Excluded columns that no longer exist. They are excluded again if they come back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) retired: Vec<String>,
@@ -115,6 +119,33 @@ impl CaptureSpec {
         let is_hidden = [&self.exclude, &self.withheld, &self.pending].iter().any(|list| contains(list, column));
         let is_listed = self.only.as_ref().is_none_or(|only| contains(only, column));
         contains(&self.key, column) || (contains(&self.columns, column) && is_listed && !is_hidden)
+    }
+
+    /// Returns the name of a column, and the other names that it has had in events.
+    pub(crate) fn names_of(&self, column: &str) -> impl Iterator<Item = &String> + use<'_> {
+        let former = self.former_names.get(column).into_iter().flatten();
+        lookup(&self.columns, column).into_iter().chain(self.labels.get(column)).chain(former)
+    }
+
+    /// Returns whether the declaration names a column in `include`, `columns` or `key`.
+    pub(crate) fn is_chosen(&self, column: &str) -> bool {
+        let Some(options) = &self.declared else { return false };
+        let mut lists = [&options.include, &options.columns, &options.key].into_iter().flatten();
+        lists.any(|list| self.names_of(column).any(|name| contains(list, name)))
+    }
+
+    /// Adds a column to the withheld ones, which stay in the order of the table.
+    pub(crate) fn withhold(&mut self, column: &str) {
+        let is_withheld = |name: &&String| *name == column || self.withheld.contains(name);
+        self.withheld = self.columns.iter().filter(is_withheld).cloned().collect();
+        if let Some(label) = self.labels.remove(column) {
+            self.former_names.entry(column.into()).or_default().push(label);
+        }
+    }
+
+    /// Returns the published columns of which events have omitted single values.
+    pub(crate) fn partly_withheld(&self) -> impl Iterator<Item = &String> {
+        self.secrets.keys().filter(|column| self.publishes(column))
     }
 
     /// Returns the name of the rowid, if that is the key although no column is an alias of it.

@@ -5,8 +5,8 @@ use std::fmt;
 use rusqlite::Connection;
 
 use super::plan::{Image, TriggerPlan};
-use super::secrets::may_be_secret;
-use super::settings::SecretSettings;
+use super::secrets::settings::SecretSettings;
+use super::secrets::{may_be_secret, related, values};
 use super::spec::{CaptureSpec, contains};
 use super::table;
 use crate::sqlite::sql_text::quote;
@@ -40,12 +40,7 @@ pub(crate) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan)
 
 pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let mut warnings = about_indexes(plan);
-    for key in plan.key.iter().filter(|key| !key.is_rowid && may_be_secret(&plan.table, &key.name)) {
-        warnings.push(ColumnWarning {
-            what: format!("the key {} may be a secret, and a key shows in subjects and in the event list", key.name),
-            remedy: Some(format!("choose another with --key, or run `{}`", suggest!(CaptureRemove, plan.table))),
-        });
-    }
+    warnings.extend(about_secrets(conn, spec, plan));
     for key in plan.key.iter().filter(|key| !spec.key_is_primary && key.is_nullable) {
         let what = format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name);
         warnings.push(ColumnWarning { what, remedy: None });
@@ -54,7 +49,6 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
         return warnings;
     }
     let values: Vec<&str> = plan.droppable(&plan.columns).into_iter().map(String::as_str).collect();
-    warnings.extend(about_secrets(conn, spec, plan));
     // A generated column may need a function that only the application has. Sizes are not reported then.
     for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
         if bytes >= LARGE_VALUE {
@@ -95,14 +89,47 @@ fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion
 }
 
 /// Names the published columns that may hold a secret, except for those that a declaration names.
-pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Option<ColumnWarning> {
-    let chosen = spec.declared.iter().flat_map(|options| [&options.include, &options.columns]).flatten();
+pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
+    let table = &plan.table;
+    let integer_ids = table::integer_ids(conn, table, spec).unwrap_or_default();
+    let mut suspects = related::secret_columns(conn, table).unwrap_or_default();
+    let has_secret_name = |name: &&String| may_be_secret(table, name) && !contains(&integer_ids, name);
+    suspects.extend(plan.columns.iter().filter(has_secret_name).cloned());
+    suspects.extend(values::secret_columns(conn, table, &plan.columns));
+    let keys =
+        plan.key.iter().filter(|key| !key.is_rowid && suspects.contains(&key.name) && !spec.is_chosen(&key.name));
+    let mut warnings = Vec::from_iter(keys.map(|key| about_secret_key(spec, table, &key.name)));
+    warnings.extend(about_secret_columns(conn, spec, plan, &suspects));
+    warnings.extend(spec.partly_withheld().map(|column| ColumnWarning {
+        what: format!("some values of {column} look like secrets, so their events lack that column"),
+        remedy: Some(format!("name it in exclude or include of a [[capture.table]] with name = {table:?}")),
+    }));
+    warnings
+}
+
+fn about_secret_key(spec: &CaptureSpec, table: &str, key: &str) -> ColumnWarning {
+    let what = format!("the key {key} may be a secret, and a key shows in subjects and in the event list");
+    let remedy = match spec.declared {
+        Some(_) => format!(
+            "add the table to capture.skip_tables, or accept the key with include = [{key:?}] in a [[capture.table]] \
+             with name = {table:?}"
+        ),
+        None => format!("choose another with --key, or run `{}`", suggest!(CaptureRemove, table)),
+    };
+    ColumnWarning { what, remedy: Some(remedy) }
+}
+
+fn about_secret_columns(
+    conn: &Connection,
+    spec: &CaptureSpec,
+    plan: &TriggerPlan,
+    suspects: &[String],
+) -> Option<ColumnWarning> {
     let settings = SecretSettings::find(conn, &plan.table, &plan.all_columns);
     let is_setting = |column: &str| settings.as_ref().is_some_and(|settings| contains(&settings.columns, column));
     let mut secrets = Vec::from_iter(plan.droppable(plan.image_columns()).into_iter().map(String::as_str));
-    let integer_ids = table::integer_ids(conn, &plan.table, spec).unwrap_or_default();
-    secrets.retain(|name| may_be_secret(&plan.table, name) && !contains(&integer_ids, name) || is_setting(name));
-    secrets.retain(|name| !chosen.clone().any(|names| contains(names, name)));
+    secrets.retain(|name| contains(suspects, name) || is_setting(name));
+    secrets.retain(|name| !spec.is_chosen(name) && !spec.secrets.contains_key(*name));
     let mut what = format!("events carry possible secrets: {}", secrets.join(", "));
     if let Some(settings) = settings.as_ref().filter(|_| secrets.iter().any(|name| is_setting(name))) {
         what += &format!(" (in the row named {:?})", settings.example);

@@ -93,7 +93,7 @@ impl<'a> Editor<'a> {
 }
 
 /// Returns an expression for `payload_json` without these columns.
-fn without_columns(columns: &[String]) -> String {
+pub(super) fn without_columns(columns: &[String]) -> String {
     /// Below SQLite's limit on the arguments of a function.
     const PATHS_PER_CALL: usize = 100;
     let remove = |objects: &[&str]| {

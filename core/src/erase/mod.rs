@@ -21,6 +21,7 @@ mod places;
 pub mod reassigned;
 pub mod related;
 pub(super) mod restore;
+pub mod secrets;
 mod type_names;
 
 use std::collections::{BTreeMap, BTreeSet};

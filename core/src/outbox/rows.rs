@@ -62,6 +62,11 @@ pub struct ReadAhead {
     pub more: bool,
 }
 
+/// The result of a job that reads events in order to send them.
+pub trait HasEvents {
+    fn events(&self) -> impl Iterator<Item = &PendingEvent>;
+}
+
 /// The pending rows of a reloaded aggregate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReloadedAggregate {

@@ -16,7 +16,7 @@ use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::{self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest};
 use crate::outbox::pause;
-use crate::outbox::rows::{self, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
+use crate::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
 use crate::sqlite::error::Result;
 
 /// Reads rows without leasing them. Runs on a read-only connection.
@@ -40,6 +40,17 @@ pub struct ReadOutput {
     /// One entry for each of [`ReadJob::seqs`].
     pub requested: Vec<RowLookup>,
     pub ahead: Option<ReadAhead>,
+}
+
+impl HasEvents for ReadOutput {
+    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
+        let requested = self.requested.iter().filter_map(|lookup| match lookup {
+            RowLookup::Pending(row) => Some(row),
+            RowLookup::Gone | RowLookup::Deferred => None,
+        });
+        let ahead = self.ahead.iter().flat_map(|ahead| &ahead.rows);
+        requested.chain(ahead).map(|row| &*row.event)
+    }
 }
 
 impl ReadJob {
@@ -80,6 +91,12 @@ pub struct ReadAndLeaseOutput {
     /// `None` if publishing is paused.
     pub grant: Option<LeaseGrant>,
     pub open_range: OpenRange,
+}
+
+impl HasEvents for ReadAndLeaseOutput {
+    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
+        self.ahead.rows.iter().map(|row| &*row.event)
+    }
 }
 
 impl ReadAndLeaseJob {

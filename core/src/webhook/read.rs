@@ -7,7 +7,7 @@ use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Fenced;
-use crate::outbox::rows;
+use crate::outbox::rows::{self, HasEvents};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
@@ -120,6 +120,12 @@ pub enum Eligibility {
     Queued,
     Scheduled,
     Discarded,
+}
+
+impl HasEvents for ReadOutput<Box<PendingEvent>> {
+    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
+        self.due.iter().chain(&self.new).map(|event| &*event.content)
+    }
 }
 
 impl ReadOutput<Box<PendingEvent>> {

@@ -161,15 +161,24 @@ pub(super) struct CaptureList(pub(super) Vec<CaptureInfo>);
 impl Report for CaptureList {
     fn text(&self, out: &mut Output) {
         let rows = self.0.iter().map(|capture| {
-            let CaptureInfo { table, aggregate_type, key, image, state, detail, withheld, verified_at, .. } = capture;
-            let withheld = (!withheld.is_empty()).then(|| format!("withheld: {}", withheld.join(", ")));
+            let CaptureInfo { table, aggregate_type, key, image, state, detail, verified_at, .. } = capture;
+            let groups = [("withheld", &capture.withheld), ("some values withheld", &capture.withheld_values)];
+            let groups = groups.into_iter().filter(|(_, columns)| !columns.is_empty());
+            let columns = groups.map(|(state, columns)| format!("{state}: {}", columns.join(", ")));
             let verified = verified_at.as_ref().map(|at| format!("verified at {at}"));
-            let remarks = withheld.into_iter().chain([detail.clone()]).chain(verified);
+            let remarks = columns.chain([detail.clone()]).chain(verified);
             let remarks = remarks.filter(|remark| !remark.is_empty());
             let remarks = Vec::from_iter(remarks).join("; ");
             cells![table, aggregate_type, key, image, options(capture), state, remarks]
         });
         out.table(&Listing::of(["table", "type", "key", "image", "options", "state", "detail"], rows));
+        // A cell would be cut at the width of the terminal.
+        let declared = self.0.iter().filter(|capture| !capture.published.is_empty());
+        let describe = |capture: &CaptureInfo| format!("  {}: {}", capture.table, capture.published.join(", "));
+        let lines = Vec::from_iter(declared.map(|capture| describe(capture).replace(char::is_control, " ")));
+        if !lines.is_empty() {
+            out.text(format!("\nPublished columns:\n{}\n", lines.join("\n")));
+        }
     }
 }
 

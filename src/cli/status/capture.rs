@@ -23,7 +23,7 @@ const LONG_DELAY_SECONDS: f64 = 5.0;
 type Line = (&'static str, String);
 
 pub(super) fn lines(status: &Status) -> Vec<Line> {
-    let CaptureStatus { missed, withheld, skipped, external, log, .. } = &status.capture;
+    let CaptureStatus { missed, skipped, external, log, .. } = &status.capture;
     let mut lines = Vec::new();
     if let Some(external) = external {
         let tables = format!("{} of {}", count(external.tables, "table"), external.database);
@@ -54,10 +54,26 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         let backfill = suggest!(CaptureBackfill, "--missed");
         lines.push(("missed", format!("changes to {} may have no event; run `{backfill}`", abridged(missed))));
     }
-    lines.extend(withheld.iter().take(TABLES_SHOWN).flat_map(withheld_columns));
-    if withheld.len() > TABLES_SHOWN {
-        let others = count((withheld.len() - TABLES_SHOWN) as u64, "more table");
-        lines.push(("withheld", format!("columns of {others}; see `{}`", suggest!(CaptureList))));
+    lines.extend(secrets(&status.capture));
+    lines
+}
+
+/// Describes what is withheld, and says that a pattern publishes the rest.
+fn secrets(capture: &CaptureStatus) -> Vec<Line> {
+    let list = suggest!(CaptureList);
+    let whole = capture.withheld.iter().map(|table| withheld_columns(table, "not published, may hold a secret"));
+    let partial = capture.withheld_values.iter();
+    let partial = partial.map(|table| withheld_columns(table, "only the values that look like secrets"));
+    let mut tables = whole.chain(partial);
+    let mut lines = Vec::from_iter(tables.by_ref().take(TABLES_SHOWN).flatten());
+    let others = tables.count() as u64;
+    if others > 0 {
+        lines.push(("withheld", format!("columns of {}; see `{list}`", count(others, "more table"))));
+    }
+    if capture.has_pattern {
+        let columns = if lines.is_empty() { "every column that is not excluded" } else { "every other column" };
+        lines.push(("review", format!("a pattern publishes {columns}, and outboxd does not recognize all secrets")));
+        lines.push(("", format!("check the columns with `{list}`, and name the tables in production")));
     }
     lines
 }
@@ -108,7 +124,7 @@ fn skipped_tables(skipped: &[SkippedTable]) -> Vec<Line> {
     lines
 }
 
-fn withheld_columns(withheld: &WithheldColumns) -> [Line; 3] {
+fn withheld_columns(withheld: &WithheldColumns, remark: &str) -> [Line; 3] {
     let WithheldColumns { table, columns, include_command, exclude_command, settings } = withheld;
     let setting = |key: &str, columns: &[String]| {
         let columns = Value::from(columns);
@@ -120,7 +136,7 @@ fn withheld_columns(withheld: &WithheldColumns) -> [Line; 3] {
         None => (include_command.clone(), exclude_command.clone()),
     };
     [
-        ("withheld", format!("{table}: {} (not published, may hold a secret)", columns.join(", "))),
+        ("withheld", format!("{table}: {} ({remark})", columns.join(", "))),
         ("", format!("to publish: {include}")),
         ("", format!("to exclude: {exclude}")),
     ]

@@ -17,6 +17,12 @@ pub(crate) struct CaptureStatus {
     pub missed: Vec<String>,
     /// New columns that may hold a secret.
     pub withheld: Vec<WithheldColumns>,
+    /// Published columns of which events have omitted the values that look like secrets. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub withheld_values: Vec<WithheldColumns>,
+    /// Tables are declared by a pattern. Absent if false.
+    #[serde(rename = "pattern", skip_serializing_if = "std::ops::Not::not")]
+    pub has_pattern: bool,
     /// A restore has taken back published changes, and no `copy resync` has followed. Absent if false.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub resync_due: bool,
@@ -58,9 +64,20 @@ pub(crate) struct WithheldSettings {
 
 impl CaptureStatus {
     pub(crate) fn new(captures: &CaptureStats) -> Self {
-        let CaptureStats { missed, withheld, skipped, external, is_resync_due: resync_due } = captures.clone();
-        let withheld = withheld.iter().map(WithheldColumns::new).collect();
-        Self { missed: missed.into(), withheld, resync_due, skipped: skipped.into(), external, log: None }
+        let list = |columns_of: fn(&WithheldTable) -> Vec<String>| {
+            let tables = captures.withheld.iter().map(|table| WithheldColumns::new(table, &columns_of(table)));
+            tables.filter(|table| !table.columns.is_empty()).collect()
+        };
+        Self {
+            missed: captures.missed.to_vec(),
+            withheld: list(|table| table.columns.clone()),
+            withheld_values: list(WithheldTable::partly_withheld),
+            has_pattern: captures.has_pattern,
+            resync_due: captures.is_resync_due,
+            skipped: captures.skipped.to_vec(),
+            external: captures.external.clone(),
+            log: None,
+        }
     }
 
     /// Adds what only the application's file shows, which includes the custom events that have not been read.
@@ -74,12 +91,12 @@ impl CaptureStatus {
 }
 
 impl WithheldColumns {
-    fn new(WithheldTable { table, columns, exclude, declared, .. }: &WithheldTable) -> Self {
+    fn new(WithheldTable { table, exclude, declared, .. }: &WithheldTable, columns: &[String]) -> Self {
         if let Some(options) = declared {
             let extended = |listed: &Option<Vec<String>>| [listed.as_deref().unwrap_or_default(), columns].concat();
             return Self {
                 table: table.clone(),
-                columns: columns.clone(),
+                columns: columns.to_vec(),
                 include_command: String::new(),
                 exclude_command: String::new(),
                 settings: Some(WithheldSettings {
@@ -92,7 +109,7 @@ impl WithheldColumns {
         let excluded = [exclude.as_slice(), columns].concat();
         Self {
             table: table.clone(),
-            columns: columns.clone(),
+            columns: columns.to_vec(),
             include_command: suggest!(CaptureAdd, table, "--include", columns.join(",")).to_string(),
             exclude_command: suggest!(CaptureAdd, table, "--refresh", "--exclude", excluded.join(",")).to_string(),
             settings: None,
@@ -112,7 +129,7 @@ mod tests {
             exclude: vec!["pin".into()],
             ..WithheldTable::default()
         };
-        let shown = WithheldColumns::new(&withheld);
+        let shown = WithheldColumns::new(&withheld, &withheld.columns);
         assert_eq!(shown.include_command, r"outboxd capture add 'Ann'\''s $t' --include otp");
         assert_eq!(shown.exclude_command, r"outboxd capture add 'Ann'\''s $t' --refresh --exclude pin,otp");
     }

@@ -24,6 +24,10 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             Notice::Withheld { table, columns } => {
                 withheld.extend(columns.iter().map(|column| format!("{table}.{column}")))
             }
+            Notice::FoundSecret { table, columns } => {
+                let columns = columns.join(", ");
+                tracing::warn!(table, columns, "a row has a secret, which events omit; see `{}`", suggest!(Status));
+            }
             Notice::Revealed { table, columns } => {
                 tracing::warn!(table, columns = columns.join(", "), "publishing columns that were left out")
             }

@@ -41,8 +41,9 @@ import { scopedCommand } from "./scope.js";
 
 const REASONS = {
   secret_name: "its name suggests a secret",
+  secret_value: "a row has had a private key or a password hash in it",
   resembles_excluded: "its name resembles that of an excluded column",
-  replaces_hidden: "it may hold the values of an excluded or withheld column that is gone",
+  replaces_hidden: "it may hold the values of another column, which is excluded or withheld",
 };
 
 const IMAGES = {

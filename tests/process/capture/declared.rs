@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{World, application, eventually, last_row, open, run, run_json, s};
 use crate::support::await_status;
 
-fn execute(file: &Path, sql: &str) {
+pub(super) fn execute(file: &Path, sql: &str) {
     let conn = Connection::open(file).expect("open database");
     conn.busy_timeout(s(60)).and_then(|()| conn.execute_batch(sql)).expect(sql);
 }
@@ -25,7 +25,7 @@ fn await_subjects(world: &World, node: &Node, expected: &[&str]) {
     });
 }
 
-fn await_captured(node: &Node, expected: &[&str]) {
+pub(super) fn await_captured(node: &Node, expected: &[&str]) {
     eventually("the captures", s(60), || {
         let listed = run_json(node, "capture list --json");
         let tables = Vec::from_iter(listed.as_array().into_iter().flatten().map(|capture| &capture["table"]));

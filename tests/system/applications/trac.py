@@ -13,7 +13,7 @@ from outbox import ExternalOutbox
 TICKETS = 20
 
 # These tables are skipped, because their key may be a secret.
-SKIPPED = {"auth_cookie", "session"}
+SKIPPED = {"auth_cookie", "session", "session_attribute"}
 
 # What does not depend on the time of a request.
 CONTENTS = [

@@ -9,10 +9,12 @@ use serde::{Deserialize, Serialize};
 use super::bulk_insert::{BulkInsert, NewEvent};
 use super::layout::Layout;
 use super::row::{Row, digest, is_absent, push_hex, text};
+use super::screen::Screen;
 use crate::capture::Image;
 use crate::event::{Millis, time};
 use crate::outbox::reconcile::RECONCILED_KEY;
 use crate::outbox::versions::Allocator;
+use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
@@ -60,6 +62,7 @@ pub(super) struct Draft<'a> {
 pub(super) struct EventWriter<'a> {
     versions: Allocator<'a>,
     insert: BulkInsert<'a>,
+    pub(super) screen: Screen<'a>,
     payload: Vec<u8>,
     /// Changes when a restored outbox is reconciled with the stream. That raises the versions, so the stream would refuse
     /// a change that is read again under the id of its first event.
@@ -74,11 +77,23 @@ impl<'a> EventWriter<'a> {
             salt: reconciled.map_or(0, |position| digest(0, position.as_bytes())),
             versions: Allocator::new(tx)?,
             insert: BulkInsert::new(tx),
+            screen: Screen::new(tx),
             payload: Vec::new(),
         })
     }
 
-    pub(super) fn write(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
+    /// Writes an event without the secrets of its row.
+    pub(super) fn write(&mut self, event: &Draft<'_>) -> Result<()> {
+        const STEP: &str = "write the event of a change";
+        let mut omitted = self.screen.omitted_columns(event)?;
+        if omitted.is_empty() {
+            return self.push(event).step(STEP);
+        }
+        omitted.extend_from_slice(event.hidden);
+        self.push(&Draft { hidden: &omitted, ..*event }).step(STEP)
+    }
+
+    fn push(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
         let aggregate_type = event.layout.aggregate_type();
         let version = self.versions.next(aggregate_type, &text(&event.row.id))?;
         let event_id = event.id(self.salt);

@@ -118,7 +118,7 @@ impl Job {
                 if let Some(chunk) = chunk {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
                 }
-                batch.save_counts()?;
+                notices.extend(batch.finish(&mut cursor)?);
                 if !changes.valueless.is_empty() {
                     repair_valueless(tx, changes, &mut cursor)?;
                 }
@@ -128,7 +128,7 @@ impl Job {
                     cursor.require_new_plan();
                 }
             }
-            Work::Differences(chunk, at) => write_differences(tx, chunk, *at, &mut cursor)?,
+            Work::Differences(chunk, at) => notices = write_differences(tx, chunk, *at, &mut cursor)?,
             Work::EndRound(captures, at) => notices = end_round(tx, captures, *at, &mut cursor)?,
             Work::Versions(aggregate_type, counters) => {
                 counters.write(tx, aggregate_type)?;
@@ -165,15 +165,15 @@ impl Job {
     }
 }
 
-fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<()> {
+fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
     let has_null_key = matches!(chunk.end, ChunkEnd::Table { without_key: 1.., .. });
     if has_null_key && keyless::replace_unused_key(tx, chunk.capture, cursor)? {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let hidden = HiddenColumns::new();
     let mut batch = Batch::new(tx, &hidden).step(WRITE)?;
     batch.write_differences(chunk, &mut Comparison::begin(Purpose::Verification, None), at, cursor)?;
-    batch.save_counts()
+    batch.finish(cursor)
 }
 
 fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
@@ -432,7 +432,7 @@ impl<'a> Batch<'a> {
                     origin,
                     headers: None,
                 };
-                self.events.write(&event).step(STEP)?;
+                self.events.write(&event)?;
                 comparison.findings.count(EventKind::Deleted);
             }
         }
@@ -472,14 +472,14 @@ impl<'a> Batch<'a> {
                     origin: row::digest(origin, b"change"),
                     headers: None,
                 };
-                self.events.write(&event).step(STEP)?;
+                self.events.write(&event)?;
                 comparison.findings.count(kind);
             }
             if let Some(kind) = comparison.backfill.or(differing) {
                 let is_current_state = kind == EventKind::Snapshot || comparison.backfill.is_some();
                 let before = if is_current_state { Some(&row.values[..]) } else { None };
                 let event = Draft { layout, hidden, kind, row, before, at, origin, headers: None };
-                self.events.write(&event).step(STEP)?;
+                self.events.write(&event)?;
                 comparison.findings.count(kind);
             }
             // Webhooks skip this event, so it does not replace the one above.
@@ -489,7 +489,7 @@ impl<'a> Batch<'a> {
                 let headers = resync_headers.as_deref();
                 let origin = row::digest(origin, resync.id.as_bytes());
                 let event = Draft { layout, hidden, kind, row, before, at, origin, headers };
-                self.events.write(&event).step(STEP)?;
+                self.events.write(&event)?;
                 resync.end.rows += 1;
             }
         }
@@ -515,6 +515,12 @@ impl<'a> Batch<'a> {
             }
             ChunkEnd::Finished => None,
         })
+    }
+
+    /// Stores what the batch has kept in memory.
+    fn finish(mut self, cursor: &mut Cursor) -> Result<Vec<Notice>> {
+        self.save_counts()?;
+        self.events.screen.save(cursor)
     }
 
     fn save_counts(&mut self) -> Result<()> {

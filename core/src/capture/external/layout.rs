@@ -161,6 +161,10 @@ impl Layout {
         self.definition.labels.len()
     }
 
+    pub(super) fn labels(&self) -> &[String] {
+        &self.definition.labels
+    }
+
     pub(super) fn label(&self, index: usize) -> &String {
         &self.definition.labels[index]
     }

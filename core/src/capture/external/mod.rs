@@ -6,6 +6,7 @@
 //! | `layout`, `triggers` | What a table's triggers log, and their SQL |
 //! | `log`, `changes` | The log table in the application's file, and the changes that its rows describe |
 //! | `row`, `event`, `bulk_insert` | The id, hash and JSON of a row, its event, and the insert of many events |
+//! | `screen` | Keep the secrets of a row out of its event |
 //! | `store` | The captures, the position and a hash of each row, in outboxd's file |
 //! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
 //! | `newcomers` | Recognize a captured table under a new name, or hold it back |
@@ -66,6 +67,7 @@ pub mod report;
 pub mod restored;
 pub(crate) mod returned;
 mod row;
+mod screen;
 pub(crate) mod store;
 mod stored_hashes;
 #[cfg(feature = "daemon")]

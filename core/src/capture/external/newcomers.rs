@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::install::Schema;
 use super::plan::Circumstances;
 use super::row::{self, Row};
-use super::store::{self, READ, RULES, Record, State};
+use super::store::{self, READ, Record, State};
 use super::triggers;
 use crate::capture::declared::Survey;
 use crate::capture::identity::{self, Hold};
@@ -163,7 +163,7 @@ impl<'a> Newcomers<'a> {
     fn after_upgrade(&self, name: &str) -> Option<Hold> {
         let skipped = &self.state.survey.as_ref()?.skipped;
         let was_skipped = skipped.iter().any(|skipped| skipped.table.eq_ignore_ascii_case(name));
-        if was_skipped && self.state.source.rules < RULES { Some(Hold::Upgrade) } else { None }
+        if was_skipped && self.state.source.rules == 0 { Some(Hold::Upgrade) } else { None }
     }
 
     fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {

@@ -9,6 +9,7 @@ use super::compare::Scanner;
 use super::comparison::{Comparison, Findings, Priority, Purpose, Repair};
 use super::emit::report::RejectedRow;
 use super::emit::table::EmitTable;
+use super::event::EventKind;
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
@@ -19,6 +20,7 @@ use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
+use crate::capture::secrets::{related, rows};
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::{split_rejection, table};
 use crate::outbox::versions;
@@ -54,6 +56,11 @@ pub enum Notice {
     },
     Skipped(SkippedTable),
     Withheld {
+        table: String,
+        columns: Vec<String>,
+    },
+    /// A row has had the first secret in these columns.
+    FoundSecret {
         table: String,
         columns: Vec<String>,
     },
@@ -424,8 +431,16 @@ impl<'a> Planner<'a> {
         let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
         let integer_ids = &table::integer_ids(self.conn, name, spec)?;
         let is_rebuilt = self.state.cursor.follows_log() && !objects.is_captured();
-        let policy = ColumnPolicy { accepts: spec.follow || is_rebuilt, screens: true, integer_ids };
         let current = table::column_names(self.conn, name)?;
+        let mut suspects = related::after_migration(self.conn, name, spec, &current)?;
+        // A table that is gone may have been renamed to this one.
+        for gone in self.state.records.values().filter(|other| identity::is_restricted(&other.spec)) {
+            if !contains(self.tables, &gone.table) {
+                suspects.extend(identity::hidden_by(&gone.spec, &current));
+            }
+        }
+        let policy =
+            ColumnPolicy { accepts: spec.follow || is_rebuilt, screens: true, integer_ids, suspects: &suspects };
         let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
         if !self.state.cursor.follows_log() {
             for column in renames::possibly_hidden(spec, &current) {
@@ -433,6 +448,10 @@ impl<'a> Planner<'a> {
                     followed.withheld.push(column);
                 }
             }
+        }
+        let is_upgrade = self.state.source.rules < RULES;
+        if is_upgrade || followed.partly_withheld().next().is_some() {
+            rows::withhold_columns(self.conn, name, &mut followed);
         }
         Ok(followed)
     }
@@ -502,10 +521,14 @@ impl<'a> Planner<'a> {
             is_undeclared: false,
             needs_new_key: false,
         };
-        let comparison = match previous {
+        let mut comparison = match previous {
             None => Some(self.first_comparison(table)),
             Some((id, former)) => self.next_comparison(id, former, &record, &layout, changes_key),
         };
+        // The hashes include the values that events have omitted, so a comparison would not send them.
+        if former.is_some_and(|former| rows::reveals_values(&former.spec, &record.spec)) {
+            comparison = Some(Comparison::begin(Purpose::Backfill(EventKind::Snapshot), comparison.as_ref()));
+        }
         self.captures.push(Capture { id, record, layout: Some(Arc::new(layout)), comparison });
     }
 
@@ -567,7 +590,7 @@ impl<'a> Planner<'a> {
             && former.definition == self.schema.definition(&record.table)
             && unfinished.is_none_or(|unfinished| unfinished.priority == Priority::Background);
         let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
-        let has_former_hashes = self.state.source.rules < RULES && layout.has_virtual_columns();
+        let has_former_hashes = self.state.source.rules == 0 && layout.has_virtual_columns();
         let purpose = if has_former_hashes && is_untouched && has_same_columns && !changes_key {
             Purpose::Conversion
         } else if has_gap || former.definition != record.definition || former.layout != record.layout {
@@ -691,7 +714,7 @@ impl<'a> Planner<'a> {
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
         installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
         let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));
-        let survey = Survey { held: self.held, ..survey };
+        let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
         notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));

@@ -8,6 +8,7 @@ use twox_hash::XxHash64;
 use super::layout::Layout;
 use crate::capture::plan::EMPTY_KEY;
 use crate::sqlite::sql_value::OwnedValue;
+use crate::text::from_hex;
 
 /// The bytes of [`DROPPED`](crate::capture::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
@@ -109,10 +110,6 @@ pub(super) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
         value.filter(has_same_id).unwrap_or_else(|| OwnedValue::text(part.as_bytes()))
     };
     if parts.len() == length { Some(parts.iter().enumerate().map(typed).collect()) } else { None }
-}
-
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 /// A row with its aggregate id.

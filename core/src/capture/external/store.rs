@@ -29,9 +29,10 @@ pub(super) const WRITE: &str = "record the state of the captures";
 const SOURCE_KEY: &str = "capture source";
 pub(super) const CURSOR_KEY: &str = "capture cursor";
 
-/// The version of the rules that choose keys and hash rows. Under version 0, a table needed a primary key or a unique
-/// constraint on NOT NULL columns, and hashes included the values of virtual columns.
-pub(crate) const RULES: u32 = 1;
+/// The version of the rules for keys, hashes and secrets. Under version 0, a table needed a primary key or a unique
+/// constraint on NOT NULL columns, and hashes included the values of virtual columns. Under version 1, rows were
+/// examined for secrets only when a table was declared.
+pub(crate) const RULES: u32 = 2;
 
 /// What is captured.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@ use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record};
 use crate::capture::plan::TriggerPlan;
+use crate::capture::secrets::rows;
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::{self, CaptureResult, CaptureState, exclusion, identity, split_rejection, table};
 use crate::outbox::audit;
@@ -82,7 +83,7 @@ impl Differences {
         } else {
             let survey =
                 Survey::next(stored.as_ref(), &table::application_tables(conn)?, self.skipped.clone(), |_| false);
-            Some(Survey { refused: self.refused.clone(), ..survey })
+            Some(Survey { refused: self.refused.clone(), has_pattern: declarations.has_pattern(), ..survey })
         };
         Ok((survey != stored).then_some(survey))
     }
@@ -166,7 +167,8 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
     let sends_existing_rows =
         || -> Result<bool> { Ok(declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) };
-    if has_missed || (existing.is_none() && sends_existing_rows()?) {
+    let reveals_values = existing.as_ref().is_some_and(|drift| rows::reveals_values(&drift.spec, &spec));
+    if has_missed || reveals_values || (existing.is_none() && sends_existing_rows()?) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
     }
     let state = if existing.is_some() { CaptureState::Refreshed } else { CaptureState::Captured };

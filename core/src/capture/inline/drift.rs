@@ -8,6 +8,7 @@ use super::{record, redefined, sidecar};
 use crate::capture::columns::{self, ColumnChanges, ColumnPolicy};
 use crate::capture::fault::{CaptureFault, Difference};
 use crate::capture::plan::{Image, TriggerPlan};
+use crate::capture::secrets::related;
 use crate::capture::spec::{CaptureSpec, contains};
 use crate::capture::table;
 use crate::schema;
@@ -48,6 +49,7 @@ impl Drift {
             accepts: recorded.follow || is_operator || installed.is_empty(),
             screens: recorded.follow || !is_operator,
             integer_ids: &[],
+            suspects: &related::after_migration(conn, &installed.table, &recorded, &current)?,
         };
         let last_names = installed.last_names(&recorded);
         let (spec, changes) = if current.is_empty() {

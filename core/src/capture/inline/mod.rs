@@ -9,6 +9,7 @@
 //! | `installed`, `drift`, `redefined`, `health` | Detect schema changes, and find the captures that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
 //! | `declared` | Apply the captures that the configuration declares |
+//! | `screen` | Find secrets in the events of those captures |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `views` | Describe the captures for the dashboard and for copies |
@@ -29,6 +30,8 @@ pub(crate) mod reconcile;
 pub(super) mod record;
 mod recover;
 mod redefined;
+#[cfg(feature = "daemon")]
+pub mod screen;
 pub mod sidecar;
 pub(crate) mod triggers;
 pub(super) mod views;

@@ -6,6 +6,7 @@ use serde_json::Value as Json;
 
 use crate::event::envelope::json;
 use crate::sqlite::sql_value::SqlValue;
+use crate::text::from_hex;
 
 impl<'a> SqlValue<'a> {
     /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.
@@ -55,15 +56,6 @@ impl<'a> SqlValue<'a> {
 
 /// The class of [`SqlValue::RawText`].
 const RAW_TEXT: &str = "raw text";
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
-    text.as_bytes().chunks(2).map(|pair| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?)).collect()
-}
 
 fn to_hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 * bytes.len());

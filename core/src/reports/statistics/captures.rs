@@ -1,5 +1,7 @@
 //! What `status` reports about captured tables. Reads only the capture records, not the tables or their triggers.
 
+use std::collections::BTreeMap;
+
 use rusqlite::Connection;
 use serde::Deserialize;
 
@@ -7,7 +9,7 @@ use crate::capture::declared::{SkippedTable, Survey};
 use crate::capture::external::report::ExternalCaptures;
 use crate::capture::external::restored;
 use crate::capture::inline::backfill::missed;
-use crate::capture::{CaptureOptions, Captures, Image};
+use crate::capture::{CaptureOptions, Captures, Evidence, Image};
 use crate::copy::resync;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -24,9 +26,11 @@ pub struct CaptureStats {
     pub external: Option<Box<ExternalCaptures>>,
     /// A restore has taken back changes that copies may have.
     pub is_resync_due: bool,
+    /// Tables are declared by a pattern.
+    pub has_pattern: bool,
 }
 
-/// A table with columns that are not published until an operator decides.
+/// A table with columns or values that are not published until an operator decides.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct WithheldTable {
@@ -34,6 +38,8 @@ pub struct WithheldTable {
     pub table: String,
     #[serde(rename = "withheld")]
     pub columns: Vec<String>,
+    /// The columns in which a row has had a secret.
+    pub secrets: BTreeMap<String, Evidence>,
     /// The columns that are excluded already.
     pub exclude: Vec<String>,
     pub image: Image,
@@ -41,11 +47,19 @@ pub struct WithheldTable {
     pub declared: Option<Box<CaptureOptions>>,
 }
 
+impl WithheldTable {
+    /// Returns the published columns of which events have omitted single values.
+    pub fn partly_withheld(&self) -> Vec<String> {
+        let is_published = |column: &&String| !self.columns.contains(column) && !self.exclude.contains(column);
+        self.secrets.keys().filter(is_published).cloned().collect()
+    }
+}
+
 impl CaptureStats {
     /// Reads the records. One that is not valid JSON is left out; `capture list` and `doctor` report it.
     pub fn read(conn: &Connection) -> Result<Self> {
-        const SQL: &str =
-            "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, '\"withheld\"') ORDER BY table_name";
+        const SQL: &str = "SELECT table_name, spec FROM outboxd_captures
+            WHERE instr(spec, '\"withheld\"') OR instr(spec, '\"secrets\"') ORDER BY table_name";
         let mut records: Vec<(String, String)> =
             conn.fetch_all(SQL, [], |r| r.try_into()).step("read the captured tables")?;
         let mut missed = Vec::from_iter(missed::list(conn)?.into_iter().map(|missed| missed.table));
@@ -61,12 +75,15 @@ impl CaptureStats {
         }
         let parse =
             |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });
+        let omits_anything = |table: &WithheldTable| !table.columns.is_empty() || !table.secrets.is_empty();
         // Events that hold only the key have no other column anyway.
-        let matters = |table: &WithheldTable| !table.columns.is_empty() && table.image != Image::Key;
+        let matters = |table: &WithheldTable| omits_anything(table) && table.image != Image::Key;
+        let survey = Survey::read(conn)?.unwrap_or_default();
         Ok(Self {
             missed: missed.into(),
             is_resync_due: resync::is_due(conn)?,
-            skipped: Survey::read(conn)?.unwrap_or_default().skipped.into(),
+            has_pattern: survey.has_pattern,
+            skipped: survey.skipped.into(),
             external,
             withheld: records.into_iter().filter_map(parse).filter(matters).collect(),
         })

@@ -1,9 +1,13 @@
 //! Secrets that only the table's name or its rows reveal: a declared capture withholds them, and `capture add` warns.
 
-use outboxd_core::capture::CaptureOptions;
+use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::inline::declared;
+use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_core::erase::secrets;
+use serde_json::{Value, json};
 
 use super::kinds::Kind;
-use super::{file, names, of};
+use super::{TestDb, file, names, of};
 
 const SETTINGS: &str = "CREATE TABLE settings (setting_key TEXT PRIMARY KEY, setting_value, updated_at);
     INSERT INTO settings VALUES ('theme', 'dark', 0), ('Reset your password', '', 0), ('token_expiry', 60, 0),
@@ -19,15 +23,167 @@ fn declared_capture_withholds_them() {
     assert_eq!(settings.list()[0].withheld, ["setting_value"]);
 }
 
+const ALL_KINDS: [Kind; 3] = [Kind::Inline, Kind::External, Kind::ReadOnly];
+const HASH: &str = "$2b$12$hiddenhiddenhiddenhiddenhiddenhiddenhiddenhiddenhidde";
+
+fn declare(file: &mut TestDb, options: &CaptureOptions) {
+    if file.daemon.is_some() {
+        return file.capture(options);
+    }
+    let declarations = Declarations { options: vec![options.clone()], ..Declarations::default() };
+    file.change(|tx| declared::apply(tx, "test", &declarations, &options.table)).unwrap();
+    while let Some(table) = declared::owed_backfill(&file.conn).unwrap() {
+        file.change(|tx| declared::continue_backfill(tx, "test", &table, std::time::Duration::from_secs(1))).unwrap();
+    }
+}
+
+fn declared(kind: Kind, tables: &str, options: &CaptureOptions) -> TestDb {
+    let mut file = kind.file(tables);
+    declare(&mut file, options);
+    file
+}
+
+/// Returns the `data` of all events as the relay would send them.
+fn sent(file: &mut TestDb) -> Vec<Value> {
+    match &file.daemon {
+        Some(daemon) => daemon.settle(),
+        None => drop(file.change(|tx| secrets::remove(tx, 1)).unwrap()),
+    }
+    file.data()
+}
+
+fn has_secret(data: &[Value]) -> bool {
+    const IN_HEX: &str = "68696464656e";
+    data.iter().map(Value::to_string).any(|json| json.contains("hidden") || json.contains(IN_HEX))
+}
+
 #[test]
-fn secret_setting_that_appears_later_gets_a_warning_until_the_declaration_decides() {
-    let mut file = Kind::External.captured(SETTINGS, &of("settings"));
-    assert!(file.list()[0].withheld.is_empty() && super::warnings(file.outbox()).is_empty());
-    file.run(SECRET_SETTING);
-    let warnings = super::warnings(file.outbox());
-    assert!(warnings[0].1.contains("setting_value (in the row named \"jwt.signing_key\")"), "{warnings:?}");
-    file.capture(&CaptureOptions { include: names(&["setting_value"]), ..of("settings") });
-    assert_eq!(super::warnings(file.outbox()), []);
+fn secret_setting_that_appears_later_withholds_its_column_until_the_declaration_decides() {
+    for kind in ALL_KINDS {
+        let mut file = declared(kind, SETTINGS, &of("settings"));
+        file.run("UPDATE settings SET updated_at = 1");
+        assert!(sent(&mut file).iter().all(|row| row.get("setting_value").is_some()));
+        file.run(&format!("{SECRET_SETTING} INSERT INTO settings VALUES ('unrecognized', 'hidden too', 0)"));
+        let data = sent(&mut file);
+        assert!(data.contains(&json!({"setting_key": "jwt.signing_key", "updated_at": 0})) && !has_secret(&data));
+        assert_eq!(file.list()[0].withheld, ["setting_value"]);
+        file.run("UPDATE settings SET setting_value = 'hidden again'");
+        assert!(!file.has_logged("hidden again") && !has_secret(&file.data()));
+
+        declare(&mut file, &CaptureOptions { include: names(&["setting_value"]), ..of("settings") });
+        file.run("UPDATE settings SET setting_value = 'wanted' WHERE setting_key = 'jwt.signing_key'");
+        assert_eq!(sent(&mut file).last().unwrap()["setting_value"], "wanted");
+        assert_eq!(super::warnings(file.outbox()), []);
+    }
+}
+
+#[test]
+fn secret_is_omitted_from_former_and_deleted_rows() {
+    for kind in [Kind::Inline, Kind::External] {
+        let options = CaptureOptions { image: Some(Image::Both), ..of("t") };
+        let mut file = declared(kind, r#"CREATE TABLE t (id INTEGER PRIMARY KEY, [a."b\])"#, &options);
+        file.run(&format!(
+            "INSERT INTO t VALUES (1, '{HASH}'), (2, CAST('{HASH}' AS BLOB));
+            REPLACE INTO t VALUES (2, 'plain'); DELETE FROM t"
+        ));
+        let data = sent(&mut file);
+        assert!(data.len() == 5 && !has_secret(&data), "{data:?}");
+    }
+}
+
+#[test]
+fn column_of_hashes_is_withheld_at_once_or_with_its_first_row() {
+    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, h);";
+    let insert = format!("INSERT INTO t VALUES (1, '{HASH}')");
+    for kind in ALL_KINDS {
+        assert_eq!(declared(kind, &format!("{table}{insert}"), &of("t")).list()[0].withheld, ["h"]);
+        let mut file = declared(kind, table, &of("t"));
+        file.run(&insert);
+        assert!(!has_secret(&sent(&mut file)));
+        file.run("DELETE FROM t; ALTER TABLE t RENAME h TO g");
+        file.settle();
+        assert_eq!(file.list()[0].withheld, ["g"]);
+    }
+}
+
+#[test]
+fn one_pasted_secret_does_not_withhold_the_column_of_a_large_table() {
+    const COMMENTS: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, body);
+        WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 100) INSERT INTO t SELECT i, 'hi' FROM n";
+    for kind in ALL_KINDS {
+        let mut file = declared(kind, COMMENTS, &of("t"));
+        file.run(&format!("INSERT INTO t VALUES (101, '{HASH}'), (102, 'next')"));
+        assert_eq!(sent(&mut file), [json!({"id": 101}), json!({"id": 102, "body": "next"})]);
+        assert_eq!(file.list()[0].withheld_values, ["body"]);
+        assert!(super::warnings(file.outbox())[0].1.contains("some values of body"));
+
+        declare(&mut file, &CaptureOptions { include: names(&["body"]), ..of("t") });
+        assert!(sent(&mut file).contains(&json!({"id": 101, "body": HASH})));
+        assert!(file.list()[0].withheld_values.is_empty());
+    }
+}
+
+#[test]
+fn allow_list_and_capture_add_publish_any_value() {
+    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, h)";
+    let listed = ALL_KINDS.map(|kind| declared(kind, table, &CaptureOptions { columns: names(&["h"]), ..of("t") }));
+    for mut file in listed.into_iter().chain([TestDb::captured(table, &of("t"))]) {
+        file.run(&format!("INSERT INTO t VALUES (1, '{HASH}')"));
+        assert_eq!(sent(&mut file), [json!({"id": 1, "h": HASH})]);
+    }
+}
+
+#[test]
+fn references_to_secret_keys_and_hashes_beside_salts_are_withheld() {
+    const TABLES: &str = "CREATE TABLE session (sid TEXT PRIMARY KEY);
+        CREATE TABLE oauth_access_tokens (id TEXT PRIMARY KEY);
+        CREATE TABLE api_tokens (id INTEGER PRIMARY KEY);
+        CREATE TABLE carts (owner TEXT PRIMARY KEY REFERENCES session);
+        CREATE TABLE messages (sid TEXT PRIMARY KEY, hash, reply_to REFERENCES messages);
+        CREATE TABLE t (id INTEGER PRIMARY KEY, sid, cart REFERENCES carts (owner), access_token_id, hash, salt,
+            file_hash, api_token_id REFERENCES api_tokens, message REFERENCES messages, lost REFERENCES nowhere)";
+    for kind in ALL_KINDS {
+        let mut file = declared(kind, TABLES, &of("t"));
+        file.run("ALTER TABLE t ADD visitor REFERENCES session");
+        file.settle();
+        assert_eq!(file.list()[0].withheld, ["sid", "cart", "access_token_id", "hash", "salt", "visitor"]);
+        assert_eq!(declared(kind, TABLES, &of("messages")).list()[0].published, ["sid", "hash", "reply_to"]);
+    }
+}
+
+#[test]
+fn upgrade_applies_the_rules_for_rows_and_only_warns_about_names() {
+    // The release has published these columns without being asked to.
+    const AS_RELEASED: &str =
+        "UPDATE outboxd_meta SET value = json_set(value, '$.rules', 1) WHERE key = 'capture source';
+        UPDATE outboxd_log_captures SET record = json_remove(record, '$.spec.declared.include')";
+    let tables = format!(
+        "CREATE TABLE t (sess_id TEXT PRIMARY KEY, hash, salt, h, name, value);
+        INSERT INTO t VALUES ('a', 1, 2, '{HASH}', 'api_key', 3)"
+    );
+    let options = CaptureOptions { include: names(&["sess_id", "hash", "h", "value"]), ..of("t") };
+    let mut file = Kind::External.captured(&tables, &options);
+    file.run_in_outbox(AS_RELEASED);
+    file.reconfigure(|settings| settings.declarations.options = vec![of("t")]);
+    file.restart_daemon();
+    for options in [of("t"), CaptureOptions { skip_unchanged: Some(true), ..of("t") }] {
+        file.capture(&options);
+        assert_eq!(file.list()[0].published, ["sess_id", "hash", "name"]);
+        let warnings = super::warnings(file.outbox());
+        assert!(warnings[0].1.contains("the key sess_id") && warnings[1].1.contains("secrets: hash"), "{warnings:?}");
+    }
+}
+
+#[test]
+fn excluded_column_stays_private_when_its_table_replaces_another() {
+    const TABLES: &str = "CREATE TABLE a (id INTEGER PRIMARY KEY, phone); CREATE TABLE b (id INTEGER PRIMARY KEY, x)";
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut file = declared(kind, TABLES, &CaptureOptions { exclude: names(&["phone"]), ..of("a") });
+        file.declare_all();
+        file.run("DROP TABLE b; ALTER TABLE a RENAME TO b; INSERT INTO b VALUES (1, 'hidden')");
+        let data = sent(&mut file);
+        assert!(!data.is_empty() && !has_secret(&data), "{data:?}");
+    }
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::capture::external::restored::DOUBTED;
 use crate::capture::external::row::Row;
 use crate::capture::external::store;
 use crate::event::AggregateKey;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::Result;
 use crate::sqlite::values::lossy;
 
 /// What becomes of a row that a comparison has nominated.
@@ -121,13 +121,12 @@ impl<'a> ErasureGuard<'a> {
         operation: Operation,
         event: Draft<'_>,
     ) -> Result<()> {
-        const STEP: &str = "write the event of a change";
         let Draft { layout, row, .. } = event;
-        let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event).step(STEP) };
+        let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event) };
         let is_erased = tombstone.matches(layout, row);
         if is_erased && operation == Operation::Delete {
             let key = Row { id: row.id.clone(), hash: row.hash, values: row.values[..layout.key_len()].into() };
-            return events.write(&Draft { row: &key, ..event }).step(STEP);
+            return events.write(&Draft { row: &key, ..event });
         }
         let predates_erasure = event.at < tombstone.erased_at;
         if is_erased && predates_erasure {
@@ -140,6 +139,6 @@ impl<'a> ErasureGuard<'a> {
         let former = event.before.and_then(|values| Row::new(layout, values.into()));
         let was_erased = former.is_some_and(|former| tombstone.matches(layout, &former));
         let before = if was_erased { None } else { event.before };
-        events.write(&Draft { before, ..event }).step(STEP)
+        events.write(&Draft { before, ..event })
     }
 }

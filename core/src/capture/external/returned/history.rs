@@ -15,6 +15,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use crate::text::from_hex;
 
 /// The states of one row that the outbox still has.
 #[derive(Debug, Default)]
@@ -93,7 +94,7 @@ impl CaptureMember {
         let Ok(string) = serde_json::from_str::<String>(json) else { return number(json) };
         match self.types.get(label).map(String::as_str) {
             None => Some(OwnedValue::Text(string.into())),
-            Some("blob") => row::from_hex(&string).map(OwnedValue::Blob),
+            Some("blob") => from_hex(&string).map(OwnedValue::Blob),
             Some(_) => number(&string),
         }
     }

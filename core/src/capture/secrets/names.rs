@@ -209,7 +209,7 @@ pub(crate) fn may_be_secret(table: &str, column: &str) -> bool {
     let words = words(column);
     let is_in = |list: &[&str], word: &String| list.contains(&word.as_str());
     let (Some(first), Some(last)) = (words.first(), words.last()) else { return false };
-    if identifies_cookie(table, &words) {
+    if identifies_cookie(table, &words) || belongs_to_session(table, &words) {
         return true;
     }
     if suggests_secret(table, column) || last == "dsn" {
@@ -231,6 +231,19 @@ fn identifies_cookie(table: &str, column: &[String]) -> bool {
         [only] if PLAIN_COLUMNS.contains(&only.as_str()) => is_about_cookies(),
         _ => column.concat().ends_with("cookieid"),
     }
+}
+
+/// Returns whether a column has an abbreviated name for the id or the contents of a session, as `sess_id` and
+/// `session.vars` do.
+fn belongs_to_session(table: &str, column: &[String]) -> bool {
+    const ANYWHERE: &[&str] = &["sessdata", "sessid", "sessionsid", "sessionvars", "sesskey", "sessvars", "sesdata"];
+    const IN_SESSION_TABLES: &[&str] = &["sesid", "sid", "vars"];
+    let name = column.concat();
+    if IN_SESSION_TABLES.contains(&name.as_str()) {
+        return words(table).iter().any(|word| ["sess", "session", "sessions"].contains(&word.as_str()));
+    }
+    // Whole words must match, because `assess_id` is not about a session.
+    name == "phpsessid" || (0..column.len()).any(|start| ANYWHERE.contains(&column[start..].concat().as_str()))
 }
 
 /// Returns whether a column is named `id`, or like `session_id`.
@@ -347,6 +360,10 @@ mod tests {
             ("datasources", "dsn"),
             ("users", "cookie_id"),
             ("login_cookies", "id"),
+            ("session", "sess_id"),
+            ("session", "vars"),
+            ("session_attribute", "sid"),
+            ("carts", "PHPSESSID"),
             ("AspNetUsers", "SecurityStamp"),
         ] {
             assert!(may_be_secret(table, column) && !suggests_secret(table, column), "{table}.{column}");
@@ -364,6 +381,9 @@ mod tests {
             ("commit_status", "context_hash"),
             ("email_hash", "hash"),
             ("datasets", "digest"),
+            ("results", "assess_id"),
+            ("templates", "vars"),
+            ("sessions", "sess_lifetime"),
             ("auth_permission", "codename"),
             ("api_requests", "status_code"),
             ("addresses", "zip_code"),
