@@ -40,11 +40,11 @@ pub(crate) fn collect(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan)
 
 pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let mut warnings = about_indexes(plan);
-    warnings.extend(about_secrets(conn, spec, plan));
     for key in plan.key.iter().filter(|key| !spec.key_is_primary && key.is_nullable) {
         let what = format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name);
         warnings.push(ColumnWarning { what, remedy: None });
     }
+    warnings.extend(about_secrets(conn, spec, plan));
     if plan.image == Image::Key {
         return warnings;
     }
