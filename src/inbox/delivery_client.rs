@@ -15,6 +15,7 @@ use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::endpoint::DeliveryResult;
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::jetstream::message::percent_encode_into;
 use outboxd_core::webhook::request::FORWARDED;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
@@ -96,6 +97,14 @@ fn headers(message: &InboundMessage, event: &InboundEvent<'_>) -> HeaderMap {
             headers.append(name, value);
         }
     }
+    if event.is_plain {
+        // The type is the subject, which the application could not see otherwise.
+        let mut encoded = String::new();
+        percent_encode_into(&event.event_type, &mut encoded);
+        if let Ok(value) = HeaderValue::try_from(encoded) {
+            headers.insert("ce-type", value);
+        }
+    }
     let media = if event.is_structured { "application/cloudevents+json" } else { "application/json" };
     headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static(media));
     headers
@@ -150,6 +159,15 @@ mod tests {
         assert_eq!(names.join(" "), expected);
         let values = ["webhook-id", "webhook-timestamp", "content-type"].map(|name| request.header(name));
         assert_eq!(values, ["shop:e-1", "1614265330", "application/json"]);
+    }
+
+    #[tokio::test]
+    async fn plain_json_is_sent_with_its_id_and_type() {
+        let fixture = Fixture::new();
+        let headers = [("Nats-Msg-Id", "r1")].into_iter().collect();
+        fixture.post(&InboundMessage { headers, subject: "till.café".into(), ..message() }).await;
+        let request = &fixture.receiver.requests()[0];
+        assert_eq!(["webhook-id", "ce-type"].map(|name| request.header(name)), ["r1", "till.caf%C3%A9"]);
     }
 
     #[tokio::test]

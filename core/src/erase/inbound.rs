@@ -36,7 +36,8 @@ const WAITING: &str = "SELECT stream_seq, subject, headers_json, payload, id, 0,
     FROM (SELECT *, iif(unicode(lane) = 1, NULL, substr(lane, instr(lane, char(10)) + 1)) AS aggregate
         FROM outboxd_inbox_waiting)";
 
-/// Returns the one of `aggregates` that a message belongs to. If it is malformed, its headers or its body must name it.
+/// Returns the one of `aggregates` that a message belongs to. If the message is malformed or plain JSON, its headers or
+/// its body must name the aggregate.
 pub(super) fn owner<'a>(message: &InboundMessage, aggregates: &'a Aggregates) -> Option<&'a AggregateKey> {
     #[derive(Deserialize)]
     struct Envelope {
@@ -44,7 +45,9 @@ pub(super) fn owner<'a>(message: &InboundMessage, aggregates: &'a Aggregates) ->
         aggregate_id: Value,
     }
     let find = |kind: &str, id: &str| aggregates.get(&AggregateKey::new(kind, id));
-    if let Ok(event) = identify(message) {
+    if let Ok(event) = identify(message)
+        && !event.is_plain
+    {
         return find(event.aggregate_type.as_deref()?, event.aggregate_id.as_deref()?);
     }
     let header = |name: &str| percent_decode(message.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name))?.1);
@@ -215,4 +218,21 @@ pub(super) fn erase_waiting(eraser: &Eraser<'_>, id: i64) -> Result<bool> {
         }
     }
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plain_json_belongs_to_the_aggregate_that_its_body_names() {
+        let message = InboundMessage {
+            subject: "events.user".into(),
+            headers: [("Nats-Msg-Id", "r1")].into_iter().collect(),
+            payload: r#"{"aggregate_type":"user","aggregate_id":7}"#.into(),
+            ..InboundMessage::default()
+        };
+        let user = AggregateKey::new("user", "7");
+        assert_eq!(owner(&message, &Aggregates::from([user.clone()])), Some(&user));
+    }
 }

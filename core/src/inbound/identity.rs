@@ -1,8 +1,11 @@
 //! Determines the identity, type, aggregate and version of an inbound message.
 //!
 //! An event is identified by the source and id of a CloudEvent, taken from the `ce-*` headers or a structured body.
-//! Otherwise it is identified by the `event_id` of its envelope, with an empty source. `Nats-Msg-Id` is never used. The
-//! data of a CloudEvent counts as an envelope only if its `event_id` equals the CloudEvent's id.
+//! Otherwise it is identified by the `event_id` of its envelope, with an empty source. The data of a CloudEvent counts
+//! as an envelope only if its `event_id` equals the CloudEvent's id.
+//!
+//! A plain JSON object, which is neither, has `Nats-Msg-Id` as its id and the subject as its type. No other message is
+//! identified by that header, because a replay changes it.
 //!
 //! Type, aggregate and version come from the headers or, failing that, from the envelope. If the two disagree, the
 //! message becomes a dead letter with the reason `identity mismatch`.
@@ -42,6 +45,8 @@ pub struct InboundEvent<'a> {
     pub body: EventBody<'a>,
     /// The payload is a structured CloudEvent, and `body` is its data.
     pub is_structured: bool,
+    /// The payload is a plain JSON object, identified by `Nats-Msg-Id`.
+    pub is_plain: bool,
 }
 
 /// The body of an event, as a handler sees it.
@@ -115,14 +120,23 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
     let aggregate_id = header(&headers, "Outboxd-Aggregate-Id")?;
     let aggregate_version = header(&headers, "Outboxd-Aggregate-Version")?;
     let declared = Declared { id, has_type: kind.is_some(), is_structured: is_structured(&headers) };
-    let Contents { attributes, envelope, body } = contents::read(&message.payload, declared);
+    let Contents { attributes, envelope, body, is_plain } = contents::read(&message.payload, declared);
     let is_structured = attributes.is_some();
     let outer = attributes.unwrap_or_default();
     // A CloudEvent and the envelope inside it must agree, just like the headers and the body.
-    let body_id = outer.id.or(envelope.event_id);
-    let body_type = require_equal("event_type", outer.event_type, envelope.event_type)?;
+    let mut body_id = outer.id.or(envelope.event_id);
+    let mut body_type = require_equal("event_type", outer.event_type, envelope.event_type)?;
+    if is_plain {
+        body_id = header(&headers, "Nats-Msg-Id")?.map(Cow::Borrowed);
+        if kind.is_none() {
+            body_type = Some(Cow::Borrowed(&message.subject));
+        }
+    }
     let why = |attribute: &str, member: &str| match &body {
         _ if is_structured => format!("the structured CloudEvent has no {attribute} that is a string"),
+        _ if is_plain && attribute == "id" => {
+            "no event_id in the body; a plain JSON object needs a Nats-Msg-Id header".into()
+        }
         EventBody::Opaque(why) => format!("the body is not an envelope ({why})"),
         EventBody::Json { event, .. } if event.starts_with('[') => {
             "the body is an array; send one event per message".into()
@@ -164,6 +178,7 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
         aggregate_version,
         body,
         is_structured,
+        is_plain,
     })
 }
 

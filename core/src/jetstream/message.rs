@@ -285,7 +285,7 @@ fn structured_body(
 
 /// Appends a header value, percent-encoded as the CloudEvents protocol bindings specify: the double quote, the percent
 /// sign and everything outside U+0021 to U+007E.
-pub(crate) fn percent_encode_into(text: &str, out: &mut String) {
+pub fn percent_encode_into(text: &str, out: &mut String) {
     escape(text, |byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'%', out);
 }
 

@@ -167,6 +167,7 @@ impl RequestBuilder {
             aggregate_version: Some(event.aggregate_version),
             body: read_body(&event.payload, &event.event_id),
             is_structured: false,
+            is_plain: false,
         };
         Parameters { event, tenant: self.tenant.as_deref() }
     }

@@ -37,6 +37,22 @@ async fn malformed_bodies_become_dead_letters() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_json_is_a_dead_letter_only_without_a_message_id() {
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
+    db.conn().execute_batch("CREATE TABLE sales (line TEXT)").unwrap();
+    feed.publish_block("events.sale", b"NATS/1.0\r\nNats-Msg-Id: r1\r\n\r\n", br#"{"total":3}"#);
+    feed.publish_raw("events.sale", br#"{"total":4}"#).await;
+    let mut config = hub_config(&feed.server.url());
+    let insert = "INSERT INTO sales VALUES (concat_ws(' ', :event_id, :data ->> 'total'))";
+    config.inbox.handler = vec![handler("events.sale", insert)];
+    let hub = Hub::start(&db.path, &config).await;
+    let outcome = || (db.query_strings("SELECT line FROM sales"), db.dead_letters());
+    eventually("a sale and a dead letter", (vec!["r1 3".to_owned()], 1), outcome).await;
+    hub.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unparsable_headers_become_dead_letters_without_long_delays() {
     let feed = TestStream::start().await;
     let db = TestDatabase::new();

@@ -24,6 +24,8 @@ pub(super) struct Contents<'a> {
     /// Empty if there is no envelope.
     pub(super) envelope: EnvelopeFields<'a>,
     pub(super) body: EventBody<'a>,
+    /// The payload is an object that is neither an envelope, nor a CloudEvent, nor the data of one.
+    pub(super) is_plain: bool,
 }
 
 /// The identifying attributes of a structured CloudEvent. One of the wrong JSON type is `None`.
@@ -88,7 +90,9 @@ fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>,
     let whole = Cow::Borrowed(parsed.text);
     if !is_envelope(parsed, declared) {
         let body = EventBody::Json { event: whole.clone(), data: Some(whole) };
-        return Ok(Contents { attributes: None, envelope: EnvelopeFields::default(), body });
+        let is_cloudevent = declared.id.is_some() || declared.is_structured;
+        let is_plain = !is_cloudevent && parsed.text.starts_with('{') && parsed.slot("event_id").is_none();
+        return Ok(Contents { attributes: None, envelope: EnvelopeFields::default(), body, is_plain });
     }
     parsed.reject_duplicates(&[
         "event_id",
@@ -108,7 +112,7 @@ fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>,
     // A flat event has its data beside the envelope's members instead of in `data`.
     let is_flat = parsed.has_other_members && parsed.slot("data").is_none();
     let data = if is_flat { Some(whole.clone()) } else { parsed.get("data").map(Cow::Borrowed) };
-    Ok(Contents { attributes: None, envelope, body: EventBody::Json { event: whole, data } })
+    Ok(Contents { attributes: None, envelope, body: EventBody::Json { event: whole, data }, is_plain: false })
 }
 
 fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
@@ -126,7 +130,7 @@ fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
 
 impl Contents<'_> {
     fn opaque(reason: String) -> Self {
-        Self { attributes: None, envelope: EnvelopeFields::default(), body: EventBody::Opaque(reason) }
+        Self { attributes: None, envelope: EnvelopeFields::default(), body: EventBody::Opaque(reason), is_plain: false }
     }
 
     /// Copies the result of [`data`], which has no attributes.
@@ -138,6 +142,7 @@ impl Contents<'_> {
         Contents {
             attributes: None,
             envelope: EnvelopeFields { event_id, event_type, aggregate_type, aggregate_id, aggregate_version },
+            is_plain: self.is_plain,
             body: match self.body {
                 EventBody::Json { event, data } => EventBody::Json { event: own(event), data: data.map(own) },
                 EventBody::Opaque(reason) => EventBody::Opaque(reason),

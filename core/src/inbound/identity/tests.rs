@@ -71,6 +71,27 @@ fn headers_alone_identify_any_body() {
 }
 
 #[test]
+fn plain_object_is_identified_by_its_message_id_and_subject() {
+    let body = r#"{"id":7,"event_type":"other","aggregate_id":"a","data":[1]}"#;
+    let plain = message(&[("Nats-Msg-Id", "r%31")], body.as_bytes());
+    let event = identify(&plain).unwrap();
+    assert_eq!((&*event.source, &*event.event_id, &*event.event_type), ("", "r%31", "events.x"));
+    assert_eq!((event.aggregate_id, event.body), (None, json_body(body, body)));
+    let typed = message(&[("Nats-Msg-Id", "r1"), ("ce-type", "sale")], b"{}");
+    assert_eq!(identify(&typed).unwrap().event_type, "sale");
+    assert!(dead(&[], b"{}").to_string().contains("needs a Nats-Msg-Id"));
+}
+
+#[test]
+fn incomplete_envelope_or_cloudevent_is_not_a_plain_object() {
+    let id = ("Nats-Msg-Id", "r1");
+    assert_eq!(dead(&[id], br#"{"event_id":null}"#).label(), "no_identity");
+    assert_eq!(dead(&[id], br#"{"specversion":"1.0","data":{}}"#).label(), "no_identity");
+    assert_eq!(dead(&[id, ("Content-Type", "application/cloudevents+json")], b"{}").label(), "no_identity");
+    assert_eq!(dead(&[id, ("ce-id", "e1")], b"{}").label(), "no_type");
+}
+
+#[test]
 fn missing_identity_or_type_is_a_dead_letter() {
     for body in [&b""[..], b"not json", b"[1,2]", b"null", b"{\"event_id\":\"\"}", b"{\"event_id\":7}", b"\xff\xfe"] {
         let cause = dead(&[("Nats-Msg-Id", "bad-1")], body);
