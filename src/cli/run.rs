@@ -51,7 +51,7 @@ pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     // The log is read in other directories.
     let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());
     let tenants = if loaded.config.tenant_pattern().is_some() { Tenants::Unknown } else { Tenants::None };
-    let is_implied = load.capture_from.is_some() && loaded.is_without_file();
+    let is_implied = load.capture_from.is_some() && loaded.uses_current_directory();
     let database = absolute(&load.database).or(is_implied.then(|| loaded.config.database.path.clone()));
     LoadOptions { path: absolute(&load.path), database, ..load.clone() }.target(tenants).install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;

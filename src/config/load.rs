@@ -11,7 +11,7 @@ use crate::config::files::{self, FileFingerprint};
 use crate::config::keys::Config;
 use crate::config::outline::{self, Author};
 use crate::config::parser::{ConfigParser, DATABASE_PATH, KeyStates, ValueSource};
-use crate::config::paths::{PathOrigin, PathResolver};
+use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
 use crate::config::relations;
 use crate::config::tables::{KeyEntry, RepeatedTable, entries};
@@ -130,6 +130,11 @@ impl LoadedConfig {
     /// Returns whether all values come from overrides and defaults.
     pub fn is_without_file(&self) -> bool {
         self.path.ends_with(NO_FILE)
+    }
+
+    /// Returns whether the default database is in the current directory, and not beside the file.
+    pub(crate) fn uses_current_directory(&self) -> bool {
+        self.is_without_file() || paths::is_device(&self.path)
     }
 
     /// Returns the file's path for display.

@@ -145,7 +145,18 @@ pub(super) fn clean(text: &str) -> &str {
     unquote(text.trim()).trim()
 }
 
-/// Resolves `path` against the directory of `file`.
+/// Returns whether `file` names a device or a file descriptor, such as `/dev/null` or the `/dev/fd/63` of `<(command)`.
+pub(super) fn is_device(file: &Path) -> bool {
+    let Some(directory) = file.parent() else { return false };
+    let is_descriptor =
+        directory == Path::new("/dev/fd") || directory.starts_with("/proc") && directory.ends_with("fd");
+    is_descriptor || directory == Path::new("/dev")
+}
+
+/// Resolves `path` against the directory of `file`, or against the current directory if `file` is a device.
 pub(super) fn resolve_against_file(file: &Path, path: &Path) -> PathBuf {
+    if is_device(file) {
+        return std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    }
     file.parent().map_or_else(|| path.to_owned(), |directory| directory.join(path))
 }

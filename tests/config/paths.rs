@@ -220,3 +220,13 @@ fn relative_path_in_the_environment_prefers_a_file_next_to_the_configuration() {
         assert!(warnings.contains("write an absolute path"), "{warnings}");
     }
 }
+
+#[test]
+fn device_as_the_configuration_leaves_the_database_in_the_current_directory() {
+    let fixture = Fixture::new();
+    for device in ["/dev/null", "/dev/stdin", "/dev/fd/0"] {
+        let mut command = fixture.command();
+        command.args(["--config", device]);
+        assert_eq!(effective_path(command, "database.path").0, fixture.root.join("work/outboxd.db"), "{device}");
+    }
+}
