@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::keys::{Attribute, Config, Handler, Inbox, KEYS, Relay, Webhook};
+use crate::config::keys::{Attribute, CaptureTable, Config, Handler, Inbox, KEYS, Relay, Webhook};
 use crate::config::parser::ConfigParser;
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
@@ -16,9 +16,9 @@ use outboxd_core::capture::Image;
 use outboxd_core::jetstream::subject::{SubjectTemplate, overlap};
 use outboxd_core::suggest;
 use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::expression;
 use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::MethodStatuses;
+use outboxd_core::webhook::settings::{MethodStatuses, matches_event_type};
+use outboxd_core::webhook::{expression, members};
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.
 type Violation = (&'static [&'static str], String);
@@ -30,6 +30,7 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
     report(parser, 0, errors(config), warnings(config));
     for (index, webhook) in config.webhooks.iter().enumerate() {
         report(parser, index, webhook_errors(webhook, &config.webhooks[..index]), webhook_warnings(webhook));
+        report(parser, index, Vec::new(), image_warnings(webhook, &config.capture.table));
     }
     for (index, table) in config.capture.table.iter().enumerate() {
         let is_repeated =
@@ -272,6 +273,42 @@ fn webhook_warnings(webhook: &Webhook) -> Vec<Violation> {
         warnings.push((&["webhook.delivered_statuses"], text.into()));
     }
     warnings.into_iter().map(|(keys, text)| (keys, format!("{}: {text}", describe_webhook(webhook)))).collect()
+}
+
+/// Warns about expressions that read a column from where `image = "both"` does not put it.
+fn image_warnings(webhook: &Webhook, tables: &[CaptureTable]) -> Vec<Violation> {
+    let Some(table) = tables.iter().find(|table| table.image == Image::Both && receives(webhook, table)) else {
+        return Vec::new();
+    };
+    let expressions: [(&'static [&'static str], &str); 4] = [
+        (&["webhook.filter"], &webhook.filter),
+        (&["webhook.method"], &webhook.method),
+        (&["webhook.path"], &webhook.path),
+        (&["webhook.body"], &webhook.body),
+    ];
+    let mut warnings = Vec::new();
+    for (keys, sql) in expressions {
+        let Some(column) = members::top_level_column(sql) else { continue };
+        let message = format!(
+            "{subject}: {key} reads {column}, which is always NULL for the table {table}, because image = \"both\" puts \
+             the row under before and after; write :data ->> '$.after.{column}', or leave the table out of event_types",
+            subject = describe_webhook(webhook),
+            key = keys[0],
+            table = table.name
+        );
+        warnings.push((keys, message));
+    }
+    warnings
+}
+
+/// Returns whether `event_types` selects any change of a table.
+fn receives(webhook: &Webhook, table: &CaptureTable) -> bool {
+    let prefix = if table.r#type.is_empty() { &table.name } else { &table.r#type };
+    // The declaration may spell the table's name in another case than the schema, which names the events.
+    let patterns = Vec::from_iter(webhook.event_types.iter().map(|pattern| pattern.to_ascii_lowercase()));
+    let prefix = prefix.to_ascii_lowercase();
+    let changes = ["created", "updated", "deleted", "snapshot"];
+    changes.iter().any(|change| matches_event_type(&patterns, &format!("{prefix}.{change}")))
 }
 
 /// Names a webhook in a message. Its name is empty if it is missing or invalid.

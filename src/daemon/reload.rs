@@ -71,6 +71,7 @@ impl<D: Reconfigurable> Daemon<D> {
         self.notifier.reloading();
         let mut plan = ReloadPlan::default();
         let previous = webhook_names(&self.loaded.config);
+        let known_warnings = self.loaded.warnings.clone();
         let (result, message) = match self.try_reload(&mut plan).await {
             Ok(()) if plan.is_empty() => (ReloadOutcome::Unchanged, "nothing changed".into()),
             Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
@@ -90,6 +91,11 @@ impl<D: Reconfigurable> Daemon<D> {
         for warning in warnings {
             tracing::warn!("{warning}");
             reloaded.message += &format!("\nwarning: {warning}");
+        }
+        for warning in &self.loaded.warnings {
+            if !known_warnings.iter().any(|known| known.message == warning.message) {
+                reloaded.message += &format!("\nwarning: {warning}");
+            }
         }
         // Send the full status line: the next periodic update may be a second away, and another reload may come first.
         self.notifier.ready(&self.services.shared_status().snapshot().summary());

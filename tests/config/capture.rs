@@ -47,3 +47,21 @@ fn settings_without_effect_are_reported() {
     assert_eq!(loaded.config.capture.tables, ["a", "b*"]);
     assert!(loaded.warnings[0].to_string().contains("can only be set in the file"), "{:?}", loaded.warnings);
 }
+
+#[test]
+fn expression_that_misses_the_row_of_both_images_gets_a_warning() {
+    let with = |table: &str, webhook: &str| {
+        warnings(&format!(
+            "[[capture.table]]\nname = 'orders'\n{table}\n[[webhook]]\nname = 'big'\nurl = 'https://a'\n{webhook}"
+        ))
+    };
+    let both = "image = 'both'";
+    let filter = "filter = \":data ->> 'total' > 100\"";
+    assert_one(&with(both, filter), "7:", &["\"big\"", "table orders", "'$.after.total'"]);
+    assert_one(&with(both, "body = \"json_array(:data ->> 'id')\""), "7:", &["webhook.body"]);
+    assert_eq!(with("", filter), [""; 0]);
+    assert_eq!(with(both, &filter.replace("total", "$.after.total")), [""; 0]);
+    let of_sales = format!("{filter}\nevent_types = ['sale.*']");
+    assert_eq!(with(both, &of_sales), [""; 0]);
+    assert_one(&with("image = 'both'\ntype = 'sale'", &of_sales), "8:", &["table orders"]);
+}

@@ -32,6 +32,7 @@ pub(crate) mod event_state;
 pub mod expression;
 pub mod fence;
 mod health;
+pub mod members;
 pub mod operations;
 pub mod read;
 pub mod removal;
