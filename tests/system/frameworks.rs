@@ -287,6 +287,9 @@ fn node_guide_tests_and_delivers_events() {
     link_packages(&packages, &shell.home());
     assert_contains(&shell.follow(split_at_heading(&page("docs/frameworks/node.md"), "Drizzle").0), "pass 1");
     shell.await_posted(&["order.paid", "orders.created", "orders.updated", "order.paid"]);
+    for request in shell.receiver.requests() {
+        assert!(matches!(request.json()["aggregate_id"].as_str(), Some("1" | "2")), "{}", request.json());
+    }
 }
 
 fn drizzle_project() -> Shell {
@@ -314,11 +317,12 @@ fn drizzle_model_takes_events() {
         "// emit.mjs
         import { drizzle } from 'drizzle-orm/libsql';
         import { events } from './schema.js';
-        await drizzle('file:shop.db').insert(events).values({ aggregateType: 'a', aggregateId: '1', eventType: 'b', data: {} });",
+        await drizzle('file:shop.db').insert(events).values({ aggregateType: 'a', aggregateId: 1, eventType: 'b', data: {} });",
     );
     shell.run("node emit.mjs");
     shell.run(&format!("outboxd run --capture-from shop.db --capture orders --webhook {} &", shell.receiver.url()));
     shell.await_posted(&["b"]);
+    assert_eq!(shell.receiver.requests()[0].json()["aggregate_id"], "1");
 }
 
 #[test]

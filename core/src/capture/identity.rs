@@ -116,11 +116,19 @@ pub(crate) fn has_derived_name(table: &str, name: &str) -> bool {
 }
 
 /// Returns whether a similar table may be meant to replace the captured `table`. `endpoint_tags` beside `tags`
-/// is not, if each has a column that the other lacks.
+/// is not, if each has a column that the other lacks. Nor is `visits_2027` beside `visits`.
 pub(crate) fn looks_temporary(table: &str, spec: &CaptureSpec, name: &str, columns: &[String]) -> bool {
     const WORDS: [&str; 9] = ["altered", "backup", "bak", "copy", "new", "next", "old", "temp", "tmp"];
     let own_words = words(table);
     let has_word = words(name).iter().any(|word| WORDS.contains(&word.as_str()) && !own_words.contains(word));
     let covers = |one: &[String], other: &[String]| other.iter().all(|column| contains(one, column));
-    has_derived_name(table, name) && (has_word || covers(&spec.columns, columns) || covers(columns, &spec.columns))
+    let has_same_columns = covers(&spec.columns, columns) || covers(columns, &spec.columns);
+    let is_partition = count_periods(name) > count_periods(table);
+    has_derived_name(table, name) && (has_word || has_same_columns && !is_partition)
+}
+
+/// Counts the numbers in a name that are a year, a month or a day, such as 2027, 202701 and 20270131.
+fn count_periods(name: &str) -> usize {
+    let numbers = name.split(|character: char| !character.is_ascii_digit());
+    numbers.filter(|number| number.starts_with("20") && matches!(number.len(), 4 | 6 | 8)).count()
 }

@@ -1,4 +1,4 @@
-//! Checks what captured tables publish: likely secrets, large values and withheld columns.
+//! Checks what a capture publishes: likely secrets, large values, withheld columns, skipped tables and converted ids.
 
 use std::path::Path;
 
@@ -7,6 +7,9 @@ use rusqlite::Connection;
 use crate::cli::capture::verification::describe_verification;
 use crate::control::status::CaptureStatus;
 use outboxd_core::capture::Captures;
+use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::emit;
+use outboxd_core::event::AggregateKey;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::CaptureStats;
@@ -26,8 +29,9 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     let verification = stats.external.as_ref().and_then(|external| describe_verification(&external.verified));
     found.extend(verification.map(|detail| Finding::ok("verification", detail)));
     for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
-        found.push(Finding::ok("skipped tables", format!("{}: {}", skipped.table, skipped.reason)));
+        found.push(describe_skipped(&captures, skipped));
     }
+    found.extend(emit::report::aggregate_with_real_id(conn)?.as_ref().map(describe_real_id));
     for (table, warning) in captures.warnings(conn, |_| true)? {
         let other_options = || format!("choose other options with `{}`", suggest!(CaptureAdd, table));
         let fix = warning.remedy.unwrap_or_else(other_options);
@@ -42,4 +46,26 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
         ));
     }
     Ok(found)
+}
+
+fn describe_skipped(captures: &Captures, SkippedTable { table, reason, .. }: &SkippedTable) -> Finding {
+    const NAME: &str = "skipped tables";
+    let detail = format!("{table}: {reason}");
+    if matches!(captures, Captures::External(report) if report.is_held_as_temporary(table)) {
+        let fix = format!("if the table is permanent, wait, or add {table:?} to capture.tables; no row is lost");
+        return Finding::warn(NAME, detail, fix);
+    }
+    Finding::ok(NAME, detail)
+}
+
+fn describe_real_id(aggregate: &AggregateKey) -> Finding {
+    let detail = format!(
+        "a custom event is about {aggregate}, which is not the aggregate without \".0\"; JavaScript binds numbers as reals, \
+         and a text column stores them in this form"
+    );
+    let fix = format!(
+        "pass String(id) for outboxd_emit.aggregate_id, or give that column the type that `{}` prints",
+        suggest!(DbSchema, "--emit-table")
+    );
+    Finding::warn("aggregate ids", detail, fix)
 }

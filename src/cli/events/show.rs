@@ -7,8 +7,10 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cell, cells};
 use crate::cli::report::{Output, Report};
+use outboxd_core::capture::external::emit::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventDetails, EventRef, WebhookDelivery};
+use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
 
 #[derive(Serialize)]
@@ -27,15 +29,27 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
     if let Some((event, webhooks)) = direct::read(path, read)? {
         return Ok(ShownEvent { event, webhooks });
     }
+    let mut message = format!("event {} not found in {}", wanted(), path.display());
+    if options.seq.is_none() {
+        match direct::read(path, |conn| WaitingRow::find(conn, id)) {
+            Ok(Some(row)) => return Err(CliError::failure(row.to_string()).fix(row.remedy())),
+            Ok(None) => {}
+            Err(error) => message += &format!(", and outboxd_emit was not searched: {}", chain(&error)),
+        }
+    }
     let fix = match id.parse::<u32>() {
-        Ok(seq) => format!("for the number that lists print as SEQ, use `{}`", suggest!(EventsShow, "--seq", seq)),
+        Ok(seq) => format!(
+            "for the number that lists print as SEQ, use `{}`, and for the id of an aggregate, `{}`",
+            suggest!(EventsShow, "--seq", seq),
+            suggest!(EventsList, "--aggregate", format!("TYPE/{id}"))
+        ),
         Err(_) => format!(
             "list the IDs with `{}`; published events are removed after retention.published, and discarded ones are \
              in the audit log",
             suggest!(EventsList)
         ),
     };
-    Err(CliError::failure(format!("event {} not found in {}", wanted(), path.display())).fix(fix))
+    Err(CliError::failure(message).fix(fix))
 }
 
 impl Report for ShownEvent {

@@ -19,6 +19,7 @@ use super::store::{self, Record, State};
 use super::verified::Verified;
 use super::{application, emit, layout, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
+use crate::capture::identity::Hold;
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::{PublishedTable, PublishedTables};
@@ -310,6 +311,12 @@ impl Report {
         self.skip_reason(record).or(gone).map(String::from)
     }
 
+    /// Returns whether a table waits because it may be part of a rebuild.
+    pub fn is_held_as_temporary(&self, table: &str) -> bool {
+        let hold = self.state.survey.as_ref().and_then(|survey| survey.held.get(table));
+        matches!(hold, Some(Hold::Temporary { .. }))
+    }
+
     fn skip_reason(&self, record: &Record) -> Option<&str> {
         let mut skipped = self.state.survey.iter().flat_map(|survey| &survey.skipped);
         let skipped = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table))?;
@@ -390,8 +397,7 @@ impl Report {
         Ok(PublishedTables { tables: published, skipped })
     }
 
-    /// Returns a warning for each table that publishes what may be a secret, and for each
-    /// omitted index. A column is withheld only if it looks like a secret when it is first captured.
+    /// Returns a warning for each table that publishes what may be a secret, and for each omitted index.
     pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
         let mut reader = GuestReader::with_locking(self.application_path(), self.locking());
         let mut all = Vec::new();

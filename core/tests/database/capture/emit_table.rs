@@ -171,6 +171,21 @@ fn invalid_row_blocks_only_its_aggregate_until_it_is_corrected_or_deleted() {
 }
 
 #[test]
+fn whole_number_is_one_aggregate_however_it_is_bound_and_text_stays_as_written() {
+    let file = shop("wal");
+    for (index, id) in ["3", "3.0", "'3'", "x'33'", "'3.0'", "'003'", "2.5", "1e15", "1e16", "x'00'"].iter().enumerate()
+    {
+        file.run(&emit(&format!("order/{id}"), &format!("e{index}")));
+    }
+    let expected =
+        ["e0 3 1", "e1 3 2", "e2 3 3", "e3 3 4", "e4 3.0 1", "e5 003 1", "e6 2.5 1", "e7 1000000000000000 1"];
+    assert_eq!(file.history(), expected);
+    let status = file.emit_status();
+    assert_eq!(status.rejected, 2);
+    assert!(status.first_rejected[0].reason.contains("too large to be exact"), "{status:?}");
+}
+
+#[test]
 fn reserved_header_is_rejected_without_using_a_version() {
     let file = shop("wal");
     file.run(&format!("{} UPDATE outboxd_emit SET headers_json = '{{\"Nats-Msg-Id\":\"x\"}}'", emit("a/1", "one")));

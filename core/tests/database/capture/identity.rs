@@ -105,6 +105,21 @@ fn temporary_table_of_a_slow_rebuild_is_held_but_not_forever() {
 }
 
 #[test]
+fn table_that_is_named_after_a_period_is_captured_at_once() {
+    let mut file = people(false);
+    for table in ["people_2027", "people_y2027m01", "people20270131", "people_2", "people_2027_new"] {
+        file.run(&format!("CREATE TABLE {table} {COLUMNS}"));
+    }
+    file.run("INSERT INTO people_2027 (id, name) VALUES (1, 'Zoe')");
+    file.settle();
+    assert_eq!(file.history(), ["people_2027.created 1 1"]);
+    assert_eq!(file.skipped().len(), 2);
+    for table in ["people_2", "people_2027_new"] {
+        assert!(file.why_skipped(table).0.contains("temporary table"));
+    }
+}
+
+#[test]
 fn capture_that_stops_is_a_problem_under_a_pattern() {
     for (migration, table) in [
         ("ALTER TABLE people RENAME TO customers", "customers"),

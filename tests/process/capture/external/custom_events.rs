@@ -72,11 +72,43 @@ fn invalid_row_is_a_problem_in_every_view_until_it_is_corrected() {
 }
 
 #[test]
+fn events_show_says_why_a_row_has_no_event() {
+    let mut shop = Shop::with_emit_table().with_first_event();
+    let name_events = "UPDATE outboxd_emit SET event_id = 'e' || id";
+    shop.execute(&format!("BEGIN; {} {} {name_events}; COMMIT", emit(1, "{oops}"), emit(1, "{}")));
+    shop.await_problem("emit_rejected", true);
+    shop.node.stop(TIMEOUT).expect("stop");
+    shop.execute(&format!("{} {name_events}", emit(2, "{}")));
+    for (id, cause) in [
+        ("e1", "which is invalid: data is not JSON"),
+        ("e2", "behind the invalid row 1 (cart/1): data is not JSON"),
+        ("e3", "which the daemon has not read yet"),
+    ] {
+        let refusal = shop.refusal(&format!("events show {id}"));
+        assert!(refusal.contains(cause) && !refusal.contains("retention"), "{refusal}");
+    }
+    assert!(shop.refusal("events show e4").contains("not found"));
+}
+
+#[test]
+fn doctor_warns_while_a_text_column_converts_real_ids() {
+    let shop = Shop::new_in("wal");
+    shop.execute(&shop.run("db schema --emit-table").replace("BLOB NOT NULL", "TEXT NOT NULL"));
+    let shop = shop.with_first_event();
+    shop.execute(&emit(3, "{}").replace('3', "3.0"));
+    shop.assert_events(1, &["cart.changed 3.0"]);
+    DoctorReport::run(&shop.node).assert_finding("aggregate ids", "warn", "cart/3.0", "String(id)");
+    shop.execute(&emit(3, "{}"));
+    shop.assert_events(2, &["cart.changed 3"]);
+    assert!(DoctorReport::run(&shop.node).problems().iter().all(|finding| finding["check"] != "aggregate ids"));
+}
+
+#[test]
 fn erased_rows_leave_the_table_and_are_not_sent_after_a_restore() {
     let mut shop = Shop::with_emit_table().with_first_event();
     shop.node.stop(TIMEOUT).expect("stop");
     shop.execute(&[emit(1, r#"{"name":"Ann"}"#), emit(2, "{}")].concat());
-    shop.execute("CREATE TABLE saved AS SELECT * FROM outboxd_emit WHERE aggregate_id = '1'");
+    shop.execute("CREATE TABLE saved AS SELECT * FROM outboxd_emit WHERE aggregate_id = 1");
     let erase = "erase --aggregate cart/1 --reason request --yes";
     assert!(shop.refusal(erase).contains("1 unsent row in outboxd_emit"));
     assert!(shop.run(&format!("{erase} --force")).contains("1 row of outboxd_emit"));

@@ -12,6 +12,9 @@ use crate::event::{Millis, time};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::values::as_text;
 
+/// Whole numbers below 2^53 are exact as reals.
+const EXACT_REALS: f64 = 9_007_199_254_740_992.0;
+
 /// An event without its version. In errors, the text says what is wrong with the row, and quotes none of its data.
 #[derive(Debug)]
 pub(super) struct CustomEvent<'a> {
@@ -28,10 +31,7 @@ pub(super) struct CustomEvent<'a> {
 
 impl<'a> CustomEvent<'a> {
     pub(super) fn of(row: &'a EmitRow) -> Result<Self, String> {
-        let aggregate_id = match &row.aggregate_id {
-            OwnedValue::Integer(number) => number.to_string().into(),
-            other => text("aggregate_id", other)?.into(),
-        };
+        let aggregate_id = aggregate_id(&row.aggregate_id)?;
         let schema_version = match row.schema_version {
             OwnedValue::Null => 1,
             OwnedValue::Integer(number) => number,
@@ -81,6 +81,22 @@ impl<'a> CustomEvent<'a> {
 
 fn text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
     value.as_value().as_str().map_err(|_| format!("{column} must be text in UTF-8"))
+}
+
+/// The real 3.0 is the id `3`. An ORM that takes its types from the table binds text as a blob.
+fn aggregate_id(value: &OwnedValue) -> Result<Cow<'_, str>, String> {
+    match value.as_value() {
+        ValueRef::Real(number) if number.abs() >= EXACT_REALS => {
+            Err("aggregate_id is a real number that is too large to be exact; write it as text".into())
+        }
+        number @ (ValueRef::Integer(_) | ValueRef::Real(_)) => Ok(as_text(number)),
+        ValueRef::Blob(bytes) if is_printable(bytes) => Ok(as_text(value.as_value())),
+        _ => text("aggregate_id", value).map(Cow::Borrowed),
+    }
+}
+
+fn is_printable(bytes: &[u8]) -> bool {
+    str::from_utf8(bytes).is_ok_and(|text| !text.contains(char::is_control))
 }
 
 /// Some drivers bind the result of their JSON encoder as a blob.

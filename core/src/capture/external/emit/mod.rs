@@ -11,7 +11,8 @@
 //! | `intake` | Write the events of those rows, or record why they have none |
 //! | `store` | The rows that have been read and the ids of their events, in outboxd's file |
 //! | `removal` | Delete the rows whose events are finished |
-//! | `report` | What `status` shows |
+//! | `report` | What `status` and `doctor` show |
+//! | `waiting` | Find a row that has no event yet, and the reason |
 //! | `erase` | Find and delete the rows of aggregates that are erased |
 //!
 //! # Invariants
@@ -32,3 +33,4 @@ pub mod report;
 pub(super) mod scan;
 pub(crate) mod store;
 pub(super) mod table;
+pub mod waiting;

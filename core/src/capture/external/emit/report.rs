@@ -1,11 +1,12 @@
-//! What `status` shows about the emit table.
+//! What `status` and `doctor` show about the emit table.
 
 use rusqlite::Connection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
-use super::table::EmitTable;
+use super::table::{EmitTable, aggregate_of};
+use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -38,6 +39,12 @@ pub struct RejectedRow {
     pub reason: String,
 }
 
+impl RejectedRow {
+    pub(super) fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+        Ok(Self { rowid: row.get(0)?, aggregate: row.get(1)?, reason: row.get(2)? })
+    }
+}
+
 impl EmitTableStatus {
     pub(in crate::capture::external) fn read(own: &Connection) -> Result<Self> {
         const COUNTS: &str = "SELECT count(reason), count(*) - count(reason)
@@ -48,16 +55,28 @@ impl EmitTableStatus {
             return Ok(Self::default());
         }
         let (rejected, blocked): (i64, i64) = own.fetch_one(COUNTS, [], |row| row.try_into()).step(READ)?;
-        let read = |row: &rusqlite::Row<'_>| {
-            Ok(RejectedRow { rowid: row.get(0)?, aggregate: row.get(1)?, reason: row.get(2)? })
-        };
         Ok(Self {
             rows: store::count_entries(own)?,
             rejected: rejected.unsigned_abs(),
             blocked: blocked.unsigned_abs(),
-            first_rejected: own.fetch_all(REJECTED, [LISTED], read).step(READ)?,
+            first_rejected: own.fetch_all(REJECTED, [LISTED], RejectedRow::read).step(READ)?,
         })
     }
+}
+
+/// Returns an aggregate whose id is a real that a text column has converted, such as `order/3.0`.
+///
+/// Only the newest custom event of each type counts, so that the result follows a correction of the application.
+pub fn aggregate_with_real_id(own: &Connection) -> Result<Option<AggregateKey>> {
+    const SQL: &str = "SELECT aggregate_type, aggregate_id FROM (
+            SELECT aggregate_type, aggregate_id, max(seq) FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
+            WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 GROUP BY event_type)
+        WHERE aggregate_id = CAST(aggregate_id AS INTEGER) || '.0' LIMIT 1";
+    if !store::exists(own)? {
+        return Ok(None);
+    }
+    let read = |row: &rusqlite::Row<'_>| Ok(aggregate_of(row.get_ref(0)?, row.get_ref(1)?));
+    own.fetch_optional(SQL, [], read).step(READ)
 }
 
 /// The size of an emit table that the daemon has not read to its end.
