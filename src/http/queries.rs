@@ -17,6 +17,7 @@ use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log;
+use outboxd_core::capture::external::emit::waiting::WaitingRow;
 use outboxd_core::event::{Millis, Seq, time};
 use outboxd_core::inbox::messages::{self, MessageSummary};
 use outboxd_core::jetstream::subject::SubjectFields;
@@ -38,6 +39,8 @@ pub(super) struct EventsQuery {
     status: Option<StatusFilter>,
     /// The aggregate as `type/id`.
     aggregate: Option<String>,
+    /// The id of an aggregate of any type.
+    aggregate_id: Option<String>,
     /// A type, or a pattern with `*`.
     #[serde(rename = "type")]
     event_type: Option<String>,
@@ -98,7 +101,7 @@ pub(super) struct HistoryQuery {
 
 impl EventsQuery {
     fn into_filter(self) -> Result<EventFilter, Problem> {
-        let Self { status, aggregate, event_type, from, to, after, webhook, .. } = self;
+        let Self { status, aggregate, aggregate_id, event_type, from, to, after, webhook, .. } = self;
         let aggregate = match aggregate.as_deref().map(|text| text.split_once('/')) {
             None => None,
             Some(Some((kind, id))) => Some((kind.to_owned(), id.to_owned())),
@@ -109,7 +112,7 @@ impl EventsQuery {
         let created_since = from.map(|text| parse_time("from", &text)).transpose()?;
         let created_before = to.map(|text| parse_upper_bound("to", &text)).transpose()?;
         let event_types = Vec::from_iter(event_type);
-        Ok(EventFilter { status, aggregate, event_types, created_since, created_before, after, webhook })
+        Ok(EventFilter { status, aggregate, aggregate_id, event_types, created_since, created_before, after, webhook })
     }
 }
 
@@ -219,7 +222,7 @@ pub(super) async fn event(
     };
     let found = read(&app, move |conn| {
         let wanted = seq.map_or(EventRef::Id(&id), EventRef::Seq);
-        browse::event_at(conn, wanted, webhook.as_deref(), now)?.ok_or_else(|| event_not_found(wanted))
+        browse::event_at(conn, wanted, webhook.as_deref(), now)?.ok_or_else(|| event_not_found(conn, wanted))
     });
     Ok(found.await?.map(|overview| {
         let status = app.services.shared_status();
@@ -254,7 +257,8 @@ pub(super) async fn event_payload(
 ) -> JsonResult<EventPayload> {
     let id = path_param(id)?;
     let now = app.services.clock.now();
-    read(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(EventRef::Id(&id)))).await
+    read(&app, move |conn| browse::payload(conn, &id, now)?.ok_or_else(|| event_not_found(conn, EventRef::Id(&id))))
+        .await
 }
 
 /// Lists the inbox's dead letters.
@@ -368,6 +372,15 @@ pub(super) fn path_param<T>(extracted: Result<Path<T>, PathRejection>) -> Result
     extracted.map(|Path(value)| value).map_err(|rejection| bad_request(rejection.body_text()))
 }
 
-fn event_not_found(event: EventRef<'_>) -> StoreError {
-    StoreError::NotFound(format!("there is no event {event}; retention may have removed it"))
+fn event_not_found(conn: &rusqlite::Connection, event: EventRef<'_>) -> StoreError {
+    if let EventRef::Id(id) = event
+        && let Ok(Some(row)) = WaitingRow::find(conn, id)
+    {
+        return StoreError::NotFound(format!("{row}; {}", row.remedy()));
+    }
+    let key = match event {
+        EventRef::Id(id) => format!("the id {id:?}"),
+        EventRef::Seq(seq) => format!("the sequence number {seq}"),
+    };
+    StoreError::NotFound(format!("there is no event with {key}; retention may have removed it"))
 }

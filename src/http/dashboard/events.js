@@ -136,7 +136,16 @@ const place = (wanted) => {
 /** The options that select a list rather than filter it. */
 const SCOPE = ["status", "webhook"];
 
-function filter(options, { go }) {
+/** Returns the option that finds a text: `order/4711`, the id of an aggregate of any type, or else the id of an event. */
+async function optionFor(text, ask) {
+  if (text.includes("/")) return "aggregate";
+  const found = await ask(`/v1/events?${new URLSearchParams({ aggregate_id: text, limit: 1 })}`);
+  if (!found || found.events.length > 0) return "aggregate_id";
+  const event = await ask(`/v1/events/${encodeURIComponent(text)}`);
+  return event ? "event" : "aggregate_id";
+}
+
+function filter(options, { ask, go }) {
   const scope = [...options].filter(([name]) => SCOPE.includes(name));
   const field = (name, label, attributes) =>
     h(
@@ -152,14 +161,13 @@ function filter(options, { go }) {
     field("from", "From", { type: "datetime-local", value: local(options.get("from")) }),
     field("to", "To", { type: "datetime-local", value: local(options.get("to")) }),
   );
-  const submit = (submitted) => {
+  const submit = async (submitted) => {
     submitted.preventDefault();
     const { type, about, created, from, to } = submitted.target.elements;
     const wanted = new URLSearchParams(scope);
     const text = about.value.trim();
     if (type.value.trim()) wanted.set("type", type.value.trim());
-    if (text.includes("/")) wanted.set("aggregate", text);
-    else if (text) wanted.set("event", text);
+    if (text) wanted.set(await optionFor(text, ask), text);
     if (created.value === "range") {
       for (const end of [from, to]) if (end.value) wanted.set(end.name, new Date(end.value).getTime());
     } else if (created.value) wanted.set("within", created.value);
@@ -170,7 +178,10 @@ function filter(options, { go }) {
     "form",
     { class: "filter", role: "search", submit },
     field("type", "Type", { value: options.get("type"), placeholder: "order.placed or order.*" }),
-    field("about", "Aggregate or event id", { value: options.get("aggregate"), placeholder: "order/4711" }),
+    field("about", "Aggregate or event id", {
+      value: options.get("aggregate") ?? options.get("aggregate_id"),
+      placeholder: "4711 or order/4711",
+    }),
     h(
       "label",
       {},

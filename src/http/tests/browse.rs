@@ -214,3 +214,24 @@ async fn backfill_progress_is_estimated_if_counting_takes_too_long() {
     let expected = BackfillPosition::Unfinished { kind: BackfillKind::Snapshot, rows: None, percent: Some(75) };
     assert_eq!(overview::list(&server.database(), Duration::ZERO).unwrap()[0].backfill, expected);
 }
+
+#[tokio::test]
+async fn aggregate_id_finds_the_events_of_every_aggregate_type() {
+    let server = start_server("127.0.0.1:0").await;
+    server.insert_events(3, "'order.placed'");
+    server.execute(
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('a', 'no.2', 'x', '{}'), ('z', 'no.2', 'x', '{}'), ('z', 'no.22', 'x', '{}')",
+    );
+    for (query, expected) in [
+        ("", json!([5, 4, 2])),
+        ("&after=5", json!([4, 2])),
+        ("&status=pending&after=2", json!([4, 5])),
+        ("&status=failed", json!([])),
+        ("&aggregate=order/no.1", json!([])),
+    ] {
+        let found = server.read(&format!("/v1/events?aggregate_id=no.2{query}")).await;
+        let seqs = found["events"].as_array().unwrap().iter().map(|event| event["seq"].clone());
+        assert_eq!(Value::from_iter(seqs), expected, "{query}");
+    }
+}

@@ -168,3 +168,25 @@ fn each_webhook_has_its_own_counts_and_no_subject() {
     browser.await_text("Timeline");
     assert!(!browser.run("return document.body.innerText").to_string().contains("Subject"));
 }
+
+#[test]
+fn search_takes_a_number_for_an_aggregate_before_an_event() {
+    let fixture = Fixture::new();
+    let browser = &fixture.browser;
+    fixture.execute(
+        "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
+        VALUES ('a', 'orders', 4711, 'orders.created', '{}'), ('b', 'order', 4711, 'order.paid', '{}'),
+            ('4711', 'user', 1, 'user.joined', '{}'), ('4712', 'user', 1, 'user.left', '{}')",
+    );
+    let search = |text: &str| {
+        browser.run(&format!(
+            "const field = document.querySelector('[name=about]'); field.value = '{text}'; field.form.requestSubmit()"
+        ));
+    };
+    fixture.open_view("events");
+    browser.await_text("user/1");
+    search("4711");
+    await_texts(browser, ".of .id", &["order/4711", "orders/4711"]);
+    search("4712");
+    await_texts(browser, "dl.whole a.id", &["user/1"]);
+}

@@ -4,7 +4,7 @@ use rusqlite::Row;
 use rusqlite::types::ValueRef;
 use serde::Deserialize;
 
-use super::summary::{CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
+use super::summary::{AGGREGATE_ID, CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
 use crate::event::{Millis, Seq};
 use crate::outbox::rows::timestamp;
 use crate::sqlite::values::text;
@@ -43,6 +43,8 @@ pub struct EventFilter {
     pub status: Option<StatusFilter>,
     /// Type and id.
     pub aggregate: Option<(String, String)>,
+    /// The id of an aggregate of any type.
+    pub aggregate_id: Option<String>,
     /// Patterns for [`matches_event_type`], of which one must match. Without any, every type is selected.
     pub event_types: Vec<String>,
     /// Created at or after this time.
@@ -65,9 +67,14 @@ impl EventFilter {
         self.event_types.is_empty() || matches_event_type(&self.event_types, event_type)
     }
 
-    /// Tests the type and the creation time of a row.
+    /// Tests the type, the aggregate id and the creation time of a row.
     pub(super) fn matches_content(&self, row: &Row<'_>) -> rusqlite::Result<bool> {
         if !self.event_types.is_empty() && !self.matches_type(&text(row, EVENT_TYPE)?) {
+            return Ok(false);
+        }
+        if let Some(id) = &self.aggregate_id
+            && *id != text(row, AGGREGATE_ID)?
+        {
             return Ok(false);
         }
         if self.created_since.is_none() && self.created_before.is_none() {

@@ -84,7 +84,9 @@ pub(super) fn search(
     // A webhook's position and its deliveries must come from one snapshot.
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
     let mut webhook = filter.webhook.as_deref().map(|name| WebhookView::read(conn, name)).transpose()?;
+    let is_by_id = filter.aggregate.is_none() && filter.aggregate_id.is_some();
     let sources = match webhook {
+        _ if is_by_id => vec![source_by_id(filter)],
         Some(_) => webhook_search::sources(filter).iter().map(|source| (*source).to_owned()).collect(),
         None => vec![source(filter)],
     };
@@ -94,6 +96,9 @@ pub(super) fn search(
     let aggregate = aggregate.transpose().step(STEP)?;
     let mut values: Vec<&dyn ToSql> = vec![&filter.webhook, &position, &cursor];
     values.extend(aggregate.iter().flatten().map(|text| text as &dyn ToSql));
+    if is_by_id {
+        values.push(&filter.aggregate_id);
+    }
 
     let mut lines = Vec::new();
     for source in sources {
@@ -135,7 +140,7 @@ fn source(filter: &EventFilter) -> String {
         }
         _ => "outbox_events WHERE 1",
     });
-    let (comparison, order) = if filter.is_oldest_first() { ('>', "ASC") } else { ('<', "DESC") };
+    let (comparison, order) = direction(filter);
     if filter.aggregate.is_some() {
         from += " AND aggregate_type = ?4 AND aggregate_id = ?5";
     }
@@ -145,4 +150,26 @@ fn source(filter: &EventFilter) -> String {
     } else {
         format!("{from} AND seq {comparison} ?3 ORDER BY seq {order}")
     }
+}
+
+/// Like [`source`], where `?4` is the id of an aggregate of any type. The index begins with the type, so the query steps
+/// from one type to the next.
+fn source_by_id(filter: &EventFilter) -> String {
+    let (comparison, order) = direction(filter);
+    format!(
+        "outbox_events WHERE seq IN (
+            WITH RECURSIVE types (name) AS (
+                SELECT min(aggregate_type) FROM outbox_events
+                UNION ALL
+                SELECT (SELECT min(aggregate_type) FROM outbox_events WHERE aggregate_type > types.name)
+                FROM types WHERE types.name IS NOT NULL)
+            SELECT seq FROM types CROSS JOIN outbox_events
+            WHERE aggregate_type = types.name AND aggregate_id = ?4 AND +seq {comparison} ?3)
+        ORDER BY seq {order}"
+    )
+}
+
+/// Returns how `seq` is compared with the cursor, and how it is sorted.
+fn direction(filter: &EventFilter) -> (char, &'static str) {
+    if filter.is_oldest_first() { ('>', "ASC") } else { ('<', "DESC") }
 }

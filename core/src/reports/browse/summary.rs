@@ -46,6 +46,7 @@ pub(super) const COLUMNS: &str =
 /// Indexes into [`COLUMNS`].
 pub(super) const SEQ: usize = 0;
 pub(super) const EVENT_ID: usize = 1;
+pub(super) const AGGREGATE_ID: usize = 3;
 pub(super) const EVENT_TYPE: usize = 5;
 pub(super) const STATUS: usize = 6;
 pub(super) const CREATED_AT: usize = 8;
