@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::super::run_json;
 use super::{Shop, TIMEOUT, run};
+use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::await_webhook;
 
 const OURS: &str = "SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'";
@@ -134,4 +135,25 @@ fn restored_outbox_also_sends_the_rows_that_are_back_in_their_state_of_the_backu
     shop.assert_events(5, &["pairs.deleted ff/b", "notes.created 1", "notes.updated 2"]);
     let deleted = shop.events().into_iter().find(|event| event["event_type"] == "pairs.deleted").expect("an event");
     assert_eq!(deleted["data"], serde_json::json!({"a": "ff", "b": "b"}));
+}
+
+#[test]
+fn doctor_warns_about_a_table_that_is_held_as_temporary() {
+    let shop = Shop::start_in("wal");
+    shop.execute("CREATE TABLE notes_new AS SELECT * FROM notes");
+    let warns =
+        || DoctorReport::run(&shop.node).check_finding("skipped tables", "warn", "notes_new: it may be a temporary");
+    outboxd_lab::wait::until("a warning", TIMEOUT, warns).expect("a warning");
+}
+
+#[test]
+fn reload_warns_when_both_images_would_starve_a_filter() {
+    let shop = Shop::start();
+    let path = shop.node.config();
+    let mut config = std::fs::read_to_string(&path).expect("read config");
+    config = config.replace("[[webhook]]", "[[webhook]]\nfilter = \":data ->> 'id' > 0\"");
+    config += "\n[[capture.table]]\nname = 'notes'\nimage = 'both'\n";
+    std::fs::write(&path, config).expect("write config");
+    let output = shop.run("reload");
+    assert!(output.contains("warning: ") && output.contains("'$.after.id'"), "{output}");
 }
