@@ -1,23 +1,26 @@
 //! Builds, installs, uses, upgrades and purges the Debian package with the commands in `docs/install.md`. Requires
 //! cargo-deb.
 
+mod application;
+
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use outboxd_lab::server::NatsServer;
 
-use super::http::{combined_output, console_commands};
+use super::http::combined_output;
 use super::machine::{DATABASE, Machine};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
+const PAGE: &str = include_str!("../../docs/install.md");
 
 /// Runs the page's command that builds the file `name`, with the executable under test in place of a release build.
-fn build_package(directory: &Path, page: &str, name: &str) -> PathBuf {
+fn build_package(directory: &Path, name: &str) -> PathBuf {
     const SCRIPT: &str = "packaging/deb/build";
     let start = format!("{SCRIPT} target/deb/outboxd");
     let end = format!(" --output {name}");
-    let options = page.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end)).expect(name);
+    let options = PAGE.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end)).expect(name);
     let mut command = Command::new(Path::new(REPOSITORY).join(SCRIPT));
     command.arg(env!("CARGO_BIN_EXE_outboxd")).args(options.split_whitespace());
     // xz takes many seconds to compress a debug build.
@@ -34,10 +37,34 @@ fn stdout_of(program: &str, arguments: &[&str], file: &Path) -> String {
     String::from_utf8_lossy(&result.stdout).into_owned()
 }
 
-/// Runs a documented command in the machine, where the user is already root.
-fn run_documented(machine: &Machine, command: &str) -> Output {
-    let command = command.replace("sudo -u outboxd ", "runuser -u outboxd -- ").replace("sudo ", "");
-    machine.try_run(&["sh", "-c", &format!("cd /root && {command}")])
+/// Returns the page's first code block in `language` that contains `needle`.
+fn block(language: &str, needle: &str) -> &'static str {
+    let fence = format!("```{language}\n");
+    let mut blocks = PAGE.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
+    blocks.find(|block| block.contains(needle)).unwrap_or_else(|| panic!("no block with {needle}"))
+}
+
+/// Returns the commands of the block that contains `needle`.
+fn commands(needle: &str) -> Vec<&'static str> {
+    block("console", needle).lines().filter_map(|line| line.strip_prefix("$ ")).collect()
+}
+
+/// Runs documented commands in the machine, where the user is already root. Returns their output.
+#[track_caller]
+fn run_documented(machine: &Machine, script: &str) -> String {
+    let script = script.replace("sudo -u outboxd ", "runuser -u outboxd -- ").replace("sudo ", "");
+    let result = machine.try_run(&["sh", "-ec", &format!("cd /root\n{script}")]);
+    let output = combined_output(&result);
+    // `doctor` may warn about this machine's disk.
+    let has_only_warnings = script.ends_with("doctor") && output.contains(", 0 fail");
+    assert!(result.status.success() || has_only_warnings, "{script}: {output}\n{}", machine.journal());
+    output
+}
+
+/// Runs the block that contains `needle` at once, as a reader who pastes it does.
+#[track_caller]
+fn paste(machine: &Machine, needle: &str) -> String {
+    run_documented(machine, &commands(needle).join("\n"))
 }
 
 #[test]
@@ -45,8 +72,7 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     let directory = tempfile::tempdir().unwrap();
     let nats = NatsServer::start(&directory.path().join("nats")).unwrap();
     let machine = Machine::boot_bare();
-    let page = fs::read_to_string(Path::new(REPOSITORY).join("docs/install.md")).unwrap();
-    let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| build_package(directory.path(), &page, name));
+    let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| build_package(directory.path(), name));
     let listed = stdout_of("dpkg-deb", &["--contents"], &first);
     for file in ["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"] {
         assert!(listed.contains(file), "no {file} in {listed}");
@@ -61,51 +87,51 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     machine.copy_file("root/outboxd.deb", &first);
     machine.copy_file("root/outboxd-next.deb", &next);
 
-    let commands: Vec<String> = console_commands(&page).into_iter().map(|(command, _)| command).collect();
-    let mut pid_before_upgrade = String::new();
-    for command in &commands {
-        let result = run_documented(&machine, command);
-        assert!(result.status.success(), "{command}: {}\n{}", combined_output(&result), machine.journal());
-        if command.contains("install ./outboxd.deb") {
-            assert!(combined_output(&result).contains("outboxd is not running yet"), "{}", combined_output(&result));
-            assert_eq!(machine.property("ActiveState"), "inactive", "installing does not start the service");
-            let sections = stdout_of("readelf", &["--sections", "--wide"], &machine.path("usr/bin/outboxd"));
-            assert!(![".debug_info", ".symtab"].iter().any(|section| sections.contains(section)), "it is stripped");
-            // Tests run in parallel, so NATS and HTTP cannot use their default ports.
-            let config = machine.read("etc/outboxd/config.toml").replace("nats://127.0.0.1:4222", &nats.url());
-            machine.configure(&format!("{config}\n[http]\nlisten = \"127.0.0.1:0\"\n"));
-        } else if command.contains("database.conf") {
-            // Create the user and the directory that the example drop-in refers to.
-            machine.run(&["useradd", "--system", "--user-group", "shop"]);
-            machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "-m", "2770", "/srv/shop/data"]);
-            machine.run(&["systemctl", "daemon-reload"]);
-        } else if command.contains("INSERT INTO") {
-            machine.await_published(DATABASE, 1);
-        } else if command.contains("events show") {
-            assert!(
-                combined_output(&result).contains("EVENTS"),
-                "stream and sequence are shown: {}",
-                combined_output(&result)
-            );
-            pid_before_upgrade = machine.property("MainPID");
-        } else if command.contains("next.deb") {
-            machine.await_property("MainPID", |pid| pid != pid_before_upgrade && pid != "0");
-            machine.await_property("ActiveState", |state| state == "active");
-            assert!(machine.read("etc/outboxd/config.toml").contains(&nats.url()), "the configuration is kept");
-            machine.commit(DATABASE, 10, 3);
-            machine.await_published(DATABASE, 4);
-        } else if command.contains("remove") {
-            assert_eq!(machine.property("ActiveState"), "inactive");
-            assert!(machine.path("etc/outboxd/config.toml").exists() && !machine.path("usr/bin/outboxd").exists());
-        } else if command.contains("purge") {
-            assert!(
-                combined_output(&result).contains("keeping /var/lib/outboxd because"),
-                "{}",
-                combined_output(&result)
-            );
-        }
-    }
-    assert!(commands.last().is_some_and(|last| last.contains("purge")), "{commands:?}");
+    let installed = paste(&machine, "install ./outboxd.deb");
+    assert!(installed.contains("outboxd is not running yet"), "{installed}");
+    assert_eq!(machine.property("ActiveState"), "inactive", "installing does not start the service");
+    let sections = stdout_of("readelf", &["--sections", "--wide"], &machine.path("usr/bin/outboxd"));
+    assert!(![".debug_info", ".symtab"].iter().any(|section| sections.contains(section)), "it is stripped");
+    // Tests run in parallel, so NATS and HTTP cannot use their default ports.
+    let config = machine.read("etc/outboxd/config.toml").replace("nats://127.0.0.1:4222", &nats.url());
+    machine.configure(&format!("{config}\n[http]\nlisten = \"127.0.0.1:0\"\n"));
+
+    paste(&machine, "INSERT INTO");
+    machine.await_published(DATABASE, 1);
+    paste(&machine, "outboxd status");
+    let event = paste(&machine, "events show");
+    assert!(event.contains("EVENTS"), "stream and sequence are shown: {event}");
+    paste(&machine, "systemctl reload");
+
+    let pid_before_upgrade = machine.property("MainPID");
+    paste(&machine, "next.deb");
+    machine.await_property("MainPID", |pid| pid != pid_before_upgrade && pid != "0");
+    machine.await_property("ActiveState", |state| state == "active");
+    assert!(machine.read("etc/outboxd/config.toml").contains(&nats.url()), "the configuration is kept");
+    machine.commit(DATABASE, 10, 3);
+    machine.await_published(DATABASE, 4);
+
+    let [remove, purge] = commands("apt-get purge")[..] else { panic!("two commands remove the package") };
+    run_documented(&machine, remove);
+    assert_eq!(machine.property("ActiveState"), "inactive");
+    assert!(machine.path("etc/outboxd/config.toml").exists() && !machine.path("usr/bin/outboxd").exists());
+    // An instance leaves an empty directory if its database is elsewhere.
+    machine.run(&["mkdir", "/var/lib/outboxd@blog"]);
+    let purged = run_documented(&machine, purge);
+    assert!(purged.contains("keeping /var/lib/outboxd because"), "{purged}");
+    assert!(!machine.path("var/lib/outboxd@blog").exists());
     assert!(!machine.path("etc/outboxd").exists() && !machine.path("usr/lib/systemd/system/outboxd.service").exists());
     machine.await_published(DATABASE, 4);
+}
+
+#[test]
+fn every_block_of_the_install_page_is_run() {
+    let tests = [include_str!("package.rs"), include_str!("package/application.rs")].concat();
+    let calls = tests.split("machine, \"").skip(1).chain(tests.split("commands(\"").skip(1));
+    let needles = calls.filter_map(|rest| rest.split('"').next());
+    let pasted: Vec<&str> = needles.map(|needle| block("console", needle)).collect();
+    for rest in PAGE.split("```console\n").skip(1) {
+        let block = rest.split("\n```").next().unwrap();
+        assert!(pasted.contains(&block), "no test runs this block:\n{block}");
+    }
 }
