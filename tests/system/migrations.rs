@@ -1,7 +1,7 @@
 //! Runs real migration tools on a database with outboxd's tables.
 //!
 //! The tests check that the advice of `db init` and of the daemon works, and that the tables can be recovered if it was
-//! ignored. Needs Python with pip.
+//! ignored. Needs Python with pip, and sqlite3.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -10,6 +10,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 
 use super::frameworks::python;
+use super::http::console_commands;
 use super::support::{World, await_published, eventually, s};
 
 const MODELS: &str = "
@@ -26,6 +27,10 @@ settings.configure(INSTALLED_APPS=['shop'], DATABASES={'default': {'ENGINE': 'dj
 django.setup()
 execute_from_command_line(sys.argv)
 ";
+
+/// Stands in for `php artisan schema:dump`, which saves this output of the SQLite shell without SQLite's own tables.
+const ARTISAN: &str =
+    r#"php() { sqlite3 -cmd '.timeout 30000' "$DB_DATABASE" '.schema --indent --nosys' > schema.sql; }"#;
 
 /// Runs a tool in the node's directory and returns its output. Panics if the tool fails.
 fn run(node: &Node, program: &Path, arguments: &[&str]) -> String {
@@ -171,4 +176,53 @@ fn django_leaves_outboxd_tables_unchanged() {
     manage(&["makemigrations", "shop"]);
     manage(&["migrate"]);
     assert_eq!(tables(&node), outboxd_tables);
+}
+
+/// Runs a script that can call `outboxd` and `php artisan schema:dump`.
+fn laravel_shell(node: &Node, script: &str) -> String {
+    let outboxd = format!("outboxd() {{ '{}' --config config.toml \"$@\"; }}", env!("CARGO_BIN_EXE_outboxd"));
+    run(node, Path::new("bash"), &["-ec", &[ARTISAN, &outboxd, script].join("\n")])
+}
+
+#[test]
+fn documented_laravel_dump_has_no_log_and_leaves_the_capture_intact() {
+    const DUMP_ORIGINAL: &str = "DB_DATABASE=database/database.sqlite php artisan schema:dump; cat schema.sql";
+    let world = World::new();
+    let mut node = world.bare_node("shop");
+    node.set("database.path", "outboxd.db").set("capture.database", "database/database.sqlite");
+    node.set("capture.tables", vec!["orders"]).write_config().expect("written");
+    laravel_shell(
+        &node,
+        "mkdir database
+        sqlite3 database/database.sqlite 'CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT)'
+        outboxd db schema --emit-table | sqlite3 database/database.sqlite",
+    );
+    node.start().expect("up");
+    node.stop(s(60)).expect("stopped");
+    let original = laravel_shell(&node, DUMP_ORIGINAL);
+    assert!(original.contains("CREATE TABLE outboxd_changes") && original.contains("CREATE TRIGGER"), "{original}");
+
+    let recipe = console_commands(include_str!("../../docs/capture/migrations.md"));
+    laravel_shell(&node, &Vec::from_iter(recipe.into_iter().map(|(command, _)| command)).join("\n"));
+    let load = "sqlite3 new.db '.read schema.sql' \"SELECT name FROM sqlite_master WHERE name NOT GLOB 'sqlite_*' ORDER BY 1\"";
+    assert_eq!(laravel_shell(&node, load), "orders\noutboxd_emit\n");
+    assert_eq!(laravel_shell(&node, DUMP_ORIGINAL), original);
+}
+
+#[test]
+fn db_init_completes_an_outbox_from_a_laravel_dump() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    laravel_shell(
+        &node,
+        "sqlite3 app.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT)'
+        outboxd capture add orders
+        DB_DATABASE=app.db php artisan schema:dump
+        rm app.db*
+        sqlite3 app.db < schema.sql
+        outboxd db init
+        sqlite3 app.db 'INSERT INTO orders VALUES (1)'",
+    );
+    node.start().expect("up");
+    await_published(&node, 1, s(60));
 }
