@@ -65,8 +65,7 @@ fn drop_dead_columns(
     Ok(())
 }
 
-/// Adds the new columns of a row to its table, unless another has vanished with them. They get no type, so that they
-/// keep every value as it is.
+/// Adds the new columns of a row to its table, unless another has vanished with them.
 fn add_columns(
     arrival: &Arrival<'_>,
     table: &TargetTable,
@@ -93,10 +92,9 @@ fn add_columns(
         )));
     }
     let name = quote(&table.name);
-    let declared = if table.is_strict { " ANY" } else { "" };
     let has_rows = arrival.tx.prepare(&format!("SELECT 1 FROM main.{name}"))?.exists([])?;
     for column in new {
-        arrival.tx.execute_batch(&format!("ALTER TABLE main.{name} ADD COLUMN {}{declared}", quote(column)))?;
+        arrival.tx.execute_batch(&table.add_column_statement(column))?;
         arrival.session.invalidate();
         let notice = CopyNotice::ColumnAdded { table: table.name.clone(), column: column.into() };
         arrival.session.push(Effect::Notice(notice));

@@ -264,9 +264,11 @@ fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> 
 
 fn missing_column(table: &TargetTable, column: &str) -> String {
     format!(
-        "table {} has no column named {column}; add it with `{init}` and any --table options of the copy, or with \
-         ALTER TABLE. If the source no longer has it, run that command too, or `{resync}` at the source",
+        "table {} has no column named {column}; add it with `{init}` and any --table options of the copy. If the \
+         source is on another machine, run `{alter}` on the copy or set add_columns in its handler, and then run \
+         `{resync}` at the source. If the source no longer has the column, either outboxd command is enough",
         table.name,
+        alter = table.add_column_statement(column),
         init = suggest!(CopyInit, "SOURCE", "COPY"),
         resync = suggest!(CopyResync).render(&Target::default())
     )

@@ -7,7 +7,7 @@ use crate::capture::inline::triggers::{PREFIX, captures_inbound};
 use crate::capture::table::{is_outboxd_table, unknown_owner};
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_text::count_keyword;
+use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::table_info::{self, ColumnInfo, TableInfo};
 
@@ -110,5 +110,11 @@ impl TargetTable {
     /// Lists columns for a message.
     pub(super) fn list(&self, positions: impl IntoIterator<Item = usize>) -> String {
         positions.into_iter().map(|at| format!("{:?}", self.columns[at].name)).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the statement that adds a column. The column gets no type, so that it keeps every value as it is.
+    pub(super) fn add_column_statement(&self, column: &str) -> String {
+        let declared = if self.is_strict { " ANY" } else { "" };
+        format!("ALTER TABLE main.{} ADD COLUMN {}{declared}", quote(&self.name), quote(column))
     }
 }
