@@ -1,7 +1,8 @@
 //! Tests of the documentation.
 //!
-//! The commands in a page's `console` blocks run in order against a real daemon and nats-server. `systemctl` starts and
-//! stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3` are stubs.
+//! A page's `console` blocks run against a real daemon and nats-server. Each block is pasted at once, so a test can wait
+//! only between blocks. `systemctl` starts and stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3`
+//! are stubs.
 
 mod capture;
 mod copy;
@@ -63,16 +64,27 @@ fn manual_pages() -> Vec<(String, String)> {
     pages
 }
 
-/// Returns the commands in a page's `console` blocks, without trailing comments.
-fn commands(page: &str) -> Vec<String> {
-    let blocks = page.split("```console\n").skip(1).map(|rest| rest.split("\n```").next().unwrap_or_default());
-    let lines = blocks.flat_map(str::lines).filter_map(|line| line.strip_prefix("$ "));
-    lines.map(|line| line.split("   #").next().unwrap_or(line).trim().to_owned()).collect()
+/// Returns a page's code blocks in `language`.
+fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    page.split(&format!("```{language}\n")).skip(1).filter_map(|rest| rest.split("\n```").next()).collect()
+}
+
+/// Returns the commands in a `console` block, without trailing comments.
+fn commands(block: &str) -> Vec<&str> {
+    let lines = block.lines().filter_map(|line| line.strip_prefix("$ "));
+    lines.map(|line| line.split("   #").next().unwrap_or(line).trim()).collect()
+}
+
+/// Returns whether a command line is `outboxd run` or `outboxd dev`, with or without variables.
+fn is_daemon(command: &str) -> bool {
+    let words: Vec<&str> = command.split(' ').skip_while(|word| word.contains('=')).collect();
+    matches!(words[..], ["outboxd", "run" | "dev", ..])
 }
 
 /// A shell on a machine that has outboxd and NATS.
 pub(super) struct Operator {
-    daemon: Option<Process>,
+    /// The running daemons, oldest first.
+    daemons: Vec<Process>,
     nats: NatsServer,
     /// The name and value of the environment variable that locates the database.
     location_var: (&'static str, PathBuf),
@@ -84,7 +96,7 @@ impl Operator {
         let dir = Workdir::new("docs").expect("a working directory");
         let nats = NatsServer::start(&dir.path().join("nats")).expect("a nats-server");
         let location_var = ("OUTBOXD_CONFIG", dir.path().join("home/config.toml"));
-        let operator = Self { daemon: None, nats, location_var, dir };
+        let operator = Self { daemons: Vec::new(), nats, location_var, dir };
         std::fs::create_dir(operator.home()).expect("the home directory");
         operator.install_stub("outboxd", &format!("exec '{}' \"$@\"", executable().display()));
         operator.install_stub("sudo", "exec \"$@\"");
@@ -130,14 +142,14 @@ impl Operator {
         });
     }
 
-    /// Runs the README's commands that pass `filter`. `dev` runs until it has shown the event that the page promises.
+    /// Pastes the README's blocks that pass `filter`. `dev` runs until it has shown the event that the page promises.
     fn run_readme(&mut self, filter: impl Fn(&str) -> bool, endpoint: &str) {
         let readme = page("README.md");
-        let mut commands = commands(&readme).into_iter().filter(|command| filter(command));
-        while let Some(command) = commands.next() {
-            self.run(&command.replace("https://example.com/events", endpoint));
-            if command.starts_with("outboxd dev ") {
-                self.run(&commands.next().expect("a change to the table"));
+        let mut blocks = blocks(&readme, "console").into_iter().filter(|block| filter(block));
+        while let Some(block) = blocks.next() {
+            self.paste(&block.replace("https://example.com/events", endpoint));
+            if block.contains("$ outboxd dev ") {
+                self.paste(blocks.next().expect("a change to the table"));
                 let promised = readme.lines().find(|line| line.starts_with("published ")).expect("an event");
                 eventually(promised, s(20), || {
                     let output = self.run("cat daemon.log");
@@ -181,22 +193,70 @@ impl Operator {
         command
     }
 
-    /// Runs a command line and returns its standard output.
+    /// Runs the commands of a block without a wait or a retry, and returns the standard output of each.
+    ///
+    /// A daemon in the background starts only after the block's last command, as it may on a slow machine. A block that
+    /// races with its daemon therefore always fails.
+    fn paste(&mut self, block: &str) -> Vec<String> {
+        let commands = commands(block);
+        let mut daemons = Vec::new();
+        let mut outputs = Vec::new();
+        for command in &commands {
+            if is_daemon(command) {
+                let is_last = Some(command) == commands.last();
+                assert!(command.ends_with(" &") || is_last, "the commands after `{command}` would never run");
+                daemons.push(command.trim_end_matches(" &"));
+                outputs.push(String::new());
+            } else {
+                outputs.push(self.execute(command));
+            }
+        }
+        for daemon in daemons {
+            self.spawn_daemon(daemon);
+        }
+        outputs
+    }
+
+    /// Pastes the block that contains `needle`. A command that the page shows with its output must print that output.
+    fn run_block(&mut self, text: &str, needle: &str) {
+        let block = block(text, "console", needle);
+        for (step, output) in block.split("\n$ ").zip(self.paste(&block)) {
+            let promised = step.split_once('\n').map_or("", |(_, promised)| promised.trim());
+            assert!(promised.is_empty() || output.trim() == promised, "{step}: {output}");
+        }
+    }
+
+    /// Runs a command line of the test itself, and returns its standard output. Waits until a daemon has connected.
+    pub(super) fn run(&mut self, command: &str) -> String {
+        if !is_daemon(command) {
+            return self.execute(command);
+        }
+        self.spawn_daemon(command);
+        self.await_connected(if command.contains("--capture-from") { "--database outboxd.db" } else { "" });
+        String::new()
+    }
+
+    /// Repeats a command until its output contains `expected`.
+    fn await_output(&mut self, command: &str, expected: &str) -> String {
+        eventually(expected, s(60), || match self.run(command) {
+            output if output.contains(expected) => Ok(output),
+            output => Err(output + &self.log()),
+        })
+    }
+
+    /// Runs a command line to its end, and returns its standard output.
     ///
     /// The exit code must be 0, or 3 because `doctor` may warn about this machine's disk.
-    pub(super) fn run(&mut self, command: &str) -> String {
+    fn execute(&mut self, command: &str) -> String {
         match command.strip_prefix("systemctl ").map(|rest| rest.split(' ').next().unwrap_or_default()) {
-            Some("start") => self.start(),
+            Some("start") => self.spawn_daemon("outboxd run"),
             Some("stop") => self.stop(),
             Some("restart") => {
                 self.stop();
-                self.start();
+                self.spawn_daemon("outboxd run");
             }
-            Some("status") => assert!(self.daemon.as_mut().is_some_and(|d| d.try_wait().is_none())),
+            Some("status") => assert!(self.daemons.last_mut().is_some_and(|d| d.try_wait().is_none())),
             Some(other) => panic!("systemctl {other}"),
-            None if ["run", "dev"].iter().any(|name| command.split(' ').take(2).eq(["outboxd", *name])) => {
-                self.start_with(command.split(' ').skip(1).filter(|word| *word != "&"));
-            }
             None => {
                 let output = self.command("bash").args(["-euo", "pipefail", "-c", command]).output().expect("bash");
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -210,21 +270,37 @@ impl Operator {
     }
 
     fn start(&mut self) {
-        self.start_with(["run"]);
+        self.run("outboxd run");
     }
 
-    fn start_with<'a>(&mut self, args: impl IntoIterator<Item = &'a str>) {
-        let log =
-            std::fs::File::options().create(true).append(true).open(self.home().join("daemon.log")).expect("a log");
-        let mut command = self.command(&executable().display().to_string());
-        let args: Vec<&str> = args.into_iter().collect();
-        if args.contains(&"--webhook") {
+    /// Returns the output of all daemons.
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.home().join("daemon.log")).unwrap_or_default()
+    }
+
+    /// Starts a daemon, and waits for the line that the pages name. `systemctl start` returns at the same point.
+    fn spawn_daemon(&mut self, line: &str) {
+        let mut command = self.command("bash");
+        if line.contains("--webhook") {
             command.env_remove("OUTBOXD_NATS_URLS").env("SSL_CERT_FILE", "roots.pem");
         }
-        let database = if args.contains(&"--capture-from") { "--database outboxd.db" } else { "" };
-        let status = format!("outboxd status --json {database}");
-        command.args(args).stdout(log.try_clone().expect("a handle")).stderr(log);
-        self.daemon = Some(Process::spawn(&mut command, "outboxd run").expect("started"));
+        // A copy finds a free port by itself.
+        if line.contains("--copy") {
+            command.env_remove("OUTBOXD_HTTP_LISTEN");
+        }
+        let ready = if line.contains("outboxd dev") { "waiting for events;" } else { "outboxd started" };
+        let earlier_starts = self.log().matches(ready).count();
+        command.args(["-c", &format!("exec env {line} >> daemon.log 2>&1")]);
+        self.daemons.push(Process::spawn(&mut command, line).expect("started"));
+        eventually(ready, s(60), || match self.log() {
+            log if log.matches(ready).count() > earlier_starts => Ok(()),
+            log => Err(log),
+        });
+    }
+
+    /// `options` name the database.
+    fn await_connected(&self, options: &str) {
+        let status = format!("outboxd status --json {options}");
         eventually("the daemon to be running and connected", s(30), || {
             let output = self.command("bash").args(["-c", &status]).output().expect("bash");
             let status: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -239,7 +315,7 @@ impl Operator {
     }
 
     fn stop(&mut self) {
-        let mut daemon = self.daemon.take().expect("a running daemon");
+        let mut daemon = self.daemons.pop().expect("a running daemon");
         daemon.signal(Signal::TERM).expect("sent");
         assert!(daemon.wait(s(30)).expect("the daemon exits").success());
     }
@@ -264,12 +340,13 @@ impl Operator {
         });
     }
 
-    /// Runs all commands of a page.
+    /// Pastes all blocks of a page.
     fn run_page(&mut self, name: &str) {
-        let commands = commands(&page(name));
-        assert!(!commands.is_empty(), "{name} has no commands");
-        for command in commands {
-            self.run(&command);
+        let text = page(name);
+        let blocks = blocks(&text, "console");
+        assert!(!blocks.is_empty(), "{name} has no commands");
+        for block in blocks {
+            self.paste(block);
         }
     }
 }
@@ -321,7 +398,7 @@ fn upgrade_security_and_performance_commands_succeed() {
 #[test]
 fn readme_commands_publish_an_event() {
     let mut operator = Operator::without_config();
-    operator.run_readme(|command| !command.contains("--webhook"), "");
+    operator.run_readme(|block| !block.contains("--webhook"), "");
     operator.await_readme_event();
     operator.await_clean("--database outboxd.db");
 }
@@ -333,7 +410,7 @@ fn readme_commands_deliver_an_event_to_an_https_endpoint() {
     // The test's CA stands in for the system's roots.
     std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
-    operator.run_readme(|command| !command.ends_with("orders &"), &receiver.url());
+    operator.run_readme(|block| !block.ends_with("orders &"), &receiver.url());
     operator.await_readme_event();
     assert_is_sample(receiver.accepted()[0].json(), &page("README.md"));
     operator.await_clean("--database outboxd.db");
@@ -367,11 +444,12 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
     let mut operator = Operator::new();
     let config = block(&page("docs/tenants.md"), "toml", "{tenant}");
     std::fs::write(operator.home().join("config.toml"), config).expect("written");
-    for command in commands(&page("docs/tenants.md")) {
-        eventually(&command, s(20), || match operator.run(&command) {
-            output if command == "outboxd capture list" && !output.contains("orders") => Err(output),
-            _ => Ok(()),
-        });
+    for block in blocks(&page("docs/tenants.md"), "console") {
+        operator.paste(block);
+        // The page tells the reader to wait for this.
+        if block.contains("outboxd run") {
+            operator.await_output("outboxd capture list", "orders");
+        }
     }
     eventually("the event is published", s(20), || {
         let event = operator.run("outboxd events list --tenant acme");
@@ -408,8 +486,7 @@ fn assert_is_sample(mut event: serde_json::Value, page: &str) {
 
 /// Returns the first code block in `language` that contains `needle`.
 fn block(page: &str, language: &str, needle: &str) -> String {
-    let fence = format!("```{language}\n");
-    let mut blocks = page.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
+    let mut blocks = blocks(page, language).into_iter();
     blocks.find(|block| block.contains(needle)).unwrap_or_else(|| panic!("no block with {needle}")).to_owned()
 }
 
@@ -487,7 +564,7 @@ fn every_page_with_commands_is_run_by_a_test() {
     let tests: String =
         text_files().into_iter().filter(|(name, _)| name.starts_with("tests/")).map(|(_, text)| text).collect();
     for (name, text) in manual_pages() {
-        assert!(commands(&text).is_empty() || tests.contains(&name), "no test runs the commands in {name}");
+        assert!(blocks(&text, "console").is_empty() || tests.contains(&name), "no test runs the commands in {name}");
     }
 }
 

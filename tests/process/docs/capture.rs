@@ -6,21 +6,12 @@ use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{Operator, assert_is_sample, block, commands, page};
+use super::{Operator, assert_is_sample, block, page};
 use crate::support::{eventually, s};
 
 const ORDERS: &str = "CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)";
 
 impl Operator {
-    /// Runs the commands of the block that contains `needle`. One that the page shows with its output must print that.
-    fn run_block(&mut self, text: &str, needle: &str) {
-        for step in block(text, "console", needle).split("$ ").skip(1) {
-            let output = self.run(&commands(&format!("```console\n$ {step}"))[0]);
-            let promised = step.split_once('\n').map_or("", |(_, promised)| promised.trim());
-            assert!(promised.is_empty() || output.trim() == promised, "{step}: {output}");
-        }
-    }
-
     fn change_shop(&self, script: &str) {
         Connection::open(self.home().join("shop.db")).expect("open").execute_batch(script).expect(script);
     }
@@ -48,6 +39,7 @@ fn read_only_page_runs_and_doctor_repeats_the_flag() {
     let receiver = Receiver::start().expect("a receiver");
     let text = page("docs/capture/read-only.md").replace("https://example.com/events", &receiver.url());
     operator.run_block(&text, "--read-only");
+    operator.run_block(&text, "outboxd status");
     operator.change_shop("INSERT INTO orders VALUES ('o1', 12.5)");
     assert_eq!(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json()["event_type"], "orders.created");
     operator.await_clean("--database outboxd.db");
@@ -63,6 +55,7 @@ fn capture_page_runs_from_the_first_event_to_the_removal() {
     let receiver = Receiver::start().expect("a receiver");
     let text = page("docs/capture.md").replace("https://example.com/events", &receiver.url());
     operator.run_block(&text, "--capture-from");
+    operator.run_block(&text, "INSERT INTO");
     assert_is_sample(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json(), &text);
 
     operator.run_block(&text, "outboxd status");
@@ -75,6 +68,33 @@ fn capture_page_runs_from_the_first_event_to_the_removal() {
     operator.stop();
     operator.run_block(&text, "db uninstall");
     assert_eq!(operator.objects_of_shop(), "");
+}
+
+#[test]
+fn staging_copy_sends_none_of_productions_events() {
+    let emit = |event_type: &str| {
+        format!(
+            "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) \
+             VALUES ('orders', 'o1', '{event_type}', '{{}}')"
+        )
+    };
+    let mut operator = Operator::without_config();
+    operator.change_shop(ORDERS);
+    operator.run("outboxd db schema --emit-table | sqlite3 shop.db");
+    operator.run("outboxd run --capture-from shop.db --capture orders");
+    operator.stop();
+    operator.change_shop("INSERT INTO orders VALUES ('o1', 1)");
+    operator.change_shop(&emit("paid.in_production"));
+
+    let text = page("docs/capture.md");
+    let receiver = Receiver::start().expect("a receiver");
+    operator.run_block(&text, "mkdir staging");
+    let config = page("config.minimal.toml").replace("https://example.com/events", &receiver.url());
+    std::fs::write(operator.home().join("staging/config.toml"), config).expect("written");
+    operator.run_block(&text, "staging/config.toml");
+    operator.run(&format!("sqlite3 staging/shop.db \"{}\"", emit("paid.in_staging")));
+    // All events have the same aggregate, so production's would arrive first.
+    assert_eq!(receiver.wait_for_accepted(1, s(60)).expect("an event")[0].json()["event_type"], "paid.in_staging");
 }
 
 #[test]
