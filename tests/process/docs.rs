@@ -446,7 +446,7 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
     std::fs::write(operator.home().join("config.toml"), config).expect("written");
     for block in blocks(&page("docs/tenants.md"), "console") {
         operator.paste(block);
-        // The page tells the reader to wait for this.
+        // The page has this wait between its blocks.
         if block.contains("outboxd run") {
             operator.await_output("outboxd capture list", "orders");
         }

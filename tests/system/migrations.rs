@@ -28,7 +28,7 @@ django.setup()
 execute_from_command_line(sys.argv)
 ";
 
-/// Stands in for `php artisan schema:dump`, which saves this output of the SQLite shell without SQLite's own tables.
+/// A stub of `php artisan schema:dump`, which saves this output of the SQLite shell without SQLite's own tables.
 const ARTISAN: &str =
     r#"php() { sqlite3 -cmd '.timeout 30000' "$DB_DATABASE" '.schema --indent --nosys' > schema.sql; }"#;
 

@@ -53,7 +53,7 @@ impl Server {
     }
 
     /// Starts `outboxd dev` or `outboxd run` as the application's user, and waits until it prints `ready`. A transient
-    /// unit with the subcommand's name stands in for the terminal, and stopping that unit for Ctrl-C.
+    /// unit with the subcommand's name replaces the terminal, and stopping that unit sends Ctrl-C.
     fn start_by_hand(&self, subcommand: &str, flags: &str, ready: &str) {
         let script = format!(
             "systemd-run --unit={subcommand} --uid=shop --working-directory=/srv/shop -p KillSignal=SIGINT \
