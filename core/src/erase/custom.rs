@@ -33,7 +33,7 @@ impl CustomAggregates {
         let is_django = tables.values().any(|table| table.name == "django_migrations");
         let is_row = |aggregate: &&AggregateKey| tables.contains_key(&*aggregate.kind);
         let ids = BTreeSet::from_iter(erased.iter().filter(is_row).map(|row| &*row.id));
-        let mut found = Self::default();
+        let mut found = Self { uncertain: with_real_ids(outbox, erased)?, ..Self::default() };
         if ids.is_empty() {
             return Ok(found);
         }
@@ -86,6 +86,17 @@ impl SourceTable {
         }
         Ok(tables)
     }
+}
+
+/// Returns the aggregates such as `order/3.0`, which a text column has made of the JavaScript number in an erased id.
+fn with_real_ids(outbox: &Connection, erased: &Aggregates) -> Result<Aggregates> {
+    let numbers = erased.iter().filter(|aggregate| aggregate.id.parse::<i64>().is_ok());
+    let ids = Vec::from_iter(numbers.map(|aggregate| format!("{}.0", &*aggregate.id)));
+    if ids.is_empty() {
+        return Ok(Aggregates::new());
+    }
+    let found = with_ids(outbox, &ids.iter().map(String::as_str).collect())?;
+    Ok(&found - erased)
 }
 
 /// Returns the aggregates that have one of the ids, and a type that no capture has.

@@ -27,12 +27,12 @@ SELECT count(*) FROM sqlite_master WHERE name = 'outboxd_meta' OR name = 'outbox
 /// `trusted_schema = OFF`, so only the start of `data` is checked here. The view takes NULL for a default, and so does
 /// `ON CONFLICT REPLACE`.
 ///
-/// A BLOB column converts no value. JavaScript drivers bind the id 3 as a real, which a TEXT column stores as `'3.0'`, and
-/// a NUMERIC column would store `'007'` as 7. Schema dumpers fail on a column without a type.
+/// A column without a type converts no value. JavaScript drivers bind the id 3 as a real, which a TEXT column stores as
+/// `'3.0'`, and a NUMERIC column would store `'007'` as 7. For a BLOB column, ORMs accept only bytes.
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS outboxd_emit (
     id             INTEGER PRIMARY KEY,
     aggregate_type TEXT NOT NULL CHECK (aggregate_type <> ''),
-    aggregate_id   BLOB NOT NULL CHECK (aggregate_id <> ''),
+    aggregate_id        NOT NULL CHECK (aggregate_id <> ''),
     event_type     TEXT NOT NULL CHECK (event_type <> ''),
     data           TEXT NOT NULL
                    CONSTRAINT data_must_be_a_json_object CHECK (unicode(ltrim(data, char(9, 10, 13, 32))) IS 123),

@@ -64,7 +64,8 @@ fn describe_real_id(aggregate: &AggregateKey) -> Finding {
          and a text column stores them in this form"
     );
     let fix = format!(
-        "pass String(id) for outboxd_emit.aggregate_id, or give that column the type that `{}` prints",
+        "pass String(id) for outboxd_emit.aggregate_id, or define that column as `{}` does; this warning ends when \
+         retention removes those events",
         suggest!(DbSchema, "--emit-table")
     );
     Finding::warn("aggregate ids", detail, fix)

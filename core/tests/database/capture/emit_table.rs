@@ -173,7 +173,7 @@ fn invalid_row_blocks_only_its_aggregate_until_it_is_corrected_or_deleted() {
 #[test]
 fn whole_number_is_one_aggregate_however_it_is_bound_and_text_stays_as_written() {
     let file = shop("wal");
-    for (index, id) in ["3", "3.0", "'3'", "x'33'", "'3.0'", "'003'", "2.5", "1e15", "1e16", "x'00'"].iter().enumerate()
+    for (index, id) in ["3", "3.0", "'3'", "0.3e1", "'3.0'", "'003'", "2.5", "1e15", "1e16", "x'00'"].iter().enumerate()
     {
         file.run(&emit(&format!("order/{id}"), &format!("e{index}")));
     }

@@ -91,16 +91,19 @@ fn events_show_says_why_a_row_has_no_event() {
 }
 
 #[test]
-fn doctor_warns_while_a_text_column_converts_real_ids() {
+fn doctor_and_erase_name_the_ids_that_a_text_column_has_converted() {
     let shop = Shop::new_in("wal");
-    shop.execute(&shop.run("db schema --emit-table").replace("BLOB NOT NULL", "TEXT NOT NULL"));
+    shop.execute(&shop.run("db schema --emit-table").replacen("aggregate_id ", "aggregate_id TEXT", 1));
     let shop = shop.with_first_event();
-    shop.execute(&emit(3, "{}").replace('3', "3.0"));
-    shop.assert_events(1, &["cart.changed 3.0"]);
-    DoctorReport::run(&shop.node).assert_finding("aggregate ids", "warn", "cart/3.0", "String(id)");
-    shop.execute(&emit(3, "{}"));
-    shop.assert_events(2, &["cart.changed 3"]);
+    shop.execute(&emit(4, "{}"));
+    shop.assert_events(1, &["cart.changed 4"]);
     assert!(DoctorReport::run(&shop.node).problems().iter().all(|finding| finding["check"] != "aggregate ids"));
+    shop.execute(&emit(3, "{}").replace('3', "3.0"));
+    shop.assert_events(2, &["cart.changed 3.0"]);
+    shop.execute(&emit(4, "{}"));
+    shop.assert_events(3, &["cart.changed 4"]);
+    DoctorReport::run(&shop.node).assert_finding("aggregate ids", "warn", "cart/3.0", "String(id)");
+    assert!(shop.run("erase --aggregate cart/3 --reason request --dry-run").contains("custom events of cart/3.0"));
 }
 
 #[test]

@@ -83,20 +83,15 @@ fn text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
     value.as_value().as_str().map_err(|_| format!("{column} must be text in UTF-8"))
 }
 
-/// The real 3.0 is the id `3`. An ORM that takes its types from the table binds text as a blob.
+/// The real 3.0 is the id `3`.
 fn aggregate_id(value: &OwnedValue) -> Result<Cow<'_, str>, String> {
     match value.as_value() {
         ValueRef::Real(number) if number.abs() >= EXACT_REALS => {
             Err("aggregate_id is a real number that is too large to be exact; write it as text".into())
         }
         number @ (ValueRef::Integer(_) | ValueRef::Real(_)) => Ok(as_text(number)),
-        ValueRef::Blob(bytes) if is_printable(bytes) => Ok(as_text(value.as_value())),
         _ => text("aggregate_id", value).map(Cow::Borrowed),
     }
-}
-
-fn is_printable(bytes: &[u8]) -> bool {
-    str::from_utf8(bytes).is_ok_and(|text| !text.contains(char::is_control))
 }
 
 /// Some drivers bind the result of their JSON encoder as a blob.

@@ -65,13 +65,11 @@ impl EmitTableStatus {
 }
 
 /// Returns an aggregate whose id is a real that a text column has converted, such as `order/3.0`.
-///
-/// Only the newest custom event of each type counts, so that the result follows a correction of the application.
+/// Only the last 10,000 events are examined.
 pub fn aggregate_with_real_id(own: &Connection) -> Result<Option<AggregateKey>> {
-    const SQL: &str = "SELECT aggregate_type, aggregate_id FROM (
-            SELECT aggregate_type, aggregate_id, max(seq) FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
-            WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 GROUP BY event_type)
-        WHERE aggregate_id = CAST(aggregate_id AS INTEGER) || '.0' LIMIT 1";
+    const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
+        WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 AND aggregate_id = CAST(aggregate_id AS INTEGER) || '.0'
+        ORDER BY seq DESC LIMIT 1";
     if !store::exists(own)? {
         return Ok(None);
     }
