@@ -250,7 +250,11 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Problems> {
         Ok(bytes) => return Ok(bytes),
         Err(error) => {
             let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
-            let help = if is_denied { "; use sudo, or add this user to the file's group" } else { "" };
+            let help = if is_denied {
+                "; use sudo, or add this user to the file's group; --config /dev/null ignores the file"
+            } else {
+                ""
+            };
             format!("cannot read the configuration: {error}{help}")
         }
     };

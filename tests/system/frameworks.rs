@@ -82,9 +82,9 @@ impl Shell {
             let mut command = self.command(&format!("exec {program}"));
             command.stdout(log.try_clone().expect("clone the log handle")).stderr(log);
             self.background.push(Process::spawn(&mut command, program).expect("start the program"));
-            // A user does not type the next command before the daemon has created its triggers.
+            // The guides tell the reader to wait for this line.
             if program.contains("--capture-from") {
-                self.run("outboxd capture list --database outboxd.db | grep -w ok");
+                self.run(&format!("grep 'outboxd started' {}.log", self.background.len() - 1));
             }
         } else {
             // Retry, because a program that was just started may not be ready yet.
@@ -112,6 +112,8 @@ impl Shell {
         for block in page.split("\n```").skip(1).step_by(2) {
             match block.split_once('\n').expect("code fence with a language") {
                 ("console", session) => {
+                    let mut after_start = session.lines().skip_while(|line| !line.contains("--capture-from")).skip(1);
+                    assert_eq!(after_start.next(), None, "pasted with its block, this line would precede the triggers");
                     output
                         .extend(session.lines().filter_map(|line| line.strip_prefix("$ ")).map(|line| self.run(line)));
                 }
