@@ -8,6 +8,7 @@ use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
 use serde::Serialize;
 
 use super::{SourceDatabase, TableCopy};
+use crate::capture::secrets::values::contains_secret;
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
@@ -317,8 +318,11 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Formats a value as SQL. A long one is cut, and followed by its size.
+/// Formats a value as SQL. A long one is cut, and followed by its size. A secret is not shown.
 fn literal(value: ValueRef<'_>) -> String {
+    if value.as_bytes().is_ok_and(contains_secret) {
+        return "a likely secret (sent only if `include` names its column)".into();
+    }
     let (text, bytes) = match value {
         ValueRef::Null => return "NULL".into(),
         ValueRef::Integer(number) => return number.to_string(),
@@ -334,4 +338,14 @@ fn literal(value: ValueRef<'_>) -> String {
         }
     };
     if bytes > SHOWN_BYTES { format!("{text}... ({bytes} bytes)") } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn example_does_not_show_a_secret() {
+        assert!(literal("$1$hiddenhi$hiddenhiddenhiddenhidd".into()).starts_with("a likely secret"));
+    }
 }

@@ -51,7 +51,7 @@ pub fn remove(tx: &Transaction<'_>, first: Seq) -> Result<Vec<SecretColumns>> {
     for event in &events {
         let secrets = screen.judge(event)?;
         if !secrets.is_empty() && !is_published(tx, event)? {
-            edits.push((event.seq, Vec::from_iter(secrets.iter().map(|secret| secret.label.clone()))));
+            edits.push((event.seq, secrets.clone()));
             by_type.entry(event.key.kind.as_str()).or_default().extend(secrets);
         }
     }
@@ -68,12 +68,18 @@ pub fn remove(tx: &Transaction<'_>, first: Seq) -> Result<Vec<SecretColumns>> {
     Ok(found)
 }
 
-fn remove_columns(tx: &Transaction<'_>, edits: &[(Seq, Vec<String>)]) -> rusqlite::Result<()> {
+fn remove_columns(tx: &Transaction<'_>, edits: &[(Seq, Vec<Secret>)]) -> rusqlite::Result<()> {
+    const REMOVE_FORMER: &str = "UPDATE outbox_events SET payload_json = json_remove(payload_json, '$.data.before.' || json_quote(?2)) WHERE seq = ?1";
     tx.execute_batch("DROP TRIGGER IF EXISTS outboxd_guard_update")?;
-    for (seq, labels) in edits {
-        let sql =
-            format!("UPDATE outbox_events SET payload_json = {} WHERE seq = ?1", columns::without_columns(labels));
-        tx.execute_cached(&sql, [seq])?;
+    for (seq, secrets) in edits {
+        for Secret { label, is_former, .. } in secrets {
+            if *is_former {
+                tx.execute_cached(REMOVE_FORMER, (seq, label))?;
+                continue;
+            }
+            let payload = columns::without_columns(std::slice::from_ref(label));
+            tx.execute_cached(&format!("UPDATE outbox_events SET payload_json = {payload} WHERE seq = ?1"), [seq])?;
+        }
     }
     tx.execute_batch(ddl::GUARD_UPDATE.sql)
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::bulk_insert::{BulkInsert, NewEvent};
 use super::layout::Layout;
-use super::row::{Row, digest, is_absent, push_hex, text};
-use super::screen::Screen;
+use super::row::{ABSENT, Row, digest, is_absent, push_hex, text};
+use super::screen::{Omitted, Screen};
 use crate::capture::Image;
 use crate::event::{Millis, time};
 use crate::outbox::reconcile::RECONCILED_KEY;
@@ -85,12 +85,18 @@ impl<'a> EventWriter<'a> {
     /// Writes an event without the secrets of its row.
     pub(super) fn write(&mut self, event: &Draft<'_>) -> Result<()> {
         const STEP: &str = "write the event of a change";
-        let mut omitted = self.screen.omitted_columns(event)?;
-        if omitted.is_empty() {
+        let Omitted { mut everywhere, former } = self.screen.omitted_columns(event)?;
+        if everywhere.is_empty() && former.is_empty() {
             return self.push(event).step(STEP);
         }
-        omitted.extend_from_slice(event.hidden);
-        self.push(&Draft { hidden: &omitted, ..*event }).step(STEP)
+        everywhere.extend_from_slice(event.hidden);
+        let mut before = event.before.map(<[_]>::to_vec);
+        for (value, label) in before.iter_mut().flatten().zip(event.layout.labels()) {
+            if former.contains(label) {
+                *value = ABSENT.into();
+            }
+        }
+        self.push(&Draft { hidden: &everywhere, before: before.as_deref(), ..*event }).step(STEP)
     }
 
     fn push(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {

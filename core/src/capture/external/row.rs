@@ -13,6 +13,9 @@ use crate::text::from_hex;
 /// The bytes of [`DROPPED`](crate::capture::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
 
+/// The value of a column that a row does not have. No hash counts it.
+pub(super) const ABSENT: ValueRef<'static> = ValueRef::Blob(PLACEHOLDER);
+
 /// A hash that is the same in every build, because it is stored.
 #[inline]
 pub(super) fn digest(seed: u64, bytes: &[u8]) -> u64 {
@@ -26,7 +29,7 @@ pub(super) fn text(bytes: &[u8]) -> ToSqlOutput<'_> {
 
 /// Returns whether the value is the placeholder of a column that was dropped or renamed.
 pub(super) fn is_absent(value: ValueRef<'_>) -> bool {
-    value == ValueRef::Blob(PLACEHOLDER)
+    value == ABSENT
 }
 
 /// Returns the approximate memory that a value takes.

@@ -10,6 +10,14 @@ use super::store::{self, Cursor, Record};
 use crate::capture::secrets::rows::{self, Evidence, RowRules};
 use crate::sqlite::error::Result;
 
+/// The columns that an event must omit.
+#[derive(Debug, Default)]
+pub(super) struct Omitted {
+    pub(super) everywhere: Vec<String>,
+    /// These are omitted only from the row before an update.
+    pub(super) former: Vec<String>,
+}
+
 /// Judges the events of one transaction.
 pub(super) struct Screen<'a> {
     tx: &'a Transaction<'a>,
@@ -30,8 +38,7 @@ impl<'a> Screen<'a> {
         Self { tx, captures: HashMap::default() }
     }
 
-    /// Returns the columns that an event must omit.
-    pub(super) fn omitted_columns(&mut self, event: &Draft<'_>) -> Result<Vec<String>> {
+    pub(super) fn omitted_columns(&mut self, event: &Draft<'_>) -> Result<Omitted> {
         let aggregate_type = event.layout.aggregate_type();
         if !self.captures.contains_key(aggregate_type) {
             self.captures.insert(aggregate_type.into(), ScreenedCapture::read(self.tx, aggregate_type)?);
@@ -64,22 +71,23 @@ impl ScreenedCapture {
         Ok(rules.map(|rules| Self { id, record, rules, found: Vec::new() }))
     }
 
-    fn judge(&mut self, event: &Draft<'_>) -> Vec<String> {
+    fn judge(&mut self, event: &Draft<'_>) -> Omitted {
         let spec = &mut self.record.spec;
-        let mut omitted = Vec::new();
-        for values in [&event.row.values[..]].into_iter().chain(event.before) {
+        let mut omitted = Omitted::default();
+        let before = event.before.unwrap_or_default();
+        for (values, labels) in [(&event.row.values[..], &mut omitted.everywhere), (before, &mut omitted.former)] {
             let columns = event.layout.labels().iter().zip(values);
             let columns = columns.map(|(label, value)| (label.as_str(), value.as_value()));
             for secret in self.rules.judge(columns.filter(|(_, value)| !row::is_absent(*value))) {
                 if rows::note(spec, &secret) {
                     self.found.push(secret.label.clone());
                 }
-                omitted.push(secret.label);
+                labels.push(secret.label);
             }
         }
         // The next plan withholds these columns, but it has to wait for the application's write lock.
         for (column, _) in spec.secrets.iter().filter(|(_, evidence)| **evidence == Evidence::Setting) {
-            omitted.extend(spec.names_of(column).cloned());
+            omitted.everywhere.extend(spec.names_of(column).cloned());
         }
         omitted
     }

@@ -121,9 +121,11 @@ fn judge_payload(rules: &RowRules, payload: &[u8]) -> serde_json::Result<Vec<Sec
         return judge_row(rules, &data);
     }
     let mut secrets = Vec::new();
-    for json in ["before", "after"].into_iter().filter_map(|member| data.get(&JsonText(member.into()))) {
+    for member in ["before", "after"] {
+        let Some(json) = data.get(&JsonText(member.into())) else { continue };
         let row: Option<JsonObject<'_>> = serde_json::from_str(json.get())?;
-        secrets.extend(judge_row(rules, &row.unwrap_or_default())?);
+        let found = judge_row(rules, &row.unwrap_or_default())?;
+        secrets.extend(found.into_iter().map(|secret| Secret { is_former: member == "before", ..secret }));
     }
     Ok(secrets)
 }

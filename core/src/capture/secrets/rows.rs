@@ -28,6 +28,8 @@ pub(crate) struct Secret {
     /// The name of its column in the event.
     pub(crate) label: String,
     pub(crate) evidence: Evidence,
+    /// It is in the row before an update, so the column's new value may be sent.
+    pub(crate) is_former: bool,
 }
 
 /// Judges the rows of one capture. It knows each column by every name that the column has had in events.
@@ -66,7 +68,7 @@ impl RowRules {
                 continue;
             };
             if !contains(&self.exempt, label) {
-                secrets.push(Secret { label: label.into(), evidence });
+                secrets.push(Secret { label: label.into(), evidence, is_former: false });
             }
         }
         secrets
@@ -105,7 +107,8 @@ fn withhold_except(conn: &Connection, table: &str, spec: &mut CaptureSpec, kept:
     }
     let is_judged = |column: &&String| spec.publishes(column) && !is_exempt(spec, column) && !contains(kept, column);
     let judged = Vec::from_iter(spec.columns.iter().filter(is_judged).cloned());
-    let settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
+    let mut settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
+    settings.extend(values_without_names(table, spec));
     let with_secret_values = values::secret_columns(conn, table, &judged);
     for column in judged {
         let evidence = if settings.contains(&column) || spec.secrets.get(&column) == Some(&Evidence::Setting) {
@@ -118,6 +121,13 @@ fn withhold_except(conn: &Connection, table: &str, spec: &mut CaptureSpec, kept:
         spec.secrets.insert(column.clone(), evidence);
         spec.withhold(&column);
     }
+}
+
+/// Returns the columns with the values of settings whose names are not published. No event of theirs can be judged.
+fn values_without_names(table: &str, spec: &CaptureSpec) -> Vec<String> {
+    let SettingColumns { names, values } = SettingColumns::of(table, &spec.columns);
+    let lacks_name = names.iter().any(|name| !spec.publishes(name));
+    if lacks_name && settings::is_named_for_settings(table) { values } else { Vec::new() }
 }
 
 /// Like [`withhold_columns`], for a record that was built from new options and may not have its key yet.
@@ -133,7 +143,7 @@ pub(crate) fn judge_new_record(conn: &Connection, table: &str, spec: &mut Captur
     withhold_except(conn, table, spec, &previous.key);
 }
 
-/// Returns whether events under the `old` record have omitted single values that the `new` record publishes.
+/// Returns whether events under the `old` record have omitted values because of a row, and `new` publishes them.
 pub(crate) fn reveals_values(old: &CaptureSpec, new: &CaptureSpec) -> bool {
-    old.partly_withheld().any(|column| new.publishes(column) && new.is_chosen(column))
+    old.secrets.keys().any(|column| new.publishes(column) && new.is_chosen(column))
 }

@@ -13,8 +13,9 @@ const SAMPLE_ROWS: u32 = 10_000;
 const MAX_NAME_BYTES: usize = 100;
 
 /// The last word of a column that names a setting, and of one that holds its value.
-const NAME_WORDS: &[&str] = &["k", "key", "name", "option", "param", "property", "setting", "var", "variable"];
-const VALUE_WORDS: &[&str] = &["val", "value"];
+const NAME_WORDS: &[&str] =
+    &["configkey", "k", "key", "name", "option", "param", "property", "setting", "var", "variable"];
+const VALUE_WORDS: &[&str] = &["configvalue", "val", "value"];
 
 /// A table with few columns can also have its values in one of these.
 const GENERAL_VALUES: &[&str] = &["content", "data", "v"];
@@ -22,6 +23,14 @@ const FEW_COLUMNS: usize = 5;
 
 /// Parts of the names of tables whose rows are the texts of a user interface, such as `login.password`.
 const TEXT_TABLES: &[&str] = &["i18n", "l10n", "locale", "translation"];
+
+/// Parts of the names of tables that certainly hold settings.
+const SETTING_TABLES: &[&str] = &["config", "option", "param", "pref", "setting", "variable"];
+
+/// Returns whether the name of a table says that it holds settings.
+pub(super) fn is_named_for_settings(table: &str) -> bool {
+    SETTING_TABLES.iter().any(|part| table.to_ascii_lowercase().contains(part))
+}
 
 /// The columns that may hold the names and the values of settings.
 #[derive(Debug, Default)]

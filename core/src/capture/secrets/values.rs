@@ -36,9 +36,9 @@ const HASH_SCHEMES: &[&str] = &[
     // phpass, Drupal, WordPress and MediaWiki
     "$H$", "$P$", "$S$", "$wp$", ":pbkdf2:",
     // Django and Werkzeug
-    "argon2$", "bcrypt$", "bcrypt_sha256$", "pbkdf2_sha", "scrypt$", "pbkdf2:sha", "scrypt:",
+    "argon2$", "bcrypt$", "bcrypt_sha256$", "md5$", "pbkdf2_sha", "scrypt$", "sha1$", "pbkdf2:sha", "scrypt:",
     // LDAP, Dovecot, Spring Security and PostgreSQL
-    "{ARGON2", "{BLF-CRYPT}", "{CRYPT}", "{PBKDF2", "{SHA256-CRYPT}", "{SHA512-CRYPT}", "{SSHA",
+    "{ARGON2", "{BLF-CRYPT}", "{CRYPT}", "{PBKDF2", "{PKCS5S2}", "{SHA256-CRYPT}", "{SHA512-CRYPT}", "{SSHA",
     "{argon2", "{bcrypt}", "{pbkdf2", "{scrypt", "SCRAM-SHA-256$",
 ];
 

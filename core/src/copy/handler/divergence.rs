@@ -77,7 +77,7 @@ impl fmt::Display for Divergence {
                 write!(f, "the column {from} may have been renamed to {to}, which older rows lack")
             }
             Self::AddedColumn { column } => write!(f, "older rows have no value for the new column {column}"),
-            Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again"),
+            Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again, or withheld for a time"),
             Self::OlderRows { .. } => f.write_str("it lacks rows from before the capture"),
             Self::StreamGap { .. } => f.write_str("its earlier events went only to webhooks or to another stream"),
             Self::FormerKey => f.write_str("events from before a change of the key were skipped"),

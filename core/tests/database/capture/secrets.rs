@@ -26,6 +26,9 @@ fn declared_capture_withholds_them() {
 const ALL_KINDS: [Kind; 3] = [Kind::Inline, Kind::External, Kind::ReadOnly];
 const HASH: &str = "$2b$12$hiddenhiddenhiddenhiddenhiddenhiddenhiddenhiddenhidde";
 
+const COMMENTS: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, body);
+        WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 100) INSERT INTO t SELECT i, 'hi' FROM n";
+
 fn declare(file: &mut TestDb, options: &CaptureOptions) {
     if file.daemon.is_some() {
         return file.capture(options);
@@ -71,6 +74,7 @@ fn secret_setting_that_appears_later_withholds_its_column_until_the_declaration_
         assert!(!file.has_logged("hidden again") && !has_secret(&file.data()));
 
         declare(&mut file, &CaptureOptions { include: names(&["setting_value"]), ..of("settings") });
+        assert!(has_secret(&sent(&mut file)), "the withheld values are sent");
         file.run("UPDATE settings SET setting_value = 'wanted' WHERE setting_key = 'jwt.signing_key'");
         assert_eq!(sent(&mut file).last().unwrap()["setting_value"], "wanted");
         assert_eq!(super::warnings(file.outbox()), []);
@@ -108,8 +112,6 @@ fn column_of_hashes_is_withheld_at_once_or_with_its_first_row() {
 
 #[test]
 fn one_pasted_secret_does_not_withhold_the_column_of_a_large_table() {
-    const COMMENTS: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, body);
-        WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 100) INSERT INTO t SELECT i, 'hi' FROM n";
     for kind in ALL_KINDS {
         let mut file = declared(kind, COMMENTS, &of("t"));
         file.run(&format!("INSERT INTO t VALUES (101, '{HASH}'), (102, 'next')"));
@@ -120,6 +122,25 @@ fn one_pasted_secret_does_not_withhold_the_column_of_a_large_table() {
         declare(&mut file, &CaptureOptions { include: names(&["body"]), ..of("t") });
         assert!(sent(&mut file).contains(&json!({"id": 101, "body": HASH})));
         assert!(file.list()[0].withheld_values.is_empty());
+    }
+}
+
+#[test]
+fn value_that_replaces_a_secret_is_sent() {
+    for kind in [Kind::Inline, Kind::External] {
+        let mut file = declared(kind, COMMENTS, &CaptureOptions { image: Some(Image::Both), ..of("t") });
+        file.run(&format!("INSERT INTO t VALUES (101, '{HASH}'); UPDATE t SET body = 'redacted' WHERE id = 101"));
+        assert_eq!(sent(&mut file)[1], json!({"before": {"id": 101}, "after": {"id": 101, "body": "redacted"}}));
+    }
+}
+
+#[test]
+fn settings_whose_names_are_excluded_have_their_values_withheld() {
+    for kind in ALL_KINDS {
+        let options = CaptureOptions { exclude: names(&["name"]), ..of("settings") };
+        let mut file = declared(kind, "CREATE TABLE settings (id INTEGER PRIMARY KEY, name, value)", &options);
+        file.run("INSERT INTO settings VALUES (1, 'mail_api_key', 'hidden')");
+        assert_eq!(sent(&mut file), [json!({"id": 1})]);
     }
 }
 
