@@ -23,7 +23,8 @@ use crate::text::matches_pattern;
 const SURVEY_KEY: &str = "declared";
 
 /// Why a declared name is skipped if a view has it.
-pub(super) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its underlying tables instead";
+pub(super) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select from it \
+    in a [[capture.query]], as docs/capture/queries.md describes";
 
 /// The kind of capture for which a declaration is resolved.
 #[derive(Clone, Copy)]
@@ -43,11 +44,45 @@ pub struct Declarations {
     pub backfill: bool,
     /// The `[[capture.table]]` tables.
     pub options: Vec<CaptureOptions>,
+    /// The `[[capture.query]]` tables.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub queries: Vec<QueryDeclaration>,
+}
+
+/// A SELECT whose rows get events.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueryDeclaration {
+    #[serde(rename = "type")]
+    pub aggregate_type: String,
+    pub sql: String,
+    /// Result columns. If empty, the first one.
+    pub key: Vec<String>,
+    /// The withheld or excluded columns that it may read, each as `table.column`.
+    pub include: Vec<String>,
+}
+
+impl QueryDeclaration {
+    /// Returns its name in lists that also have tables.
+    pub fn label(&self) -> String {
+        format!("query {}", self.aggregate_type)
+    }
+
+    pub(crate) fn skip(&self, reason: String) -> SkippedTable {
+        SkippedTable { table: self.label(), reason, is_named: true, is_query: true }
+    }
+
+    pub(crate) fn includes(&self, table: &str, column: &str) -> bool {
+        contains(&self.include, &format!("{table}.{column}"))
+    }
 }
 
 impl Declarations {
     pub fn is_empty(&self) -> bool {
-        self.tables.is_empty() && self.options.is_empty()
+        self.tables.is_empty() && self.options.is_empty() && self.queries.is_empty()
+    }
+
+    pub(crate) fn query(&self, aggregate_type: &str) -> Option<&QueryDeclaration> {
+        self.queries.iter().find(|query| query.aggregate_type == aggregate_type)
     }
 
     /// Returns whether tables are declared by a pattern.
@@ -104,7 +139,7 @@ impl Declarations {
     }
 
     pub(crate) fn skip(&self, table: &str, reason: String) -> SkippedTable {
-        SkippedTable { table: table.into(), reason, is_named: self.is_named(table) }
+        SkippedTable { table: table.into(), reason, is_named: self.is_named(table), is_query: false }
     }
 
     /// Returns the named tables that are not among the `existing` ones.
@@ -193,6 +228,26 @@ impl Declarations {
         }
         spec.withheld.retain(|column| !contains(&spec.key, column));
         Ok((spec.clone(), TriggerPlan { record: spec.to_json(), ..plan }))
+    }
+
+    /// Returns a record that says which columns a query may read from a table that is not captured. `previous` is that
+    /// record so far, which must have followed the table's columns.
+    pub(crate) fn for_query(
+        &self,
+        conn: &Connection,
+        table: &str,
+        previous: Option<CaptureSpec>,
+        setting: Setting<'_>,
+    ) -> Result<CaptureSpec> {
+        let options = CaptureOptions { image: None, key: None, ..self.options_of(table).unwrap_or_default() };
+        match previous {
+            Some(previous) if previous.declared.as_deref() == Some(&options) => Ok(previous),
+            previous => {
+                let mut spec = self.new_spec(conn, table, &options, previous.as_ref(), setting)?;
+                rows::judge_new_record(conn, table, &mut spec, previous.as_ref());
+                Ok(spec)
+            }
+        }
     }
 
     /// Builds a record from the options alone, except that no column which `previous` hides is published by accident.
@@ -289,13 +344,16 @@ fn own_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<Str
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct SkippedTable {
-    /// The name of the table.
+    /// The name of the table, or `query` and the type of the query.
     pub table: String,
     /// Why, and what to do.
     pub reason: String,
     /// False if only a pattern declares the table, and its name has had no events. It is then not reported as a problem.
     #[serde(rename = "named")]
     pub is_named: bool,
+    /// It is a query. Absent if false.
+    #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
+    pub is_query: bool,
 }
 
 /// What the daemon found when it last applied the declarations.
@@ -358,7 +416,7 @@ mod tests {
             tables: names(&["*", "_cf_KV"]),
             skip_tables: names(&["Sess*"]),
             options: vec![CaptureOptions { table: "session_log".into(), ..Default::default() }],
-            backfill: false,
+            ..Declarations::default()
         };
         let tables = ["Orders", "sessions", "SESSION_LOG", "_litestream_seq", "_cf_KV"];
         assert_eq!(tables.map(|table| declarations.options_of(table).is_some()), [true, false, true, false, true]);

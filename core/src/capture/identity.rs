@@ -45,7 +45,7 @@ impl Hold {
 
     pub(crate) fn describe(&self, table: &str) -> SkippedTable {
         let is_problem = matches!(self, Self::Successor { .. } | Self::Undeclared { .. });
-        SkippedTable { table: table.into(), reason: self.reason(table), is_named: is_problem }
+        SkippedTable { table: table.into(), reason: self.reason(table), is_named: is_problem, is_query: false }
     }
 
     fn reason(&self, table: &str) -> String {

@@ -52,7 +52,7 @@ pub use fault::CaptureFault;
 pub(crate) use fault::Difference;
 pub use kind::{Captures, application_path, list, require_inline};
 pub use plan::Image;
-pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState};
+pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState, QueryInfo};
 pub use secrets::rows::Evidence;
 pub use spec::CaptureOptions;
 use spec::CaptureSpec;

@@ -9,10 +9,10 @@ use serde::Serialize;
 use super::backfill::BackfillPosition;
 use super::secrets::{extends, may_be_secret, related, settings};
 use super::spec::{CaptureSpec, contains};
-use super::{Captures, Evidence, Image, inline};
+use super::{Captures, Evidence, Image, QueryInfo, inline};
 use crate::sqlite::error::{Result, Step};
 
-/// A captured table.
+/// A captured table or query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaptureOverview {
     pub table: String,
@@ -25,6 +25,9 @@ pub struct CaptureOverview {
     /// Whether changes may have had no event, or an incomplete one, since the last backfill.
     pub missed: bool,
     pub backfill: BackfillPosition,
+    /// Present for a query, whose `table` is its type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query: Option<QueryInfo>,
 }
 
 /// A column of a captured table.

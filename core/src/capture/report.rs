@@ -37,6 +37,18 @@ pub struct CaptureInfo {
     /// When a capture from another file has last compared the table with its events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<String>,
+    /// Present for a query, whose `table` is its type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub query: Option<QueryInfo>,
+}
+
+/// A captured query.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, schemars::JsonSchema)]
+pub struct QueryInfo {
+    /// The declared SELECT.
+    pub sql: String,
+    /// The tables that it reads.
+    pub tables: Vec<String>,
 }
 
 impl CaptureInfo {
@@ -64,6 +76,7 @@ impl CaptureInfo {
             state: if fault.is_some() { DriftState::Drift } else { DriftState::Ok },
             detail: fault.unwrap_or_default(),
             verified_at: None,
+            query: None,
         }
     }
 }

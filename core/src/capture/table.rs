@@ -77,6 +77,20 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
     Ok((spec, plan))
 }
 
+/// Returns the plan of triggers that log only the key of a table. It has no aggregate type, so the rows get no events.
+pub(crate) fn plan_for_key(conn: &Connection, table: &str) -> Result<TriggerPlan> {
+    let mut spec = CaptureSpec {
+        columns: column_names(conn, table)?,
+        only: Some(Vec::new()),
+        is_logged: true,
+        ..CaptureSpec::default()
+    };
+    if default_key(conn, table)?.is_empty() {
+        spec.key = fallback_key(conn, table, &spec)?;
+    }
+    trigger_plan(conn, table, &spec)
+}
+
 fn virtual_columns(conn: &Connection, table: &str, columns: &[ColumnInfo]) -> Result<Vec<(String, String)>> {
     if columns.iter().all(|column| !column.is_generated || column.is_stored) {
         return Ok(Vec::new());

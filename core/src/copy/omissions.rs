@@ -98,7 +98,8 @@ impl CopyPlan {
                     self.tables.extract_if(.., |table| !has(&own, &table.target)).map(|table| table.source.name);
                 omissions.extend(unless_empty(absent.collect()).map(|tables| Omission::UnselectedTables { tables }));
             }
-            let captured = Vec::from_iter(capture::list(outbox)?.into_iter().map(|capture| capture.table));
+            let tables = capture::list(outbox)?.into_iter().filter(|capture| capture.query.is_none());
+            let captured = Vec::from_iter(tables.map(|capture| capture.table));
             let targets = Vec::from_iter(self.tables.iter().map(|table| table.target.clone()));
             own.retain(|name| !has(&targets, name) && !has(&uncaptured, name));
             uncaptured.retain(|name| !has(&captured, name));

@@ -30,6 +30,13 @@ pub struct ReassignedRow {
     last_reference: i64,
 }
 
+impl ReassignedRow {
+    /// Any earlier state of a document may have quoted the erased row.
+    pub fn of_document(document: AggregateKey) -> Self {
+        Self { name: AggregateName(document), last_reference: i64::MAX }
+    }
+}
+
 /// Returns the reassigned rows among `related`. The table decides, because a row's last event may be gone.
 pub fn find(
     outbox: &Connection,

@@ -301,7 +301,7 @@ fn nearest_captured<'a>(
 
 fn former_tables(outbox: &Connection, captured: &[PublishedTable]) -> Result<Vec<String>> {
     let mut former = Vec::new();
-    for known in capture::list(outbox)? {
+    for known in capture::list(outbox)?.into_iter().filter(|known| known.query.is_none()) {
         if find(captured, &known.table).is_none() && versions::exist(outbox, &known.aggregate_type)? {
             former.push(known.table);
         }

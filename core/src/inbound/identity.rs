@@ -60,6 +60,13 @@ pub enum EventBody<'a> {
 }
 
 impl EventBody<'_> {
+    /// Returns whether the body is the document of a captured query.
+    pub(crate) fn is_document(&self) -> bool {
+        let Self::Json { event, .. } = self else { return false };
+        // The envelope's member is the last one. The data may have another of that name.
+        event.rsplit_once(",\"capture\":{").is_some_and(|(_, member)| member.starts_with("\"query\":"))
+    }
+
     /// Returns whether the body has a `capture` member as the triggers write it. This does not parse the body.
     pub(crate) fn is_captured_change(&self) -> bool {
         matches!(self, Self::Json { event, .. } if event.contains(",\"capture\":{\"table\":"))
@@ -165,7 +172,7 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
     if let Some(id) = &aggregate_id
         && let Err(cause) = validate_name("aggregate_id", id)
         // The key of a captured row can contain any character, and its copy must not lose the row.
-        && (id.len() > MAX_NAME || !body.is_captured_change())
+        && (id.len() > MAX_NAME || !body.is_captured_change() && !body.is_document())
     {
         return Err(cause);
     }

@@ -198,6 +198,54 @@ pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
     ),
 ];
 
+/// The state of captured queries. Created on first use.
+///
+/// - `reads` has the read set of each document.
+/// - `rows` has, for a row that several documents have read, the hash of the columns that they have read.
+/// - `stale` is the backlog. An entry is one document if `search` is -1, and otherwise the documents after `document` that
+///   have made this search.
+/// - `faults` has the documents that cannot be computed.
+pub(crate) const QUERY_STATE: [SchemaObject; 5] = [
+    table(
+        "CREATE TABLE outboxd_query_reads (
+    capture  INTEGER NOT NULL,
+    search   INTEGER NOT NULL,
+    value    INTEGER NOT NULL,
+    document BLOB NOT NULL,
+    PRIMARY KEY (capture, search, value, document)
+) WITHOUT ROWID",
+    ),
+    table(
+        "CREATE TABLE outboxd_query_rows (
+    capture INTEGER NOT NULL,
+    search  INTEGER NOT NULL,
+    value   INTEGER NOT NULL,
+    hash    INTEGER NOT NULL,
+    PRIMARY KEY (capture, search, value)
+) WITHOUT ROWID",
+    ),
+    table(
+        "CREATE TABLE outboxd_query_stale (
+    id       INTEGER PRIMARY KEY,
+    capture  INTEGER NOT NULL,
+    search   INTEGER NOT NULL,
+    value    INTEGER NOT NULL,
+    document BLOB NOT NULL,
+    UNIQUE (search, value, document, capture)
+)",
+    ),
+    table(
+        "CREATE TABLE outboxd_query_faults (
+    capture  INTEGER NOT NULL,
+    id       TEXT NOT NULL,
+    document BLOB NOT NULL,
+    reason   TEXT NOT NULL,
+    PRIMARY KEY (capture, id)
+) WITHOUT ROWID",
+    ),
+    index("CREATE INDEX outboxd_query_backlog ON outboxd_query_stale (capture)"),
+];
+
 /// What is known about the application's [emit table](super::emit_table). Created on first use.
 ///
 /// The first has an entry for each of its rows that has been read. The aggregate is set while the row has no event, and
@@ -269,12 +317,16 @@ pub(crate) const COPY_TABLES: [SchemaObject; 2] = [
 ];
 
 /// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
-pub(crate) const OPTIONAL_TABLES: [&str; 11] = [
+pub(crate) const OPTIONAL_TABLES: [&str; 15] = [
     IDEMPOTENCY.name,
     ASSET_VERSIONS.name,
     LOG_TABLES[0].name,
     LOG_TABLES[1].name,
     LOG_TABLES[2].name,
+    QUERY_STATE[0].name,
+    QUERY_STATE[1].name,
+    QUERY_STATE[2].name,
+    QUERY_STATE[3].name,
     EMIT_STATE[0].name,
     EMIT_STATE[1].name,
     COPY_TABLES[0].name,

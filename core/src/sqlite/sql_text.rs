@@ -22,7 +22,7 @@ impl Token<'_> {
         unquoted(self.text).eq_ignore_ascii_case(name)
     }
 
-    fn is_any_of(&self, words: &[&str]) -> bool {
+    pub(crate) fn is_any_of(&self, words: &[&str]) -> bool {
         words.iter().any(|word| self.text.eq_ignore_ascii_case(word))
     }
 }

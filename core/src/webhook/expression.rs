@@ -382,7 +382,10 @@ fn describe(error: rusqlite::Error) -> String {
 
 fn with_advice(message: String) -> String {
     if message.starts_with("no such table") {
-        format!("{message}; an expression cannot read tables, so put the value into the event")
+        format!(
+            "{message}; an expression cannot read tables, so put the value into the event, for example with a [[capture.query]] \
+             as in docs/capture/queries.md"
+        )
     } else if message.starts_with("no such column") {
         format!("{message}; write text in single quotes, and a member of the event as json_extract(:data, '$.name')")
     } else {

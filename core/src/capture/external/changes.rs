@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
+use super::compare::Chunk;
 use super::emit::scan::{Emitted, Scan};
 use super::emit::table::LOG_OP;
 use super::layout::{self, Entry, Layout};
 use super::log::{self, FIRST_VALUE, Position, STEP};
+use super::query::marks::Marks;
 use super::row::{self, Row};
 use super::store::HiddenColumns;
 use crate::capture::Image;
@@ -67,6 +69,10 @@ pub(crate) struct Changes {
     pub(super) valueless: BTreeSet<i64>,
     /// By the id of their layout.
     pub(super) keyless: BTreeMap<i64, KeylessRows>,
+    /// The stale documents that have not been evaluated.
+    pub(super) marks: Vec<Marks>,
+    /// For each query, the stale documents that were evaluated in the same snapshot.
+    pub(super) documents: Vec<Chunk>,
 }
 
 /// The changes to those rows of one table whose key is NULL.

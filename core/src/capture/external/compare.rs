@@ -17,6 +17,7 @@ use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter}
 use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
 use super::comparison::{Comparison, Pass};
 use super::layout::{Layout, logged_columns};
+use super::query::store::Evaluations;
 use super::row::{self, Row};
 use super::store::{Record, State};
 use super::stored_hashes::StoredHashes;
@@ -57,6 +58,8 @@ pub(crate) struct Chunk {
     /// The capture is read-only, so differences are its ordinary changes.
     pub(super) is_read_only: bool,
     pub(super) end: ChunkEnd,
+    /// Empty for a table.
+    pub(super) evaluations: Evaluations,
 }
 
 #[derive(Debug)]
@@ -72,8 +75,23 @@ pub(super) enum ChunkEnd {
 }
 
 impl Chunk {
+    pub(super) fn new(capture: i64, layout: Arc<Layout>, is_read_only: bool) -> Self {
+        Self {
+            capture,
+            layout,
+            rows: Vec::new(),
+            gone: Vec::new(),
+            examined: 0,
+            shadowed: 0,
+            unknown: 0,
+            is_read_only,
+            end: ChunkEnd::Finished,
+            evaluations: Evaluations::default(),
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.gone.is_empty()
+        self.rows.is_empty() && self.gone.is_empty() && !self.evaluations.changes_faults()
     }
 }
 
@@ -176,17 +194,7 @@ impl Scanner {
         let Some(layout) = layout else {
             return Err(StoreError::Conflict("the capture has ended".into()));
         };
-        let chunk = Chunk {
-            capture,
-            layout: layout.clone(),
-            rows: Vec::new(),
-            gone: Vec::new(),
-            examined: 0,
-            shadowed: 0,
-            unknown: 0,
-            is_read_only: state.source.is_read_only(),
-            end: ChunkEnd::Finished,
-        };
+        let chunk = Chunk::new(capture, layout.clone(), state.source.is_read_only());
         let mut reader = ChunkReader { scanner: self, application, own, limit: size.rows, chunk };
         let _snapshot = own.unchecked_transaction().step(STEP)?;
         let end = match &comparison.pass {

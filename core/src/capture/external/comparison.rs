@@ -176,6 +176,11 @@ impl Comparison {
         }
     }
 
+    /// Leaves the rows that have a hash out of a baseline's backfill.
+    pub(super) fn without_repeats(self) -> Self {
+        Self { backfill: None, ..self }
+    }
+
     /// Returns the comparison that begins when this one has finished.
     pub(super) fn successor(&self) -> Option<Self> {
         self.is_verification_due.then(|| Self::new(Purpose::Verification))

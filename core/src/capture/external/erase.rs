@@ -88,7 +88,7 @@ impl LoggedRows {
             return Ok(deleted);
         }
         let mut reader = GuestReader::with_locking(&self.path, Locking::Never);
-        for (capture, record) in state.records.iter().filter(|(_, record)| record.definition.is_some()) {
+        for (capture, record) in state.table_records().filter(|(_, record)| record.definition.is_some()) {
             for aggregate in self.hashed.iter().filter(|aggregate| *aggregate.kind == record.spec.aggregate_type) {
                 let key: Option<Vec<u8>> =
                     own.fetch_optional(KEY, (capture, &*aggregate.id), |row| row.get(0)).step(READ)?;

@@ -32,7 +32,7 @@ pub(super) enum EventKind {
 }
 
 impl EventKind {
-    fn as_str(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Created => "created",
             Self::Updated => "updated",
@@ -152,8 +152,12 @@ impl Draft<'_> {
     }
 
     fn write_data(&self, out: &mut Vec<u8>) {
+        let push_member = |index, value: ValueRef<'_>, out: &mut Vec<u8>| match value {
+            ValueRef::Text(json) if self.layout.is_nested(index) => out.extend(json),
+            _ => push_value(value, out),
+        };
         let push_row = |values: Option<&[OwnedValue]>, out: &mut Vec<u8>| match values {
-            Some(values) => self.push_object(self.columns(values, false), push_value, out),
+            Some(values) => self.push_object(self.columns(values, false), push_member, out),
             None => out.extend(b"null"),
         };
         let row = Some(&self.row.values[..]);
@@ -173,7 +177,7 @@ impl Draft<'_> {
     /// Writes the value of the [`capture` member](crate::capture::metadata).
     fn write_metadata(&self, out: &mut Vec<u8>) {
         let Self { layout, kind, row, .. } = *self;
-        out.extend(b"{\"table\":");
+        out.extend(if layout.is_query() { b"{\"query\":" } else { b"{\"table\":" });
         push_string(layout.table().as_bytes(), out);
         let image = match layout.image() {
             Image::After => "",
@@ -185,7 +189,7 @@ impl Draft<'_> {
             self.columns(&row.values, kind == EventKind::Deleted).filter(|(_, value)| needs_type(*value)).peekable();
         if typed.peek().is_some() {
             out.extend(b",\"types\":");
-            self.push_object(typed, push_type, out);
+            self.push_object(typed, |_, value, out| push_type(value, out), out);
         }
         out.push(b'}');
     }
@@ -205,7 +209,7 @@ impl Draft<'_> {
     fn push_object<'a>(
         &self,
         columns: impl Iterator<Item = (usize, ValueRef<'a>)>,
-        push: impl Fn(ValueRef<'a>, &mut Vec<u8>),
+        push: impl Fn(usize, ValueRef<'a>, &mut Vec<u8>),
         out: &mut Vec<u8>,
     ) {
         out.push(b'{');
@@ -215,7 +219,7 @@ impl Draft<'_> {
             }
             out.extend(self.layout.members[index].as_bytes());
             out.push(b':');
-            push(value, out);
+            push(index, value, out);
         }
         out.push(b'}');
     }

@@ -173,6 +173,10 @@ impl Installation {
         self.created.push((table.into(), triggers));
     }
 
+    pub(super) fn replaces(&self, table: &str) -> bool {
+        self.created.iter().any(|(name, _)| name == table)
+    }
+
     pub(super) fn drop_others(&mut self, schema: &Schema, is_kept: impl Fn(&str) -> bool) {
         let others = schema.tables.iter().filter(|(table, _)| !is_kept(table));
         self.dropped.extend(others.flat_map(|(_, objects)| objects.ours()).map(|(name, _)| name.clone()));

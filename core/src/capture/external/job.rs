@@ -115,10 +115,16 @@ impl Job {
                 notices = keyless::record_changes(tx, changes, &mut cursor)?;
                 let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
                 notices.extend(batch.apply_all(changes, &mut cursor, *now)?);
+                for documents in &changes.documents {
+                    batch.write_documents(documents, *now, &cursor)?;
+                }
                 if let Some(chunk) = chunk {
                     notices.extend(batch.compare(chunk, *now, &mut cursor)?);
                 }
                 notices.extend(batch.finish(&mut cursor)?);
+                for marks in &changes.marks {
+                    marks.write(tx)?;
+                }
                 if !changes.valueless.is_empty() {
                     repair_valueless(tx, changes, &mut cursor)?;
                 }
@@ -153,7 +159,7 @@ impl Job {
                 let mut comparison = stored.unwrap_or_else(|| Comparison::begin(Purpose::Verification, None));
                 comparison.failure = Some(why.clone());
                 store::save_comparison(tx, *capture, Some(&comparison))?;
-                notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.table, why: why.clone() });
+                notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.label(), why: why.clone() });
             }
             Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
             Work::Rescan => cursor.lose_mark(),
@@ -174,6 +180,12 @@ fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &m
     let mut batch = Batch::new(tx, &hidden).step(WRITE)?;
     batch.write_differences(chunk, &mut Comparison::begin(Purpose::Verification, None), at, cursor)?;
     batch.finish(cursor)
+}
+
+/// Returns the [origin](Draft::origin) of the events that a transaction finds by comparison.
+fn origin_of(cursor: &Cursor) -> u64 {
+    let log = cursor.position.unwrap_or_default().log;
+    row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes())
 }
 
 fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
@@ -389,7 +401,7 @@ impl<'a> Batch<'a> {
     /// Records that a comparison has finished, and returns what is worth reporting.
     fn record_result(&self, chunk: &Chunk, comparison: &Comparison, at: Millis) -> Result<Option<Notice>> {
         let capture = chunk.capture;
-        let table = chunk.layout.table().into();
+        let table = store::record(self.tx, capture)?.label();
         let findings = comparison.findings;
         let mut verified = Verified::read(self.tx, capture)?;
         let has_new_rows_without_key = findings.without_key > verified.without_key;
@@ -407,6 +419,49 @@ impl<'a> Batch<'a> {
         Ok(notice)
     }
 
+    /// Writes the events of the stale documents that differ.
+    fn write_documents(&mut self, chunk: &Chunk, at: Millis, cursor: &Cursor) -> Result<()> {
+        let Chunk { capture, layout, .. } = chunk;
+        let origin = row::digest(origin_of(cursor), b"stale");
+        let is_baseline = store::comparison(self.tx, *capture)?.is_some_and(|comparison| comparison.is_baseline());
+        chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
+        self.write_deletions(chunk, at, origin)?;
+        for row in &chunk.rows {
+            let kind = match self.remember(*capture, layout, row)? {
+                Some(_) => EventKind::Updated,
+                // The document may have existed before the query was declared.
+                None if is_baseline => EventKind::Snapshot,
+                None => EventKind::Created,
+            };
+            self.events.write(&Draft { layout, hidden: &[], kind, row, before: None, at, origin, headers: None })?;
+        }
+        self.events.flush().step(CHANGE_STEP)
+    }
+
+    /// Writes the events of the rows that are gone, and returns their number.
+    fn write_deletions(&mut self, chunk: &Chunk, at: Millis, origin: u64) -> Result<u64> {
+        let mut deleted = 0;
+        for (former, row) in &chunk.gone {
+            if self.forget(chunk.capture, row)? {
+                // The image or the table's name may have changed since the row's last event.
+                let layout = if former.has_key_of(&chunk.layout) { &chunk.layout } else { former };
+                let kind = EventKind::Deleted;
+                self.events.write(&Draft {
+                    layout,
+                    hidden: &[],
+                    kind,
+                    row,
+                    before: None,
+                    at,
+                    origin,
+                    headers: None,
+                })?;
+                deleted += 1;
+            }
+        }
+        Ok(deleted)
+    }
+
     fn write_differences(
         &mut self,
         chunk: &Chunk,
@@ -416,26 +471,9 @@ impl<'a> Batch<'a> {
     ) -> Result<()> {
         const STEP: &str = "write the event of a row that differs";
         let Chunk { capture, layout, .. } = chunk;
-        let log = cursor.position.unwrap_or_default().log;
-        let origin = row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes());
-        for (former, row) in &chunk.gone {
-            if self.forget(*capture, row)? {
-                // The image or the table's name may have changed since the row's last event.
-                let layout = if former.has_key_of(layout) { layout } else { former };
-                let event = Draft {
-                    layout,
-                    hidden: &[],
-                    kind: EventKind::Deleted,
-                    row,
-                    before: None,
-                    at,
-                    origin,
-                    headers: None,
-                };
-                self.events.write(&event)?;
-                comparison.findings.count(EventKind::Deleted);
-            }
-        }
+        let origin = origin_of(cursor);
+        chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
+        comparison.findings.deleted += self.write_deletions(chunk, at, origin)?;
         let resync_headers = comparison.resync.as_ref().map(Scan::headers);
         let mut appeared = Vec::new();
         for row in &chunk.rows {
@@ -450,7 +488,8 @@ impl<'a> Batch<'a> {
                 }
                 Some(_) => None,
             };
-            let has_new_columns = comparison.differing == EventKind::Snapshot;
+            let has_new_members = layout.is_query() && stored.is_some_and(|stored| stored.layout != layout.id);
+            let has_new_columns = has_new_members || comparison.differing == EventKind::Snapshot;
             let differing = match self.erased.check(chunk, row, stored.map(|stored| stored.hash), has_new_columns)? {
                 Treatment::Ordinary => differing,
                 Treatment::Snapshot => Some(EventKind::Snapshot),
@@ -459,7 +498,7 @@ impl<'a> Batch<'a> {
             let hidden = self.hidden(layout);
             // No log reports this change, and its receivers may ignore the event of a backfill.
             if let Some(kind @ (EventKind::Created | EventKind::Updated)) = differing
-                && chunk.is_read_only
+                && (chunk.is_read_only || layout.is_query())
                 && comparison.backfill.is_some_and(|backfill| backfill != kind)
             {
                 let event = Draft {

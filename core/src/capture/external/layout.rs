@@ -49,6 +49,9 @@ struct Definition {
     /// which another version of SQLite may compute differently.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     formulas: Vec<(usize, i64)>,
+    /// Present for the documents of a query: the indexes of the columns that hold JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    nested: Option<Vec<usize>>,
 }
 
 /// A [`Definition`] with what is derived from it.
@@ -94,7 +97,40 @@ impl Layout {
             // A virtual column with a hidden input can change while the hash stays.
             skip_unchanged: plan.skip_unchanged && !has_hidden_input,
             formulas,
+            nested: None,
         })
+    }
+
+    /// Returns the layout of a query's documents. `key` and `is_nested` refer to positions in `columns`.
+    pub(super) fn of_query(
+        aggregate_type: &str,
+        columns: &[String],
+        key: &[usize],
+        is_nested: impl Fn(usize) -> bool,
+    ) -> Self {
+        let others = (0..columns.len()).filter(|position| !key.contains(position));
+        let positions = Vec::from_iter(key.iter().copied().chain(others));
+        let mut order = Vec::from_iter(0..columns.len());
+        order.sort_by_key(|index| positions[*index]);
+        Self::new(Definition {
+            table: aggregate_type.into(),
+            aggregate_type: aggregate_type.into(),
+            labels: positions.iter().map(|position| columns[*position].clone()).collect(),
+            key_len: key.len(),
+            order,
+            image: Image::After,
+            skip_unchanged: true,
+            formulas: Vec::new(),
+            nested: Some((0..columns.len()).filter(|index| is_nested(positions[*index])).collect()),
+        })
+    }
+
+    pub(super) fn is_query(&self) -> bool {
+        self.definition.nested.is_some()
+    }
+
+    pub(super) fn is_nested(&self, index: usize) -> bool {
+        self.definition.nested.as_ref().is_some_and(|nested| nested.contains(&index))
     }
 
     fn new(definition: Definition) -> Self {
@@ -117,6 +153,9 @@ impl Layout {
 
     /// Returns the hash of a row with these values, of which the last may be missing.
     pub(super) fn hash<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+        if self.is_query() {
+            return self.hash_of_document(values);
+        }
         let formulas = &self.definition.formulas;
         if formulas.is_empty() {
             return self.hash_of_values(values);
@@ -126,6 +165,16 @@ impl Layout {
             _ => value,
         };
         self.hash_of_values(values.enumerate().map(hashed))
+    }
+
+    /// Unlike a row, a document also differs if it gains a member that is null, or if a member becomes nested.
+    fn hash_of_document<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+        let member = |(index, (seed, value)): (usize, (&u64, ValueRef<'a>))| match value {
+            ValueRef::Null => (!seed, ValueRef::Integer(0)),
+            _ if self.is_nested(index) => (!seed, value),
+            _ => (*seed, value),
+        };
+        row::hash(self.seeds.iter().zip(values).enumerate().map(member))
     }
 
     /// Returns the hash with the values of virtual columns, as version 0 of the [rules](super::store::RULES) had it.

@@ -14,6 +14,7 @@
 //! | `comparison`, `compare`, `stored_hashes` | Why a table is compared, and the queries that find the rows that differ from their hashes |
 //! | `verified` | When each table was last compared, and what that has found |
 //! | `emit` | Custom events from the application's table `outboxd_emit` |
+//! | `query` | The documents of captured queries |
 //! | `job` | The transactions on outboxd's file |
 //! | `application` | How commands read and write the application's file |
 //! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
@@ -59,6 +60,7 @@ pub(crate) mod log;
 mod newcomers;
 pub(crate) mod plan;
 pub mod prune;
+pub mod query;
 pub mod read_only;
 #[cfg(feature = "daemon")]
 pub mod reader;

@@ -171,7 +171,7 @@ impl<'a> Newcomers<'a> {
             return Ok(None);
         }
         let mut candidates = Vec::new();
-        for (id, record) in self.state.sorted().into_iter().filter(|(_, record)| self.is_gone(record)) {
+        for (id, record) in self.state.sorted_tables().into_iter().filter(|(_, record)| self.is_gone(record)) {
             // A table that has been held as the copy of another is not this one.
             let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
             let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
@@ -211,7 +211,7 @@ impl<'a> Newcomers<'a> {
         if !self.is_new(name) || (self.given.is_permanent)(name) {
             return Ok(None);
         }
-        for (id, record) in self.state.sorted() {
+        for (id, record) in self.state.sorted_tables() {
             let exists = record.has_begun && contains(self.tables, &record.table);
             if !exists || !identity::are_similar(&record.spec.columns, columns) {
                 continue;

@@ -1,5 +1,7 @@
 //! Decides which triggers the application's tables need, and which tables must be compared. Reads only.
 
+mod queries;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use super::layout::Layout;
 use super::log::Position;
 use super::newcomers::{Newcomers, Unmatched};
 use super::store::{self, RULES, Record, Source, State};
-use super::{emit, renames, restored, triggers};
+use super::{emit, query, renames, restored, triggers};
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
 use crate::capture::identity::{self, Hold};
@@ -27,6 +29,7 @@ use crate::outbox::versions;
 use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
+use queries::QueryTables;
 
 /// Something that the operator may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +104,8 @@ pub(crate) struct Revision {
     survey: Survey,
     captures: Vec<Capture>,
     removed: Vec<i64>,
+    /// The layouts of the tables that are logged for queries alone.
+    layouts: Vec<Arc<Layout>>,
     /// The tables that were captured after the backup from which the outbox was restored.
     resumed: Vec<String>,
     pub(super) position: Position,
@@ -124,6 +129,9 @@ impl Revision {
         for id in &self.removed {
             store::delete(tx, *id)?;
         }
+        for layout in &self.layouts {
+            store::save_layout(tx, layout)?;
+        }
         for Capture { id, record, layout, comparison } in &self.captures {
             // A revision is written twice if it installs triggers.
             let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
@@ -132,6 +140,11 @@ impl Revision {
                 store::save_layout(tx, layout)?;
             }
             store::save_comparison(tx, id, comparison.as_ref())?;
+            match &record.query {
+                Some(_) if record.is_undeclared => query::store::forget(tx, id)?,
+                Some(_) => query::store::create_tables(tx)?,
+                None => {}
+            }
             if self.resumed.contains(&record.table) {
                 restored::resume_capture(tx, id, record)?;
             }
@@ -187,7 +200,8 @@ impl Plan {
             tables: &tables,
             held: newcomers.held_since_upgrade(),
             newcomers,
-            unmatched: state.records.iter().map(|(id, record)| (*id, record)).collect(),
+            unmatched: state.table_records().collect(),
+            for_queries: QueryTables::default(),
             captures: Vec::new(),
             removed: Vec::new(),
             skipped: Vec::new(),
@@ -211,7 +225,15 @@ impl Plan {
             }
         }
         planner.report_missing()?;
+        planner.retire_unmatched(own)?;
+        planner.add_queries()?;
         planner.finish(own)
+    }
+
+    /// Returns why a table or a query is not captured.
+    pub(super) fn skip_reason(&self, label: &str) -> Option<&str> {
+        let skipped = self.revision.survey.skipped.iter().find(|skipped| skipped.table == label)?;
+        Some(&skipped.reason)
     }
 
     /// Returns the aggregate types that are captured for the first time.
@@ -224,9 +246,13 @@ impl Plan {
     pub(crate) fn complete(mut self, schema: &Schema, refused: Vec<(String, String)>) -> (Revision, Vec<Notice>) {
         let Revision { captures, survey, source, .. } = &mut self.revision;
         for Capture { record, .. } in captures.iter_mut().filter(|capture| capture.layout.is_some()) {
-            let is_refused = refused.iter().any(|(table, _)| *table == record.table);
-            record.definition = schema.definition(&record.table).filter(|_| !is_refused);
-            record.has_begun |= !is_refused;
+            let refusal = refused.iter().find(|(table, _)| record.tables().contains(&table));
+            record.definition = if refusal.is_some() { None } else { record.definition_in(schema) };
+            record.has_begun |= refusal.is_none();
+            if let (Some((table, reason)), Some(query)) = (refusal, &record.query) {
+                let reason = format!("its table {table} cannot be followed: {reason}");
+                survey.skipped.push(query.declared.skip(reason));
+            }
         }
         for (table, reason) in refused {
             let mut skipped = source.declarations.skip(&table, reason);
@@ -254,6 +280,7 @@ struct Planner<'a> {
     removed: Vec<i64>,
     skipped: Vec<SkippedTable>,
     deferred: Vec<String>,
+    for_queries: QueryTables,
     installation: Installation,
     notices: Vec<Notice>,
 }
@@ -349,7 +376,12 @@ impl<'a> Planner<'a> {
         match &self.schema.emit_table {
             EmitTable::Missing => {}
             EmitTable::Unusable(reason) => {
-                self.skipped.push(SkippedTable { table: EMIT_TABLE.into(), reason: reason.clone(), is_named: true });
+                self.skipped.push(SkippedTable {
+                    table: EMIT_TABLE.into(),
+                    reason: reason.clone(),
+                    is_named: true,
+                    is_query: false,
+                });
             }
             EmitTable::Usable(_) => {
                 let triggers = vec![emit::table::trigger()];
@@ -480,6 +512,12 @@ impl<'a> Planner<'a> {
                 spec.aggregate_type, other.table
             )));
         }
+        let aggregate_type = &spec.aggregate_type;
+        if self.given.declarations.query(aggregate_type).is_some() && self.previous_query(aggregate_type).is_some() {
+            return Err(StoreError::Refused(format!(
+                "the type {aggregate_type} is already used by a query; set another type in a [[capture.table]] with name = {name:?}"
+            )));
+        }
         if !self.state.source.is_read_only() {
             triggers::check_width(&plan, self.state.source.has_long_names)?;
         }
@@ -520,6 +558,7 @@ impl<'a> Planner<'a> {
             has_missed: former.map_or(had_earlier_capture, |former| former.has_missed),
             is_undeclared: false,
             needs_new_key: false,
+            query: None,
         };
         let mut comparison = match previous {
             None => Some(self.first_comparison(table)),
@@ -625,7 +664,7 @@ impl<'a> Planner<'a> {
         let has_unlisted = spec.columns.iter().any(|column| !spec.publishes(column));
         if !lost.is_empty() && has_unlisted {
             let reason = format!("it no longer has {}; correct `columns` in its [[capture.table]]", lost.join(", "));
-            self.skipped.push(SkippedTable { table: name.into(), reason, is_named: true });
+            self.skipped.push(SkippedTable { table: name.into(), reason, is_named: true, is_query: false });
         }
     }
 
@@ -667,7 +706,7 @@ impl<'a> Planner<'a> {
             return Ok(tables);
         }
         for Capture { record, .. } in self.captures.iter().filter(|capture| capture.id.is_none()) {
-            let may_have_events = self.state.source.is_read_only() || self.schema.of(&record.table).is_captured();
+            let may_have_events = self.state.source.is_read_only() || record.has_triggers(self.schema);
             if may_have_events || versions::exist(own, &record.spec.aggregate_type)? {
                 tables.push(record.table.clone());
             }
@@ -675,7 +714,8 @@ impl<'a> Planner<'a> {
         Ok(tables)
     }
 
-    fn finish(mut self, own: &Connection) -> Result<Plan> {
+    /// Keeps or removes the records of the tables that are gone or undeclared.
+    fn retire_unmatched(&mut self, own: &Connection) -> Result<()> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
             // A table may come back or be declared again, and is then compared with what it had.
             let has_hashes = store::known_rows(own, id)? > 0;
@@ -685,7 +725,12 @@ impl<'a> Planner<'a> {
             let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
             let is_reported = self.given.declarations.is_named(&record.table);
             if record.has_begun && !is_undeclared && !is_reported && table::is_view(self.conn, &record.table)? {
-                self.skipped.push(SkippedTable { table: record.table.clone(), reason: IS_VIEW.into(), is_named: true });
+                self.skipped.push(SkippedTable {
+                    table: record.table.clone(),
+                    reason: IS_VIEW.into(),
+                    is_named: true,
+                    is_query: false,
+                });
             }
             if has_state {
                 self.keep(id, Record { definition: None, is_undeclared, ..record.clone() });
@@ -696,13 +741,21 @@ impl<'a> Planner<'a> {
                 self.notices.push(Notice::Removed { table: record.table.clone() });
             }
         }
+        Ok(())
+    }
+
+    fn finish(self, own: &Connection) -> Result<Plan> {
         let resumed = self.captured_after_backup(own)?;
-        let Self { state, given, captures, deferred, mut installation, mut notices, .. } = self;
+        let Self { state, given, captures, deferred, for_queries, mut installation, mut notices, .. } = self;
         let has_emit_table = installation.has_emit_table;
         let is_kept = |table: &str| {
-            let is_captured =
-                |capture: &Capture| capture.layout.is_some() && capture.record.table.eq_ignore_ascii_case(table);
-            contains(&deferred, table) || captures.iter().any(is_captured) || has_emit_table && table == EMIT_TABLE
+            let is_captured = |Capture { record, layout, .. }: &Capture| {
+                layout.is_some() && record.query.is_none() && record.table.eq_ignore_ascii_case(table)
+            };
+            contains(&deferred, table)
+                || contains(&for_queries.kept, table)
+                || captures.iter().any(is_captured)
+                || has_emit_table && table == EMIT_TABLE
         };
         if !state.source.is_read_only() {
             installation.drop_others(self.schema, is_kept);
@@ -712,8 +765,10 @@ impl<'a> Planner<'a> {
             }
         }
         let layouts = state.layouts.values().chain(captures.iter().flat_map(|capture| &capture.layout));
+        let layouts = layouts.chain(&for_queries.layouts).filter(|layout| !layout.is_query());
         installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
-        let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, |table| contains(&deferred, table));
+        let is_waiting = |table: &str| contains(&deferred, table) || contains(&for_queries.awaited, table);
+        let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, is_waiting);
         let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
@@ -735,6 +790,7 @@ impl<'a> Planner<'a> {
             survey,
             captures,
             removed: self.removed,
+            layouts: for_queries.layouts,
             resumed,
             position: given.position,
             schema: None,

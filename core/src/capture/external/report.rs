@@ -17,7 +17,7 @@ use super::log::{self, Continuity};
 use super::read_only::Unattended;
 use super::store::{self, Record, State};
 use super::verified::Verified;
-use super::{application, emit, layout, returned};
+use super::{application, emit, layout, query, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
 use crate::capture::identity::Hold;
 use crate::capture::markers::{Scan, Start};
@@ -48,6 +48,9 @@ pub struct ExternalCaptures {
     pub is_read_only: bool,
     /// The number of its tables that are captured.
     pub tables: u64,
+    /// The types of the captured queries. The lists below have a query under its type. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub queries: Vec<String>,
     /// The tables that are being compared with their last events, or wait for that.
     pub comparing: Vec<ComparisonProgress>,
     /// What the comparisons of each captured table have found.
@@ -60,6 +63,24 @@ pub struct ExternalCaptures {
     /// Present if the file has the table `outboxd_emit`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub emit_table: Option<EmitTableStatus>,
+}
+
+impl ExternalCaptures {
+    /// Returns, for example, "3 tables and 1 query".
+    pub fn describe_count(&self) -> String {
+        count_captures(self.tables, self.queries.len() as u64)
+    }
+}
+
+/// Counts tables and queries, and leaves out a kind of which there is none.
+pub fn count_captures(tables: u64, queries: u64) -> String {
+    let of_tables = count_with(tables, "table", "tables");
+    let of_queries = count_with(queries, "query", "queries");
+    match (tables, queries) {
+        (_, 0) => of_tables,
+        (0, _) => of_queries,
+        _ => format!("{of_tables} and {of_queries}"),
+    }
 }
 
 /// What the comparisons of a table with its events have found.
@@ -76,6 +97,9 @@ pub struct TableVerification {
     pub without_key: u64,
     /// Why the table cannot be compared, and what to do. Empty if it can.
     pub failure: String,
+    /// It is a query. Absent if false.
+    #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
+    pub is_query: bool,
 }
 
 impl TableVerification {
@@ -235,13 +259,17 @@ impl Report {
 
     fn verification(&self, own: &Connection, id: i64, record: &Record) -> Result<TableVerification> {
         let Verified { at, unlogged, without_key } = Verified::read(own, id)?;
-        let failure = self.state.comparison(id).and_then(|comparison| comparison.failure.clone());
+        let mut failure = self.state.comparison(id).and_then(|comparison| comparison.failure.clone());
+        if failure.is_none() && record.query.is_some() {
+            failure = query::store::describe_faults(own, id)?;
+        }
         Ok(TableVerification {
             table: record.table.clone(),
             verified_at: at.map(time::rfc3339),
             unlogged,
             without_key,
             failure: failure.unwrap_or_default(),
+            is_query: record.query.is_some(),
         })
     }
 
@@ -250,10 +278,12 @@ impl Report {
         let comparing = self.state.active_comparisons();
         let active = self.state.sorted().into_iter().filter(|(_, record)| is_active(record));
         let verified = active.map(|(id, record)| self.verification(own, id, record)).collect::<Result<Vec<_>>>()?;
+        let queries = Vec::from_iter(self.state.queries().iter().map(|(_, record, _)| record.table.clone()));
         Ok(ExternalCaptures {
             database: self.application_path().display().to_string(),
             is_read_only: self.is_read_only(),
-            tables: verified.len() as u64,
+            tables: (verified.len() - queries.len()) as u64,
+            queries,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
             verified,
             receivers_ahead: Vec::new(),
@@ -262,7 +292,7 @@ impl Report {
         })
     }
 
-    /// Returns the tables whose triggers are in place.
+    /// Returns the tables, and the types of the queries, whose triggers are in place.
     pub fn tables(&self) -> Vec<String> {
         self.captured().map(|record| record.table.clone()).collect()
     }
@@ -272,7 +302,7 @@ impl Report {
     }
 
     /// Returns the records whose triggers are in place.
-    fn captured(&self) -> impl Iterator<Item = &Record> {
+    pub(super) fn captured(&self) -> impl Iterator<Item = &Record> {
         self.records().filter(|record| record.definition.is_some())
     }
 
@@ -288,12 +318,13 @@ impl Report {
 
     /// Returns each captured table with its options.
     pub(in crate::capture) fn specs(&self) -> Vec<(String, CaptureSpec)> {
-        self.captured().map(|record| (record.table.clone(), record.spec.clone())).collect()
+        let tables = self.captured().filter(|record| record.query.is_none());
+        tables.map(|record| (record.table.clone(), record.spec.clone())).collect()
     }
 
     /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.
     pub(crate) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
-        let (id, record) = self.find(table)?;
+        let (id, record) = self.find_table(table)?;
         if let Some(unfinished) = self.state.comparison(id).filter(|comparison| comparison.resync.is_some()) {
             let mut comparison = unfinished.clone();
             comparison.resync = None;
@@ -307,7 +338,8 @@ impl Report {
 
     fn fault(&self, record: &Record) -> Option<String> {
         const GONE: &str = "the table is gone; if it comes back, it is compared with what it had";
-        let gone = record.definition.is_none().then_some(GONE);
+        let why = if record.query.is_some() { "its tables are getting their triggers" } else { GONE };
+        let gone = record.definition.is_none().then_some(why);
         self.skip_reason(record).or(gone).map(String::from)
     }
 
@@ -319,7 +351,7 @@ impl Report {
 
     fn skip_reason(&self, record: &Record) -> Option<&str> {
         let mut skipped = self.state.survey.iter().flat_map(|survey| &survey.skipped);
-        let skipped = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.table))?;
+        let skipped = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.label()))?;
         Some(&skipped.reason)
     }
 
@@ -332,6 +364,10 @@ impl Report {
             let mut info = CaptureInfo::new(record.table.clone(), record.spec.clone(), fault);
             if info.detail.is_empty() {
                 info.detail = verification.doubt().unwrap_or_default();
+            }
+            if let Some(query) = &record.query {
+                info.query = Some(query.info());
+                info.published.clone_from(&record.spec.columns);
             }
             Ok(CaptureInfo { verified_at: verification.verified_at, ..info })
         };
@@ -351,21 +387,36 @@ impl Report {
                 _ => BackfillPosition::NotStarted,
             };
             let Record { table, spec, has_missed, .. } = record;
+            let mut fault = self.fault(record);
+            if fault.is_none() && record.query.is_some() {
+                fault = self.verification(own, id, record)?.doubt();
+            }
             Ok(CaptureOverview {
                 table: table.clone(),
                 aggregate_type: spec.aggregate_type.clone(),
                 image: spec.image,
                 columns: overview::columns(table, spec),
-                drift: self.fault(record).map(|detail| CaptureDrift { detail, is_refreshable: false }),
+                drift: fault.map(|detail| CaptureDrift { detail, is_refreshable: false }),
                 missed: *has_missed,
                 backfill,
+                query: record.query.as_ref().map(|query| query.info()),
             })
         };
         self.state.sorted().into_iter().map(describe).collect()
     }
 
+    fn find_table(&self, table: &str) -> Result<(i64, &Record)> {
+        let (id, record) = self.find(table)?;
+        if record.query.is_some() {
+            return Err(StoreError::Refused(format!("{table} is a query, and only tables can be copied")));
+        }
+        Ok((id, record))
+    }
+
+    /// Finds a table by its name, or a query by its type. The two may differ only in case.
     fn find(&self, table: &str) -> Result<(i64, &Record)> {
-        let found = self.state.sorted().into_iter().find(|(_, record)| record.table.eq_ignore_ascii_case(table));
+        let named = self.state.sorted().into_iter().filter(|(_, record)| record.table.eq_ignore_ascii_case(table));
+        let found = named.min_by_key(|(_, record)| record.table != table);
         let (id, record) = found.ok_or_else(|| {
             let similar = did_you_mean(table, self.records().map(|record| &record.table));
             StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
@@ -378,12 +429,12 @@ impl Report {
 
     pub(crate) fn published(&self, application: &Connection, tables: &[String]) -> Result<PublishedTables> {
         let describe = |name: &String| {
-            let (_, record) = self.find(name)?;
+            let (_, record) = self.find_table(name)?;
             table::trigger_plan(application, &record.table, &record.spec).map(PublishedTable::from)
         };
         let mut published = tables.iter().map(describe).collect::<Result<Vec<_>>>()?;
         let mut skipped = Vec::new();
-        for name in self.tables().iter().filter(|_| tables.is_empty()) {
+        for (name, _) in self.specs().iter().filter(|_| tables.is_empty()) {
             match split_rejection(describe(name))? {
                 Ok(table) => published.push(table),
                 Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
@@ -397,18 +448,23 @@ impl Report {
         Ok(PublishedTables { tables: published, skipped })
     }
 
-    /// Returns a warning for each table that publishes what may be a secret, and for each omitted index.
+    /// Returns a warning for each table that publishes what may be a secret, for each omitted index, and for each
+    /// large table that a query scans.
     pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
         let mut reader = GuestReader::with_locking(self.application_path(), self.locking());
         let mut all = Vec::new();
-        for Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
+        for record @ Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
             let found = reader.read(|snapshot| {
+                if let Some(query) = &record.query {
+                    // A table that is gone is reported as the query's fault.
+                    return Ok(query.scans.iter().filter_map(|scan| scan.warning(snapshot).ok()?).collect());
+                }
                 let Ok(plan) = table::trigger_plan(snapshot, table, spec) else { return Ok(Vec::new()) };
                 let mut found = if self.is_read_only() { Vec::new() } else { warnings::about_indexes(&plan) };
                 found.extend(warnings::about_secrets(snapshot, spec, &plan));
                 Ok(found)
             })?;
-            all.extend(found.into_iter().map(|warning| (table.clone(), warning)));
+            all.extend(found.into_iter().map(|warning| (record.label(), warning)));
         }
         Ok(all)
     }
@@ -458,7 +514,7 @@ impl Report {
     pub fn outdated(&self, application: &Connection) -> Result<Vec<String>> {
         let schema = Schema::read(application)?;
         let has_changed =
-            |record: &&Record| record.definition.is_some() && record.definition != schema.definition(&record.table);
+            |record: &&Record| record.definition.is_some() && record.definition != record.definition_in(&schema);
         let changed = self.records().filter(has_changed).chain(self.awaiting_triggers(&schema));
         Ok(changed.map(|record| record.table.clone()).collect())
     }
@@ -466,7 +522,7 @@ impl Report {
     /// Returns the records of the tables that the daemon has planned new triggers for, which are not in place yet.
     fn awaiting_triggers<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = &'a Record> {
         self.records().filter(|record| {
-            let is_wanted = !record.is_undeclared && self.skip_reason(record).is_none();
+            let is_wanted = !record.is_undeclared && record.query.is_none() && self.skip_reason(record).is_none();
             is_wanted && record.definition.is_none() && schema.definition(&record.table).is_some()
         })
     }
@@ -479,7 +535,16 @@ impl Report {
         kind: BackfillKind,
     ) -> Result<BackfillProgress> {
         const STEP: &str = "count the rows of a captured table";
-        let (id, Record { table, spec, .. }) = self.find(table)?;
+        let (id, Record { table, spec, query, .. }) = self.find(table)?;
+        if query.is_some() {
+            let event_type = format!("{table}.{}", event_kind(kind).as_str());
+            return Ok(BackfillProgress {
+                table: table.clone(),
+                event_type,
+                rows: store::known_rows(own, id)?,
+                finished: false,
+            });
+        }
         let plan = self.read_application(|application| table::trigger_plan(application, table, spec))?;
         let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
         let counted = self.read_application(|application| {
@@ -500,6 +565,10 @@ impl Report {
         check_readable(table, comparison)?;
         Ok(comparison.map(|comparison| comparison.findings.rows))
     }
+}
+
+fn event_kind(kind: BackfillKind) -> EventKind {
+    if kind == BackfillKind::Updated { EventKind::Updated } else { EventKind::Snapshot }
 }
 
 /// Fails if the comparison that a command waits for has been set aside.
@@ -523,7 +592,7 @@ pub(crate) fn request_verification(tx: &Transaction<'_>) -> Result<()> {
 pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<()> {
     let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
     let (id, record) = report.find(table)?;
-    let kind = if kind == BackfillKind::Updated { EventKind::Updated } else { EventKind::Snapshot };
+    let kind = event_kind(kind);
     let unfinished = report.state.comparison(id);
     if unfinished.is_some_and(|comparison| comparison.backfill == Some(kind) && comparison.failure.is_none()) {
         return Ok(());

@@ -92,8 +92,8 @@ pub(crate) fn unsettled(conn: &Connection, report: &Report) -> Result<Vec<String
     if types.is_empty() {
         return Ok(Vec::new());
     }
-    let marked = report.specs().into_iter().filter(|(_, spec)| types.contains(&spec.aggregate_type));
-    Ok(marked.map(|(table, _)| table).collect())
+    let marked = report.captured().filter(|record| types.contains(&record.spec.aggregate_type));
+    Ok(marked.map(|record| record.table.clone()).collect())
 }
 
 /// Makes the reader send the state or the deletion of a row, because receivers may not have the state of its hash.

@@ -59,6 +59,11 @@ pub(super) fn hash<'a>(values: impl IntoIterator<Item = (u64, ValueRef<'a>)>) ->
     values.into_iter().map(hash).fold(0, u64::wrapping_add).cast_signed()
 }
 
+/// Hashes values by their positions.
+pub(super) fn hash_in_order<'a>(values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+    hash((0u64..).map(|position| digest(0, &position.to_le_bytes())).zip(values))
+}
+
 pub(super) fn push_hex(bytes: &[u8], out: &mut Vec<u8>) {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     out.extend(bytes.iter().flat_map(|byte| [DIGITS[usize::from(byte >> 4)], DIGITS[usize::from(byte & 15)]]));

@@ -13,7 +13,8 @@ use super::emit::scan::Mark;
 use super::install::Schema;
 use super::layout::Layout;
 use super::log::Position;
-use super::verified;
+use super::query::record::QueryRecord;
+use super::{query, verified};
 use crate::capture::declared::{Declarations, Survey};
 use crate::capture::exclusion;
 use crate::capture::spec::CaptureSpec;
@@ -74,9 +75,10 @@ pub(crate) struct Cursor {
     pub(crate) emitted: Option<Mark>,
 }
 
-/// A captured table.
+/// A captured table or query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
+    /// The name of the table, or the type of the query.
     pub(crate) table: String,
     pub(in crate::capture) spec: CaptureSpec,
     pub(super) layout: i64,
@@ -92,17 +94,41 @@ pub(crate) struct Record {
     /// The key has turned out to hold NULL. The table's changes are left to the comparison after the next plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) needs_new_key: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) query: Option<Box<QueryRecord>>,
 }
 
 impl Record {
     /// Returns whether the logged changes of the table become events.
     pub(super) fn takes_changes(&self) -> bool {
-        !self.is_undeclared && !self.needs_new_key
+        !self.is_undeclared && !self.needs_new_key && self.query.is_none()
     }
 
     /// Returns whether the table is as it was when it got its triggers, and keeps its key.
     pub(crate) fn is_current(&self, schema: &Schema) -> bool {
-        !self.needs_new_key && self.definition.is_some() && self.definition == schema.definition(&self.table)
+        !self.needs_new_key && self.definition.is_some() && self.definition == self.definition_in(schema)
+    }
+
+    /// Returns the hash of its schema objects, or `None` if they do not exist.
+    pub(super) fn definition_in(&self, schema: &Schema) -> Option<i64> {
+        match &self.query {
+            Some(query) => query.definition(schema),
+            None => schema.definition(&self.table),
+        }
+    }
+
+    /// Returns the tables whose changes it needs.
+    pub(super) fn tables(&self) -> Vec<&String> {
+        self.query.as_ref().map_or_else(|| vec![&self.table], |query| query.tables().collect())
+    }
+
+    pub(super) fn has_triggers(&self, schema: &Schema) -> bool {
+        self.tables().iter().all(|table| schema.of(table).is_captured())
+    }
+
+    /// Returns its name in messages.
+    pub(super) fn label(&self) -> String {
+        self.query.as_ref().map_or_else(|| self.table.clone(), |query| query.declared.label())
     }
 }
 
@@ -235,7 +261,34 @@ impl State {
         self.records.values().filter_map(hidden).collect()
     }
 
-    /// Returns the records of the declared tables with their ids, ordered by table.
+    /// Returns the records of tables with their ids, including the tables that are no longer declared.
+    pub(super) fn table_records(&self) -> impl Iterator<Item = (i64, &Record)> {
+        self.records.iter().map(|(id, record)| (*id, record)).filter(|(_, record)| record.query.is_none())
+    }
+
+    /// Returns the queries that are neither refused nor undeclared, ordered by their ids.
+    pub(super) fn queries(&self) -> Vec<(i64, &Record, &QueryRecord)> {
+        let running = self.records.iter().filter(|(_, record)| record.definition.is_some());
+        let mut queries =
+            Vec::from_iter(running.filter_map(|(id, record)| Some((*id, record, record.query.as_deref()?))));
+        queries.sort_by_key(|(id, ..)| *id);
+        queries
+    }
+
+    /// Returns whether the last plan was made for these declarations, and by this version of the rules.
+    pub(super) fn is_planned_for(&self, declarations: &Declarations) -> bool {
+        let has_current_queries = self.queries().iter().all(|(.., query)| query.is_planned_by_this_version());
+        self.source.declarations == *declarations && self.source.rules == RULES && has_current_queries
+    }
+
+    /// Like [`Self::sorted`], without the queries.
+    pub(super) fn sorted_tables(&self) -> Vec<(i64, &Record)> {
+        let mut records = self.sorted();
+        records.retain(|(_, record)| record.query.is_none());
+        records
+    }
+
+    /// Returns the records of the declared tables and queries with their ids, ordered by name.
     pub(super) fn sorted(&self) -> Vec<(i64, &Record)> {
         let mut records = Vec::from_iter(self.records.iter().map(|(id, record)| (*id, record)));
         records.retain(|(_, record)| !record.is_undeclared);
@@ -335,6 +388,7 @@ pub(super) fn largest_first(conn: &Connection) -> Result<Vec<i64>> {
 /// Removes a capture with its hashes. The version counters stay.
 pub(super) fn delete(tx: &Transaction<'_>, id: i64) -> Result<()> {
     verified::forget(tx, id)?;
+    query::store::forget(tx, id)?;
     tx.execute("DELETE FROM outboxd_log_rows WHERE capture = ?1", [id]).step(WRITE)?;
     tx.execute("DELETE FROM outboxd_log_captures WHERE id = ?1", [id]).step(WRITE).map(drop)
 }

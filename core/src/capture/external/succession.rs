@@ -3,9 +3,9 @@
 use rusqlite::{Connection, Transaction};
 
 use super::comparison::{Purpose, Repair};
-use super::restored;
 use super::returned::tombstone;
 use super::store::{self, Cursor, READ, Source, State};
+use super::{query, restored};
 use crate::capture::exclusion;
 use crate::event::AggregateKey;
 use crate::outbox::rows;
@@ -49,6 +49,7 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
     for table in ddl::LOG_TABLES {
         transfer::replace_table(tx, replaced, table.name)?;
     }
+    query::store::take_state(tx, replaced)?;
     for prefix in STATE_KEYS {
         schema::meta_take(tx, replaced, prefix)?;
     }

@@ -26,6 +26,7 @@ pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> R
         // The columns are shown as they are published without an operator's refresh.
         let Drift { spec, .. } = Drift::detect(conn, table.clone(), recorded, Initiator::Daemon)?;
         Ok(CaptureOverview {
+            query: None,
             columns: overview::columns(&table, &spec),
             missed: missed.iter().any(|missed| missed.table == table),
             aggregate_type: spec.aggregate_type,

@@ -53,6 +53,12 @@ impl RowRules {
         Some(Self { settings, exempt: labels(&exempt) })
     }
 
+    /// Exempts further columns.
+    pub(crate) fn except(mut self, columns: impl Iterator<Item = String>) -> Self {
+        self.exempt.extend(columns);
+        self
+    }
+
     /// Returns the secrets of a row, given the label and the value of each column.
     pub(crate) fn judge<'a>(&self, row: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone) -> Vec<Secret> {
         let mut names = row.clone().filter(|(label, _)| contains(&self.settings.names, label));

@@ -207,7 +207,7 @@ impl Handler for TableHandler {
     /// An event without a `capture` member comes from older triggers or from the application, which cannot be told
     /// apart. A catch-all handler takes it only if the receiver has its table, and the event has that table's key.
     fn accepts(&self, conn: &Connection, event: &InboundEvent<'_>) -> bool {
-        if change::verb(event).is_none() {
+        if change::verb(event).is_none() || self.is_catch_all && event.body.is_document() {
             return false;
         }
         if !self.is_catch_all || change::has_metadata(event) {

@@ -9,6 +9,7 @@ use crate::capture::external::compare::Chunk;
 use crate::capture::external::emit::scan::Scan;
 use crate::capture::external::install::Schema;
 use crate::capture::external::job::Work;
+use crate::capture::external::query::marks::Marks;
 use crate::sqlite::error::{Result, StoreError, chain};
 
 /// What one snapshot has yielded.
@@ -25,7 +26,7 @@ pub(super) fn read_changes(
     schema: &Schema,
     limit: usize,
 ) -> Result<Changes> {
-    let Context { settings, state, .. } = context;
+    let Context { settings, own, state, .. } = context;
     let position = state.cursor.position.unwrap_or_default();
     let hidden = state.hidden_by(&settings.declarations);
     if !context.reads_log() {
@@ -36,6 +37,7 @@ pub(super) fn read_changes(
     let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emitted, limit)?;
     let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
     changes.hidden = hidden;
+    changes.marks = Marks::find_all(snapshot, own, state, schema, &changes)?;
     changes.remove_valueless(|layout| {
         let mut records = state.records.iter();
         records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
@@ -57,6 +59,7 @@ impl Batch {
     ) -> Result<()> {
         let Self { changes, chunk } = self;
         let compared = chunk.as_ref().map(|(capture, _)| *capture);
+        let compared = compared.or(changes.documents.iter().find(|chunk| !chunk.is_empty()).map(|chunk| chunk.capture));
         let chunk = match chunk {
             None => None,
             Some((_, Ok(chunk))) => Some(chunk),
@@ -66,7 +69,8 @@ impl Batch {
         // Even without an event, a position that a power failure takes back would be a gap.
         let has_moved = changes.position != cursor.position.unwrap_or_default();
         let has_emitted = changes.emitted.has_news(cursor.emitted);
-        let depends_on_snapshot = has_moved || has_emitted || chunk.as_ref().is_some_and(|chunk| !chunk.is_empty());
+        let has_findings = chunk.iter().chain(&changes.documents).any(|chunk| !chunk.is_empty());
+        let depends_on_snapshot = has_moved || has_emitted || has_findings;
         if context.settings.barrier && depends_on_snapshot {
             file.reader.sync()?;
         }

@@ -1,11 +1,13 @@
-//! Begins the rounds of verification, and reads the chunks of comparisons.
+//! Begins the rounds of verification, reads the chunks of comparisons, and evaluates stale documents.
 //!
 //! A chunk has a snapshot of its own, so that the log is still read while the chunk's snapshots are discarded.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::batch::{self, Batch};
+use super::chunk_source::ChunkSource;
 use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
 use super::observe::View;
@@ -13,18 +15,20 @@ use super::pace::Pace;
 use super::progress::Progress;
 use super::rounds::Rounds;
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::{Chunk, ChunkSize, Scanner};
+use crate::capture::external::compare::{Chunk, ChunkSize};
 use crate::capture::external::comparison::Priority;
 use crate::capture::external::install::Schema;
 use crate::capture::external::job::Work;
 use crate::capture::external::log::{self, Continuity};
+use crate::capture::external::query;
+use crate::capture::external::query::documents::DocumentReader;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, Snapshot};
 
-/// A comparison that can go on.
+/// A comparison that can go on, or stale documents, or both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Runnable {
-    capture: i64,
+    compared: Option<i64>,
     pub(super) priority: Priority,
 }
 
@@ -33,29 +37,115 @@ pub(super) struct Comparer {
     pub(super) rounds: Rounds,
     pub(super) pace: Pace,
     pub(super) progress: Progress,
-    scanner: Option<TableScanner>,
+    sources: Sources,
 }
 
-/// The queries of the table that is being compared.
-#[derive(Clone, Debug)]
-struct TableScanner {
-    /// The capture, and the revision of the plan, for which they were made.
-    key: (i64, i64),
-    queries: Arc<Scanner>,
+/// The statements of the queries, and of the table that is being compared. A snapshot adds to a copy of this.
+#[derive(Clone, Debug, Default)]
+struct Sources {
+    /// The revision of the plan for which they were made.
+    planned: i64,
+    by_capture: HashMap<i64, Arc<ChunkSource>>,
+}
+
+impl Sources {
+    fn get(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        Context { state, .. }: Context<'_>,
+        capture: i64,
+    ) -> Result<&ChunkSource> {
+        if self.planned != state.cursor.planned {
+            *self = Self { planned: state.cursor.planned, by_capture: HashMap::new() };
+        }
+        if !self.by_capture.contains_key(&capture) {
+            self.by_capture.retain(|_, source| matches!(**source, ChunkSource::Query(_)));
+            self.by_capture.insert(capture, Arc::new(ChunkSource::of(snapshot, &state.records[&capture])?));
+        }
+        Ok(&self.by_capture[&capture])
+    }
+
+    /// Adds the stale documents to `changes`, and returns the next chunk of `compared`, or else the first failure.
+    fn read(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        context: Context<'_>,
+        schema: &Schema,
+        changes: &mut Changes,
+        compared: Option<i64>,
+        size: ChunkSize,
+    ) -> Result<Option<(i64, Result<Chunk>)>> {
+        let stale = stale_queries(context, schema, Some(changes))?;
+        for &capture in &stale {
+            if let Err(error) = self.read_stale(snapshot, context, capture, changes, size) {
+                return Ok(Some((capture, Err(error))));
+            }
+        }
+        let Some(capture) = compared else { return Ok(None) };
+        let Some(comparison) = context.state.comparison(capture) else { return Ok(None) };
+        // A verification would report a stale document as a change that was not logged.
+        if comparison.priority == Priority::Background && stale.contains(&capture) {
+            return Ok(None);
+        }
+        let source = self.get(snapshot, context, capture);
+        Ok(Some((
+            capture,
+            source.and_then(|source| source.read(snapshot, context, (capture, comparison), changes, size)),
+        )))
+    }
+
+    fn read_stale(
+        &mut self,
+        snapshot: &Snapshot<'_>,
+        context: Context<'_>,
+        capture: i64,
+        changes: &mut Changes,
+        size: ChunkSize,
+    ) -> Result<()> {
+        let ChunkSource::Query(evaluator) = self.get(snapshot, context, capture)? else { return Ok(()) };
+        let reader = DocumentReader::new(evaluator, snapshot, context.own, context.state, capture, size.rows)?;
+        let marks = changes.marks.iter_mut().find(|marks| marks.capture == capture);
+        changes.documents.push(reader.read_stale(marks)?);
+        Ok(())
+    }
+}
+
+/// Returns the queries that have stale documents and can be evaluated.
+fn stale_queries(context: Context<'_>, schema: &Schema, changes: Option<&Changes>) -> Result<Vec<i64>> {
+    let mut stale = Vec::new();
+    for (capture, record, _) in context.state.queries() {
+        let is_set_aside = context.state.comparison(capture).is_some_and(|comparison| comparison.failure.is_some());
+        if is_set_aside || !context.can_compare(record, schema) {
+            continue;
+        }
+        let mut marks = changes.iter().flat_map(|changes| &changes.marks);
+        let is_marked = marks.any(|marks| marks.capture == capture && marks.has_stale_documents());
+        if is_marked || query::store::has_backlog(context.own, capture)? {
+            stale.push(capture);
+        }
+    }
+    Ok(stale)
 }
 
 impl Comparer {
-    /// Returns the next comparison that can go on. Without one, the round is over.
-    pub(super) fn next(&mut self, Context { state, now, .. }: Context<'_>, schema: &Schema) -> Option<Runnable> {
-        for (capture, comparison) in &state.comparisons {
-            let is_current = state.records.get(capture).is_some_and(|record| record.is_current(schema));
-            if is_current && comparison.failure.is_none() {
-                return Some(Runnable { capture: *capture, priority: comparison.priority });
-            }
+    /// Returns the next work that can go on. Without a comparison, the round is over.
+    pub(super) fn next(&mut self, context: Context<'_>, view: &View) -> Result<Option<Runnable>> {
+        let Context { state, now, .. } = context;
+        let mut comparisons = state.active_comparisons();
+        let comparison = comparisons.find(|(capture, _)| context.can_compare(&state.records[capture], &view.schema));
+        let mut runnable = comparison
+            .map(|(capture, comparison)| Runnable { compared: Some(*capture), priority: comparison.priority });
+        if runnable.is_none() {
+            self.rounds.finish(now);
         }
-        self.rounds.finish(now);
-        self.progress.reset();
-        None
+        let is_urgent = runnable.is_some_and(|runnable| runnable.priority == Priority::Urgent);
+        if !is_urgent && !stale_queries(context, &view.schema, view.changes.as_ref())?.is_empty() {
+            runnable = Some(Runnable { compared: None, priority: Priority::Urgent });
+        }
+        if runnable.is_none() {
+            self.progress.reset();
+        }
+        Ok(runnable)
     }
 
     pub(super) fn begin_round(
@@ -89,7 +179,7 @@ impl Comparer {
         file: &mut ApplicationFile,
         context: Context<'_>,
         view: &View,
-        Runnable { capture, priority }: Runnable,
+        Runnable { compared, priority }: Runnable,
     ) -> Result<Option<Batch>> {
         let Context { settings, state, now, .. } = context;
         let needs_lock = !settings.read_only && self.progress.needs_lock(now);
@@ -104,32 +194,28 @@ impl Comparer {
                 return Err(StoreError::Conflict("the log has changed since the step began".into()));
             }
             view.require_same_file(snapshot, may_be_overwritten)?;
-            let changes = batch::read_changes(snapshot, context, &view.schema, settings.batch_rows)?;
+            let mut changes = batch::read_changes(snapshot, context, &view.schema, settings.batch_rows)?;
+            let mut sources = self.sources.clone();
             if !batch::allows_chunk(&changes) {
-                return Ok((changes, None));
+                return Ok((Batch { changes, chunk: None }, sources));
             }
-            match read_chunk(snapshot, context, self.scanner.as_ref(), capture, &changes, size) {
-                Err(error) if !concerns_one_table(&error) => Err(error),
-                chunk => Ok((changes, Some(chunk))),
+            match sources.read(snapshot, context, &view.schema, &mut changes, compared, size)? {
+                Some((_, Err(error))) if !concerns_one_table(&error) => Err(error),
+                chunk => Ok((Batch { changes, chunk }, sources)),
             }
         };
-        self.pace.record_chunk(now);
-        let Attempt::Kept((changes, chunk)) = file.read(context, &mut self.progress, needs_lock, read)? else {
+        if compared.is_some() {
+            self.pace.record_chunk(now);
+        }
+        let Attempt::Kept((batch, sources)) = file.read(context, &mut self.progress, needs_lock, read)? else {
             return Ok(None);
         };
         match priority {
             Priority::Urgent => self.progress.record_part(None, now),
             Priority::Background => self.progress.record_caught_up(),
         }
-        let chunk = match chunk {
-            None => None,
-            Some(Ok((chunk, scanner))) => {
-                self.scanner = Some(scanner);
-                Some((capture, Ok(chunk)))
-            }
-            Some(Err(error)) => Some((capture, Err(error))),
-        };
-        Ok(Some(Batch { changes, chunk }))
+        self.sources = sources;
+        Ok(Some(batch))
     }
 }
 
@@ -138,25 +224,6 @@ fn verified_captures(Context { settings, state, .. }: Context<'_>) -> impl Itera
     let is_set_aside = |capture| state.comparison(capture).is_some_and(|comparison| comparison.failure.is_some());
     let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());
     captured.map(|(id, _)| *id).filter(move |id| !settings.read_only || is_set_aside(*id))
-}
-
-fn read_chunk(
-    snapshot: &Snapshot<'_>,
-    Context { own, state, .. }: Context<'_>,
-    known: Option<&TableScanner>,
-    capture: i64,
-    changes: &Changes,
-    size: ChunkSize,
-) -> Result<(Chunk, TableScanner)> {
-    let key = (capture, state.cursor.planned);
-    let scanner = match known {
-        Some(known) if known.key == key => known.clone(),
-        _ => TableScanner { key, queries: Arc::new(Scanner::of(snapshot, &state.records[&capture])?) },
-    };
-    let comparison =
-        state.comparison(capture).ok_or_else(|| StoreError::Conflict("the comparison has ended".into()))?;
-    let chunk = scanner.queries.read(snapshot, own, state, (capture, comparison), changes, size)?;
-    Ok((chunk, scanner))
 }
 
 /// Returns whether the other tables and the log may be readable despite this error of a comparison.

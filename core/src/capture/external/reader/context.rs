@@ -6,8 +6,9 @@ use rusqlite::Connection;
 
 use super::{ReaderSettings, WriteFn};
 use crate::capture::external::Notice;
+use crate::capture::external::install::Schema;
 use crate::capture::external::job::{Job, Work};
-use crate::capture::external::store::{Cursor, State};
+use crate::capture::external::store::{Cursor, Record, State};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError};
 
@@ -24,6 +25,11 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Returns whether a capture can be compared. A query waits for new declarations, which may exclude one of its columns.
+    pub(super) fn can_compare(&self, record: &Record, schema: &Schema) -> bool {
+        record.is_current(schema) && (record.query.is_none() || self.state.is_planned_for(&self.settings.declarations))
+    }
+
     /// A capture that has become read-only reads the rest of its log, up to its first plan.
     pub(super) fn reads_log(&self) -> bool {
         !self.settings.read_only || self.state.cursor.follows_log()

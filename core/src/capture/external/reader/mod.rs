@@ -11,12 +11,13 @@
 //! | `observe`, `emit_watch`, `stability` | What the snapshots show |
 //! | `schedule`, `copying` | Decide what to do next |
 //! | `batch` | Turn a snapshot into events |
-//! | `comparer`, `rounds`, `pace` | Compare the tables |
+//! | `comparer`, `chunk_source`, `rounds`, `pace` | Compare the tables and the documents of queries |
 //! | `scan`, `scan_timer` | Compare them after each write, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
 //! | `owner`, `original` | Keep one application's file and one outbox together |
 
 mod batch;
+mod chunk_source;
 mod comparer;
 mod context;
 mod copying;
@@ -126,7 +127,7 @@ pub struct ReaderStatus {
     pub emit_backlog: EmitBacklog,
     /// The triggers match the schema and the declarations.
     pub is_planned: bool,
-    /// A read-only capture is reading a table for the first time, and takes a change to it for an existing row.
+    /// A query, or a table of a read-only capture, is being read for the first time, so a change may pass for an existing row.
     pub lacks_baseline: bool,
     /// About how long a change waits for its event at most, in a read-only capture.
     pub delay: Option<Duration>,

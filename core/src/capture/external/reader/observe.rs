@@ -19,7 +19,7 @@ use crate::capture::external::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
 use crate::capture::external::read_only::Unattended;
 use crate::capture::external::report;
-use crate::capture::external::store::{RULES, State};
+use crate::capture::external::store::State;
 use crate::capture::identity::Hold;
 use crate::sqlite::disk_space::DiskSpace;
 use crate::sqlite::error::{Result, StoreError};
@@ -83,8 +83,7 @@ impl View {
         if has_triggers && !schema.triggers_on_log().is_empty() {
             PlanState::Blocking
         } else if (has_usable_log || !has_triggers) && state.cursor.schema == Some(schema.fingerprint) {
-            let is_applied = state.source.declarations == settings.declarations
-                && state.source.rules == RULES
+            let is_applied = state.is_planned_for(&settings.declarations)
                 && continuity.marker().is_none_or(|marker| !owner::has_moved(settings, marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::chunk_source::ChunkSource;
 use super::comparer::concerns_one_table;
 use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
@@ -14,7 +15,7 @@ use super::progress::Progress;
 use super::scan_timer::ScanTimer;
 use super::{Next, batch};
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::{Chunk, ChunkEnd, ChunkSize, Scanner};
+use crate::capture::external::compare::{Chunk, ChunkEnd, ChunkSize};
 use crate::capture::external::comparison::{Comparison, Pass, Purpose};
 use crate::capture::external::job::Work;
 use crate::capture::external::store::{self, Record};
@@ -46,7 +47,7 @@ struct Round {
     /// The captures that are done, each with the number of its rows that have no id of their own.
     finished: Vec<(i64, u64)>,
     /// By the id of the capture. They outlast the round.
-    scanners: HashMap<i64, (TableVersion, Arc<Scanner>)>,
+    scanners: HashMap<i64, (TableVersion, Arc<ChunkSource>)>,
 }
 
 /// What the queries of a table and a position in it depend on.
@@ -54,6 +55,8 @@ struct Round {
 struct TableVersion {
     layout: i64,
     definition: Option<i64>,
+    /// For a query, the revision of its plan. Its SQL can change while its layout stays.
+    planned: Option<i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -146,7 +149,7 @@ impl Round {
         while limit > 0
             && let Some(&capture) = self.remaining.last()
         {
-            let record = state.records.get(&capture).filter(|record| record.is_current(&view.schema));
+            let record = state.records.get(&capture).filter(|record| context.can_compare(record, &view.schema));
             // A new plan and a stored comparison are each followed by another round.
             let (Some(record), None) = (record, state.comparison(capture)) else {
                 self.remaining.pop();
@@ -154,6 +157,8 @@ impl Round {
                 continue;
             };
             match self.read_chunk(snapshot, context, capture, record, limit) {
+                // A document reads many rows, so its chunk may have used the whole limit.
+                Ok(chunk) if chunk.is_empty() && record.query.is_some() => break,
                 Ok(chunk) if chunk.is_empty() => limit = limit.saturating_sub(chunk.examined + ROWS_PER_TABLE),
                 Err(error) if !concerns_one_table(&error) => return Err(error),
                 finding => return Ok(Some((capture, finding))),
@@ -165,23 +170,24 @@ impl Round {
     fn read_chunk(
         &mut self,
         snapshot: &Snapshot<'_>,
-        Context { own, state, .. }: Context<'_>,
+        context: Context<'_>,
         capture: i64,
         record: &Record,
         rows: usize,
     ) -> Result<Chunk> {
-        let version = TableVersion { layout: record.layout, definition: record.definition };
+        let planned = record.query.is_some().then_some(context.state.cursor.planned);
+        let version = TableVersion { layout: record.layout, definition: record.definition, planned };
         let mut position = match self.current.take() {
             Some(position) if position.version == version => position,
             _ => TablePosition { version, comparison: Comparison::begin(Purpose::Verification, None), hashed_rows: 0 },
         };
         if self.scanners.get(&capture).is_none_or(|(known, _)| *known != version) {
-            self.scanners.insert(capture, (version, Arc::new(Scanner::of(snapshot, record)?)));
+            self.scanners.insert(capture, (version, Arc::new(ChunkSource::of(snapshot, record)?)));
         }
         let (_, scanner) = &self.scanners[&capture];
         let size = ChunkSize { rows, may_count: false };
-        let chunk = scanner.read(snapshot, own, state, (capture, &position.comparison), &Changes::default(), size)?;
-        match position.next_pass(&chunk, store::known_rows(own, capture)?.unsigned_abs()) {
+        let chunk = scanner.read(snapshot, context, (capture, &position.comparison), &Changes::default(), size)?;
+        match position.next_pass(&chunk, store::known_rows(context.own, capture)?.unsigned_abs()) {
             Some(pass) => {
                 position.comparison.pass = pass;
                 self.current = Some(position);

@@ -172,7 +172,7 @@ impl Steps {
     fn act(&mut self, view: View, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let now = context.now;
         self.scan.observe(&view, context);
-        let comparison = self.comparer.next(context, &view.schema);
+        let comparison = self.comparer.next(context, &view)?;
         let seen = self.summarize(&view, comparison, context);
         self.record_status(&view, &seen, context);
         match self.schedule.decide(&seen, now) {
@@ -230,8 +230,9 @@ impl Steps {
 
     fn record_status(&mut self, view: &View, seen: &Observation, Context { settings, state, .. }: Context<'_>) {
         let mut comparisons = state.active_comparisons();
+        let needs_baseline = |capture: &i64| settings.read_only || state.records[capture].query.is_some();
         self.status.lacks_baseline =
-            settings.read_only && comparisons.any(|(_, comparison)| comparison.unknown.is_none());
+            comparisons.any(|(capture, comparison)| needs_baseline(capture) && comparison.unknown.is_none());
         self.status.unattended = view.unattended;
         self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
         self.status.emit_backlog = view.emit_backlog;

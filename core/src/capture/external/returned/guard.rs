@@ -107,7 +107,8 @@ impl<'a> ErasureGuard<'a> {
         if chunk.is_read_only || tombstone.is_complete || !has_changed {
             return Ok(false);
         }
-        let may_be_migration = has_new_columns && stored != tombstone.kept_hash();
+        // A document also changes without a logged update when its query does.
+        let may_be_migration = (has_new_columns || chunk.layout.is_query()) && stored != tombstone.kept_hash();
         let may_be_renumbered = store::record(self.tx, chunk.capture)?.spec.rowid_key().is_some();
         Ok(!may_be_migration && !may_be_renumbered && tombstone.differs_from_kept_state(&chunk.layout, row))
     }

@@ -91,6 +91,10 @@ impl CaptureMember {
     }
 
     fn value(&self, label: &str, json: &str) -> Option<OwnedValue> {
+        if json.starts_with(['[', '{']) {
+            // The nested member of a document.
+            return Some(OwnedValue::text(json.as_bytes()));
+        }
         let Ok(string) = serde_json::from_str::<String>(json) else { return number(json) };
         match self.types.get(label).map(String::as_str) {
             None => Some(OwnedValue::Text(string.into())),

@@ -10,7 +10,7 @@ use super::history::History;
 use super::meta_key;
 use crate::capture::external::layout::Layout;
 use crate::capture::external::restored;
-use crate::capture::external::row::Row;
+use crate::capture::external::row::{ABSENT, Row};
 use crate::capture::external::store::{self, READ, Source};
 use crate::event::{AggregateKey, Millis};
 use crate::schema;
@@ -109,11 +109,12 @@ impl Tombstone {
         self.columns.iter().all(has_column) && self.kept_hash().is_some_and(|kept| kept != hash)
     }
 
-    /// Returns the row's values with NULL, which no hash counts, for the columns that were added after the erasure.
+    /// Returns the row's values with [`ABSENT`] for the columns that were added after the erasure.
     fn earlier_values<'a>(&'a self, layout: &'a Layout, row: &'a Row) -> impl Iterator<Item = ValueRef<'a>> {
-        row.values.iter().enumerate().map(|(index, value)| {
-            if self.columns.contains(layout.label(index)) { value.as_value() } else { ValueRef::Null }
-        })
+        row.values
+            .iter()
+            .enumerate()
+            .map(|(index, value)| if self.columns.contains(layout.label(index)) { value.as_value() } else { ABSENT })
     }
 
     /// Returns whether the row was deleted, and no event has given its id to another row since.

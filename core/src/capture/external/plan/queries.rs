@@ -1,0 +1,237 @@
+//! Plans the declared queries, and the triggers of the tables that only queries read.
+
+use std::sync::Arc;
+
+use super::{Capture, Notice, Planner};
+use crate::capture::declared::{QueryDeclaration, Setting, Survey};
+use crate::capture::external::comparison::{Comparison, Purpose, Repair};
+use crate::capture::external::layout::Layout;
+use crate::capture::external::query::admission::{self, TableScan};
+use crate::capture::external::query::compile::CompiledQuery;
+use crate::capture::external::query::record::{LoggedTable, QueryRecord};
+use crate::capture::external::store::Record;
+use crate::capture::spec::{CaptureSpec, contains};
+use crate::capture::{Image, identity, split_rejection, table};
+use crate::schema;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::sql_text::mentions;
+
+/// What the queries add to a plan, besides their records.
+#[derive(Default)]
+pub(super) struct QueryTables {
+    /// The layouts of the tables that are logged for queries alone.
+    pub(super) layouts: Vec<Arc<Layout>>,
+    /// The tables that keep their triggers, because a query reads them or may do so again.
+    pub(super) kept: Vec<String>,
+    /// The tables of the queries that have yet to begin. If these tables are new, they stay new until then.
+    pub(super) awaited: Vec<String>,
+}
+
+impl<'a> Planner<'a> {
+    /// Call it after all tables have been planned.
+    pub(super) fn add_queries(&mut self) -> Result<()> {
+        let declarations = self.given.declarations;
+        for declared in &declarations.queries {
+            self.add_query(declared)?;
+        }
+        for (id, record) in self.state.records.iter().filter(|(_, record)| record.query.is_some()) {
+            if declarations.query(&record.table).is_none() {
+                self.end_query(*id, record);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn previous_query(&self, aggregate_type: &str) -> Option<(i64, &'a Record)> {
+        let mut records = self.state.records.iter().map(|(id, record)| (*id, record));
+        records.find(|(_, record)| record.query.is_some() && record.spec.aggregate_type == aggregate_type)
+    }
+
+    /// The hashes stay, so that declaring the query again sends what has changed meanwhile.
+    fn end_query(&mut self, id: i64, record: &Record) {
+        if !record.is_undeclared {
+            self.notices.push(Notice::Removed { table: record.label() });
+        }
+        if self.captures.iter().any(|other| other.record.spec.aggregate_type == record.spec.aggregate_type) {
+            self.removed.push(id);
+        } else {
+            self.keep(id, Record { definition: None, is_undeclared: true, ..record.clone() });
+        }
+    }
+
+    fn add_query(&mut self, declared: &QueryDeclaration) -> Result<()> {
+        let previous = self.previous_query(&declared.aggregate_type);
+        let Err(reason) = split_rejection(self.capture_query(declared, previous))? else { return Ok(()) };
+        self.skipped.push(declared.skip(reason));
+        match previous {
+            Some((id, record)) => {
+                self.for_queries.kept.extend(record.query.iter().flat_map(|query| query.tables()).cloned());
+                self.keep(id, Record { definition: None, is_undeclared: false, ..record.clone() });
+            }
+            None => self
+                .for_queries
+                .awaited
+                .extend(self.tables.iter().filter(|name| mentions(&declared.sql, name)).cloned()),
+        }
+        Ok(())
+    }
+
+    fn capture_query(&mut self, declared: &QueryDeclaration, previous: Option<(i64, &Record)>) -> Result<()> {
+        let former = previous.map(|(_, record)| record);
+        let former_query = former.and_then(|record| record.query.as_deref());
+        self.check_type(&declared.aggregate_type)?;
+        let compiled = CompiledQuery::new(self.conn, declared)?;
+        let mut logged = Vec::new();
+        for name in compiled.table_names() {
+            if let Some(reason) = self.unfinished_migration(&name, former)? {
+                self.deferred.push(declared.label());
+                return Err(StoreError::Refused(reason));
+            }
+            let table = self.logged_table(&name, former_query)?;
+            admission::check_columns(&compiled, declared, &name, &table.spec)?;
+            logged.push(table);
+        }
+        let scans = TableScan::find_all(self.conn, &compiled)?;
+        let is_running = former_query.is_some_and(|query| query.declared.sql == declared.sql);
+        if !is_running {
+            admission::check_scans(self.conn, &scans)?;
+        }
+        for table in &logged {
+            self.watch(table);
+        }
+        let query = QueryRecord::new(declared, &compiled, logged, scans, former_query);
+        self.add_record(query, compiled, previous);
+        Ok(())
+    }
+
+    /// Commands name a query by its type, so no captured table may have that as its name either.
+    fn check_type(&self, aggregate_type: &str) -> Result<()> {
+        let mut records = self.captures.iter().map(|capture| &capture.record);
+        let uses_name = |other: &Record| other.spec.aggregate_type == aggregate_type || other.table == aggregate_type;
+        match records.find(|other| !other.is_undeclared && uses_name(other)) {
+            None => Ok(()),
+            Some(other) => Err(StoreError::Refused(format!(
+                "the type {aggregate_type} is already used by the captured table {}; give the query another type",
+                other.table
+            ))),
+        }
+    }
+
+    /// Returns why a table may be in the middle of a migration, in which the documents would lack its rows.
+    fn unfinished_migration(&self, name: &str, former: Option<&Record>) -> Result<Option<String>> {
+        let is_unchanged = former.is_some_and(|record| record.is_current(self.schema));
+        let is_changing = !is_unchanged && !(self.given.is_stable)(name, true);
+        if is_changing || contains(&self.deferred, name) {
+            return Ok(Some(format!("a migration is changing {name}; the query continues afterwards")));
+        }
+        let input = former.and_then(|record| record.query.as_ref()?.input(name));
+        let Some(input) = input else { return Ok(None) };
+        if is_unchanged || table::has_rows(self.conn, name)? {
+            return Ok(None);
+        }
+        let survey = self.state.survey.as_ref();
+        for other in self.tables.iter().filter(|other| *other != name && !(self.given.is_permanent)(other)) {
+            let may_be_new = Survey::is_new(survey, other) || former.is_some_and(|record| record.definition.is_none());
+            let columns = schema::columns(self.conn, other).unwrap_or_default();
+            if may_be_new
+                && identity::looks_temporary(name, &input.spec, other, &columns)
+                && table::has_rows(self.conn, other)?
+            {
+                return Ok(Some(format!(
+                    "{name} is empty, and a migration may be about to copy its rows back from {other}; the query \
+                     continues afterwards, or in ten minutes"
+                )));
+            }
+        }
+        Ok(None)
+    }
+
+    /// A captured table has its triggers already. Any other table gets triggers that log only its key.
+    fn logged_table(&self, name: &str, former: Option<&QueryRecord>) -> Result<LoggedTable> {
+        if let Some(Record { spec, layout, .. }) = self.captured_table(name) {
+            let plan = table::trigger_plan(self.conn, name, spec)?;
+            return Ok(LoggedTable {
+                plan,
+                layout: *layout,
+                spec: CaptureSpec { image: Image::After, ..spec.clone() },
+            });
+        }
+        let known = former.and_then(|query| query.input(name));
+        let followed = known.map(|input| self.follow(name, &input.spec)).transpose()?;
+        let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
+        let spec = self.given.declarations.for_query(self.conn, name, followed, Setting::External(&others))?;
+        let plan = table::plan_for_key(self.conn, name)?;
+        Ok(LoggedTable { layout: Layout::of(&plan, false).id, plan, spec })
+    }
+
+    fn captured_table(&self, name: &str) -> Option<&Record> {
+        let planned = self.captures.iter().filter(|capture| capture.layout.is_some());
+        planned.map(|capture| &capture.record).find(|record| record.query.is_none() && record.table == name)
+    }
+
+    fn watch(&mut self, LoggedTable { plan, layout, .. }: &LoggedTable) {
+        let is_watched = self.for_queries.layouts.iter().any(|known| known.id == *layout);
+        if is_watched || self.state.source.is_read_only() || self.captured_table(&plan.table).is_some() {
+            return;
+        }
+        let layout = Layout::of(plan, false);
+        self.plan_triggers(plan, &layout);
+        self.for_queries.layouts.push(Arc::new(layout));
+        self.for_queries.kept.push(plan.table.clone());
+    }
+
+    fn add_record(&mut self, query: QueryRecord, compiled: CompiledQuery, previous: Option<(i64, &Record)>) {
+        let (id, former) = previous.unzip();
+        let names = compiled.layout.names();
+        let aggregate_type = query.declared.aggregate_type.clone();
+        // A table that is no longer declared gives up its type.
+        for table in self.captures.extract_if(.., |other| other.record.spec.aggregate_type == aggregate_type) {
+            self.removed.extend(table.id);
+        }
+        let needs_triggers = query.tables().any(|table| self.installation.replaces(table));
+        let had_triggers = query.tables().all(|table| self.schema.of(table).is_captured());
+        let record = Record {
+            table: aggregate_type.clone(),
+            spec: CaptureSpec {
+                aggregate_type,
+                key: names.key,
+                columns: names.columns,
+                key_is_primary: true,
+                ..CaptureSpec::default()
+            },
+            layout: compiled.layout.id,
+            definition: if needs_triggers { None } else { query.definition(self.schema) },
+            has_begun: former.is_some_and(|former| former.has_begun),
+            has_missed: former.map_or(self.given.is_takeover && had_triggers, |former| former.has_missed),
+            is_undeclared: false,
+            needs_new_key: false,
+            query: Some(Box::new(query)),
+        };
+        if former.is_none_or(|former| former.definition.is_none()) {
+            self.notices.push(Notice::Captured { table: record.label() });
+        }
+        let comparison = match previous {
+            Some((id, former)) => self.next_query_comparison(id, former, &record),
+            // A document that a change has sent meanwhile needs no second snapshot.
+            None => Some(self.first_comparison(compiled.key_table()).without_repeats()),
+        };
+        self.captures.push(Capture { id, record, layout: Some(Arc::new(compiled.layout)), comparison });
+    }
+
+    fn next_query_comparison(&self, id: i64, former: &Record, record: &Record) -> Option<Comparison> {
+        let unfinished = self.state.comparison(id);
+        let is_read_only = self.state.source.is_read_only();
+        let lacks_triggers = !is_read_only && !record.has_triggers(self.schema);
+        let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none();
+        let continues = record.query.as_ref().zip(former.query.as_ref()).is_some_and(|(new, old)| new.continues(old));
+        let purpose = if has_gap || !continues || former.definition != record.definition {
+            let has_new_key = former.spec.key != record.spec.key;
+            Purpose::Repair(Repair { has_gap: has_gap && former.has_begun, has_new_key, has_new_columns: false })
+        } else if !is_read_only && self.state.cursor.schema != Some(self.schema.fingerprint) {
+            Purpose::Verification
+        } else {
+            return unfinished.cloned();
+        };
+        Some(Comparison::begin(purpose, unfinished))
+    }
+}

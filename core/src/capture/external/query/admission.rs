@@ -1,0 +1,118 @@
+//! Checks a compiled query against the application's data and the operator's decisions: its secrets and its indexes.
+
+use rusqlite::Connection;
+use serde::{Deserialize, Serialize};
+
+use super::compile::CompiledQuery;
+use super::keys::KeyScanner;
+use super::lookup::Lookup;
+use super::{STEP, message_of, refused};
+use crate::capture::declared::QueryDeclaration;
+use crate::capture::spec::{CaptureSpec, contains};
+use crate::capture::warnings::ColumnWarning;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+/// A larger table must be searched by an index.
+const MAX_SCANNED_ROWS: u32 = 1_000;
+
+/// Refuses a query that reads a column which `spec` does not publish for `table`, unless the query includes it.
+pub(crate) fn check_columns(
+    query: &CompiledQuery,
+    declared: &QueryDeclaration,
+    table: &str,
+    spec: &CaptureSpec,
+) -> Result<()> {
+    let inputs = query.inputs().into_iter().filter(|(input, _)| input.name == table);
+    let mut hidden = Vec::from_iter(inputs.flat_map(|(input, used)| input.names(&used)));
+    hidden.retain(|name| contains(&spec.columns, name) && !spec.publishes(name) && !declared.includes(table, name));
+    if hidden.is_empty() {
+        return Ok(());
+    }
+    let is_secret = hidden.iter().any(|name| contains(&spec.withheld, name));
+    let why = if is_secret { "may hold a secret" } else { "the table's [[capture.table]] leaves out" };
+    let names = Vec::from_iter(hidden.iter().map(|name| format!("{table}.{name}")));
+    refused(format!(
+        "it reads {}, which {why}; remove that from the query, or set include = {:?} in the [[capture.query]]",
+        names.join(", "),
+        [&declared.include[..], &names].concat()
+    ))
+}
+
+/// A lookup that reads its whole table for each document.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableScan {
+    table: String,
+    /// The statement that creates the index which would help, if one would.
+    index: Option<String>,
+}
+
+impl TableScan {
+    /// Asks the application's database how it would run each lookup.
+    pub(crate) fn find_all(application: &Connection, query: &CompiledQuery) -> Result<Vec<Self>> {
+        let by_key = KeyScanner::lookup(query);
+        let mut scans = Vec::new();
+        for lookup in query.lookups.values().chain([&by_key]) {
+            let table = query.table(lookup.table);
+            let sql = lookup.sql(table, &[&table.order[..], &lookup.used].concat(), false);
+            let mut statement = match application.prepare(&format!("EXPLAIN QUERY PLAN {sql}")) {
+                Ok(statement) => statement,
+                Err(error) => {
+                    return refused(format!("the rows of {} cannot be read: {}", table.name, message_of(&error)));
+                }
+            };
+            let mut steps = statement.raw_query().mapped(|step| step.get::<_, String>("detail"));
+            let is_search = steps.next().transpose().step(STEP)?.is_some_and(|detail| detail.starts_with("SEARCH"));
+            let scan = Self { table: table.name.clone(), index: create_index(query, lookup) };
+            if !is_search && !scans.contains(&scan) {
+                scans.push(scan);
+            }
+        }
+        Ok(scans)
+    }
+
+    /// Returns a warning if the table is too large to be scanned.
+    pub(crate) fn warning(&self, application: &Connection) -> Result<Option<ColumnWarning>> {
+        let table = &self.table;
+        let sql = format!("SELECT 1 FROM {} NOT INDEXED LIMIT 1 OFFSET {MAX_SCANNED_ROWS}", quote(table));
+        if !application.exists(&sql, []).step(STEP)? {
+            return Ok(None);
+        }
+        let what = format!("each document reads all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
+        let remedy = match &self.index {
+            Some(statement) => format!("add an index to the application's database: {statement}"),
+            None => format!(
+                "look up {table} by an indexed column in a correlated subquery, as in (SELECT ... FROM {table} WHERE \
+                 column = outer.id)"
+            ),
+        };
+        Ok(Some(ColumnWarning { what, remedy: Some(remedy) }))
+    }
+}
+
+/// Refuses a query that scans a large table. The reason names every index that is missing.
+pub(crate) fn check_scans(application: &Connection, scans: &[TableScan]) -> Result<()> {
+    let mut reasons = Vec::new();
+    for scan in scans {
+        reasons.extend(scan.warning(application)?.map(|warning| warning.to_string()));
+    }
+    if reasons.is_empty() { Ok(()) } else { refused(reasons.join("; also, ")) }
+}
+
+fn create_index(query: &CompiledQuery, lookup: &Lookup) -> Option<String> {
+    if lookup.terms.is_empty() {
+        return None;
+    }
+    let table = query.table(lookup.table);
+    let mut name = table.name.clone();
+    let mut terms = Vec::new();
+    for term in &lookup.terms {
+        let column = &table.columns[term.column];
+        name += &format!("_{}", column.name);
+        let has_own_collation = term.collation.eq_ignore_ascii_case(&column.collation);
+        let collate = if has_own_collation { String::new() } else { format!(" COLLATE {}", term.collation) };
+        terms.push(quote(&column.name) + &collate);
+    }
+    Some(format!("CREATE INDEX {} ON {} ({})", quote(&format!("{name}_lookup")), quote(&table.name), terms.join(", ")))
+}

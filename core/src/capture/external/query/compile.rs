@@ -1,0 +1,231 @@
+//! Compiles a declared query for one schema, or refuses it because its changes cannot be followed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rusqlite::Connection;
+
+use super::lookup::Lookup;
+use super::nesting::Nesting;
+use super::sandbox::{Sandbox, View};
+use super::table::Table;
+use super::{refused, text};
+use crate::capture::declared::QueryDeclaration;
+use crate::capture::external::layout::Layout;
+use crate::capture::spec::contains;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::sql_text::{literal, quote};
+use crate::suggestion::spelling::did_you_mean;
+
+/// A query that can be run for one key.
+#[derive(Debug)]
+pub(crate) struct CompiledQuery {
+    pub(super) sandbox: Sandbox,
+    /// Selects the documents whose key equals the parameters.
+    pub(super) sql: String,
+    pub(crate) layout: Layout,
+    /// The lookups of that statement, by their numbers.
+    pub(super) lookups: BTreeMap<usize, Lookup>,
+    pub(super) key_source: KeySource,
+}
+
+/// The columns of a table in which the key of every document occurs.
+#[derive(Clone, Debug)]
+pub(super) struct KeySource {
+    pub(super) table: usize,
+    pub(super) columns: Vec<usize>,
+}
+
+struct ResultColumn {
+    label: String,
+    /// The table and the column that it repeats, unless it is computed.
+    origin: Option<(usize, usize)>,
+}
+
+impl CompiledQuery {
+    /// # Errors
+    /// [`StoreError::Refused`] with the reason and what to do.
+    pub(crate) fn new(application: &Connection, declared: &QueryDeclaration) -> Result<Self> {
+        let select = text::single_select(&declared.sql).map_err(StoreError::Refused)?;
+        let sandbox = Sandbox::new(application, select)?;
+        let columns = result_columns(&sandbox, select)?;
+        check_stability(select, &sandbox.views)?;
+        let labels = Vec::from_iter(columns.iter().map(|column| column.label.clone()));
+        let key = find_key(&labels, &declared.key)?;
+        let key_columns = Vec::from_iter(key.iter().map(|position| &columns[*position]));
+        let sql = for_one_key(select, &key_columns, |part| format!("?{}", part + 1));
+        if has_compound(&sandbox.conn, &sql).map_err(|error| sandbox.explain(&error))? {
+            return refused(
+                "it has a UNION, INTERSECT or EXCEPT outside a correlated subquery; declare each part as a query of its \
+                 own, or use OR and EXISTS",
+            );
+        }
+        let key_source = find_key_source(&sandbox, select, &key_columns)?;
+        let lookups = chosen_lookups(&sandbox, &sql).map_err(|error| sandbox.explain(&error))?;
+        let nesting = Nesting::of([select].into_iter().chain(sandbox.views.iter().map(|view| view.sql.as_str())));
+        let is_nested = |position: usize| columns[position].origin.is_none() && nesting.is_json(&labels[position]);
+        let layout = Layout::of_query(&declared.aggregate_type, &labels, &key, is_nested);
+        let compiled = Self { sandbox, sql, layout, lookups, key_source };
+        compiled.check_collations()?;
+        Ok(compiled)
+    }
+
+    pub(super) fn table(&self, index: usize) -> &Table {
+        &self.sandbox.catalog.tables[index]
+    }
+
+    /// Returns the tables that the query reads, each with the positions of the columns that it reads.
+    pub(super) fn inputs(&self) -> Vec<(&Table, Vec<usize>)> {
+        let KeySource { table, columns } = &self.key_source;
+        let mut used = BTreeMap::from([(*table, BTreeSet::from_iter(columns.iter().copied()))]);
+        for lookup in self.lookups.values() {
+            used.entry(lookup.table).or_default().extend(lookup.used.iter().copied().chain(lookup.columns()));
+        }
+        used.into_iter().map(|(table, columns)| (self.table(table), Vec::from_iter(columns))).collect()
+    }
+
+    pub(crate) fn table_names(&self) -> Vec<String> {
+        self.inputs().into_iter().map(|(table, _)| table.name.clone()).collect()
+    }
+
+    /// Returns the table that has the keys of the documents.
+    pub(crate) fn key_table(&self) -> &str {
+        &self.table(self.key_source.table).name
+    }
+
+    fn check_collations(&self) -> Result<()> {
+        for (table, used) in self.inputs() {
+            let mut columns = used.iter().chain(&table.order).map(|position| &table.columns[*position]);
+            if let Some(column) = columns.find(|column| !column.has_builtin_collation()) {
+                return refused(format!(
+                    "{}.{} has the collation {}, which only the application has; leave it out, or capture the table itself",
+                    table.name, column.name, column.collation
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn result_columns(sandbox: &Sandbox, select: &str) -> Result<Vec<ResultColumn>> {
+    let statement = sandbox.conn.prepare(select).map_err(|error| sandbox.explain(&error))?;
+    if statement.parameter_count() > 0 {
+        return refused("it has a parameter; select all documents, because outboxd adds the condition for each key");
+    }
+    let tables = &sandbox.catalog.tables;
+    let mut columns = Vec::new();
+    for column in statement.columns_with_metadata() {
+        let table = tables.iter().position(|table| Some(table.name.as_str()) == column.table_name());
+        let origin = table.and_then(|table| Some((table, tables[table].position(column.origin_name()?)?)));
+        columns.push(ResultColumn { label: column.name().into(), origin });
+    }
+    Ok(columns)
+}
+
+fn check_stability(select: &str, views: &[View]) -> Result<()> {
+    if let Some(reason) = text::instability(select) {
+        return refused(reason);
+    }
+    for view in views {
+        if let Some(reason) = text::instability(&view.sql) {
+            return refused(format!("in the view {}, {reason}", view.name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the positions of the key among the result columns.
+fn find_key(labels: &[String], key: &[String]) -> Result<Vec<usize>> {
+    let repeated = |names: &[String]| (1..names.len()).find(|index| contains(&names[..*index], &names[*index]));
+    if let Some(index) = repeated(labels) {
+        return refused(format!(
+            "two of its columns are named {}; give one of them another name with AS",
+            labels[index]
+        ));
+    }
+    if let Some(index) = repeated(key) {
+        return refused(format!("the column {} is in its key twice", key[index]));
+    }
+    if key.is_empty() {
+        return Ok(vec![0]);
+    }
+    let find = |name: &String| match labels.iter().position(|label| label.eq_ignore_ascii_case(name)) {
+        Some(position) => Ok(position),
+        None => refused(format!(
+            "it has no column {name} for the key; its columns are {}{}",
+            labels.join(", "),
+            did_you_mean(name, labels)
+        )),
+    };
+    key.iter().map(find).collect()
+}
+
+/// Restricts a query to the key whose parts are the SQL expressions that `value` returns.
+fn for_one_key(select: &str, key: &[&ResultColumn], value: impl Fn(usize) -> String) -> String {
+    let equal = |(part, column): (usize, &&ResultColumn)| format!("{} = {}", quote(&column.label), value(part));
+    format!("SELECT * FROM ({select}) WHERE {}", Vec::from_iter(key.iter().enumerate().map(equal)).join(" AND "))
+}
+
+/// Checks that the key repeats the columns of one table, and that SQLite passes a condition on the key on to that table.
+fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Result<KeySource> {
+    let mut origins = Vec::new();
+    for column in key {
+        let Some(origin) = column.origin else {
+            return refused(format!(
+                "its key {} is computed; put a plain column of a table first, or name such columns in `key`",
+                column.label
+            ));
+        };
+        origins.push(origin);
+    }
+    let (table, _) = origins[0];
+    if origins.iter().any(|(other, _)| *other != table) {
+        return refused("its key has columns of several tables; select them all from one table");
+    }
+    let probe = |part: usize| format!("outboxd key {part}");
+    sandbox
+        .conn
+        .prepare(&for_one_key(select, key, |part| literal(&probe(part))))
+        .map_err(|error| sandbox.explain(&error))?;
+    let literals = std::mem::take(&mut *sandbox.catalog.literals.lock());
+    let columns = Vec::from_iter(origins.into_iter().map(|(_, column)| column));
+    if !columns.iter().enumerate().all(|(part, column)| literals.contains(&(table, *column, probe(part)))) {
+        return refused(format!(
+            "each document depends on all rows of {}, as with LIMIT, a window function, or a GROUP BY without the key; \
+             remove that clause, or move it into a correlated subquery",
+            sandbox.catalog.tables[table].name
+        ));
+    }
+    Ok(KeySource { table, columns })
+}
+
+/// Returns whether the documents come from a compound SELECT, whose keys may be in several tables.
+fn has_compound(conn: &Connection, sql: &str) -> rusqlite::Result<bool> {
+    let mut statement = conn.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
+    let mut steps = statement.raw_query();
+    let mut in_subquery = BTreeSet::<i64>::new();
+    while let Some(step) = steps.next()? {
+        let detail: String = step.get("detail")?;
+        let is_subquery = detail.contains("SCALAR SUBQUERY") || detail.contains("LIST SUBQUERY");
+        if is_subquery || in_subquery.contains(&step.get("parent")?) {
+            in_subquery.insert(step.get("id")?);
+        } else if detail.starts_with("COMPOUND") || detail.starts_with("MERGE") {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn chosen_lookups(sandbox: &Sandbox, sql: &str) -> rusqlite::Result<BTreeMap<usize, Lookup>> {
+    let mut statement = sandbox.conn.prepare(&format!("EXPLAIN {sql}"))?;
+    let mut program = statement.raw_query();
+    let mut chosen = BTreeMap::new();
+    while let Some(instruction) = program.next()? {
+        if instruction.get_ref("opcode")?.as_str()? != "VFilter" {
+            continue;
+        }
+        // `json_each` is a virtual table too, and has no number.
+        let number = instruction.get_ref("p4")?.as_str().ok().and_then(|text| text.parse::<usize>().ok());
+        chosen.extend(number.and_then(|number| Some((number, sandbox.catalog.lookups.lock().get(number)?.clone()))));
+    }
+    Ok(chosen)
+}

@@ -1,0 +1,78 @@
+//! Finds the documents that have read a row, so that an erasure of the row can include them.
+
+use std::collections::BTreeSet;
+
+use rusqlite::Connection;
+
+use super::read_set::Read;
+use super::record::Search;
+use super::store;
+use crate::capture::external::returned::tombstone::stored_hash;
+use crate::capture::external::row;
+use crate::capture::external::store::{READ, State};
+use crate::event::AggregateKey;
+use crate::outbox::versions;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::lossy;
+
+/// The documents whose events may quote some rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QuotingDocuments {
+    pub all: BTreeSet<AggregateKey>,
+    /// Those that their queries still return.
+    pub existing: BTreeSet<AggregateKey>,
+    /// The types of the queries that have had events, but whose read sets went with their declarations.
+    pub former_queries: Vec<String>,
+}
+
+impl QuotingDocuments {
+    /// The type of a row is that of its table's events, or the table's name if only queries read the table.
+    pub fn find(own: &Connection, rows: &BTreeSet<AggregateKey>) -> Result<Self> {
+        let mut found = Self::default();
+        let Some(state) = State::read(own, None)? else { return Ok(found) };
+        for (capture, record) in &state.records {
+            let Some(query) = &record.query else { continue };
+            let aggregate_type = &record.spec.aggregate_type;
+            let mut reads = BTreeSet::new();
+            for (index, search) in (0..).zip(&query.searches) {
+                reads.extend(rows.iter().filter_map(|row| read_of(index, search, row)));
+            }
+            if record.is_undeclared && !reads.is_empty() && versions::exist(own, aggregate_type)? {
+                found.former_queries.push(aggregate_type.clone());
+            }
+            for read in reads {
+                for key in store::readers(own, *capture, read, None, usize::MAX)? {
+                    found.add(own, AggregateKey::new(aggregate_type, &lossy(&key.id())))?;
+                }
+            }
+        }
+        found.all.retain(|document| !rows.contains(document));
+        found.existing.retain(|document| !rows.contains(document));
+        found.former_queries.sort();
+        Ok(found)
+    }
+
+    fn add(&mut self, own: &Connection, document: AggregateKey) -> Result<()> {
+        const HAS_HAD_EVENT: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2";
+        if !own.exists(HAS_HAD_EVENT, [&*document.kind, &*document.id]).step(READ)? {
+            return Ok(());
+        }
+        if stored_hash(own, &document)?.is_some() {
+            self.existing.insert(document.clone());
+        }
+        self.all.insert(document);
+        Ok(())
+    }
+}
+
+/// Returns the entry that a search leaves in a read set when it reads this row.
+fn read_of(index: u32, search: &Search, row: &AggregateKey) -> Option<Read> {
+    let aggregate_type = search.rows_of.as_ref()?;
+    if *row.kind != **aggregate_type && *row.kind != *search.table {
+        return None;
+    }
+    let key = if search.columns.is_empty() { Vec::new() } else { row::key_of_id(&row.id, search.columns.len(), &[])? };
+    Some(Read::new(index, key.iter().map(OwnedValue::as_value)))
+}

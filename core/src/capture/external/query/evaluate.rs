@@ -1,0 +1,275 @@
+//! Computes one document from a snapshot of the application's file, together with its read set.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, ErrorCode, params_from_iter};
+use serde::de::IgnoredAny;
+
+use super::compile::CompiledQuery;
+use super::keys::KeyScanner;
+use super::lookup::{self, Lookup};
+use super::read_set::{DocumentKey, Read};
+use super::record::QueryRecord;
+use super::sandbox::MAX_BYTES;
+use super::virtual_table::{self, Rows};
+use super::{STEP, message_of};
+use crate::capture::external::layout::Layout;
+use crate::capture::external::row::{self, Row};
+use crate::capture::secrets::rows::RowRules;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_value::OwnedValue;
+
+/// The most rows that one document may read. A lookup counts as a row too.
+const MAX_ROWS: usize = 100_000;
+
+/// One document may take this many million instructions of SQLite's virtual machine, which ends an endless recursion.
+const MAX_MILLION_STEPS: u32 = 20;
+
+/// Runs one query.
+#[derive(Debug)]
+pub(crate) struct Evaluator {
+    sandbox: Mutex<Connection>,
+    sql: String,
+    pub(super) layout: Arc<Layout>,
+    /// By the number of the lookup.
+    fetchers: BTreeMap<usize, Fetcher>,
+    pub(super) keys: KeyScanner,
+}
+
+/// What a key has yielded.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Document(Row),
+    /// The query has no row with this key.
+    Absent,
+    /// With the reason, which quotes no value.
+    Failed(String),
+}
+
+/// What one evaluation has read.
+#[derive(Debug, Default)]
+pub(super) struct Trace {
+    pub(super) reads: Vec<Read>,
+    pub(super) rows: usize,
+    pub(super) bytes: usize,
+    /// An error of the application's file, which is no fault of the document.
+    error: Option<rusqlite::Error>,
+}
+
+impl Evaluator {
+    /// The tables and the views must be as they were when the record was made.
+    pub(crate) fn of(application: &Connection, record: &QueryRecord) -> Result<Self> {
+        let query = CompiledQuery::new(application, &record.declared)?;
+        let mut fetchers = BTreeMap::new();
+        for (number, lookup) in &query.lookups {
+            let outdated = || StoreError::Refused("its plan is outdated; change its text, and reload".into());
+            fetchers.insert(*number, Fetcher::new(&query, record, lookup).ok_or_else(outdated)?);
+        }
+        let keys = KeyScanner::new(&query);
+        Ok(Self {
+            sandbox: Mutex::new(query.sandbox.conn),
+            sql: query.sql,
+            layout: Arc::new(query.layout),
+            fetchers,
+            keys,
+        })
+    }
+
+    pub(super) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Outcome, Trace)> {
+        // The key may be that of an earlier version of the query.
+        if key.0.len() != self.layout.key_len() {
+            return Ok((Outcome::Absent, Trace::default()));
+        }
+        let trace = RefCell::new(Trace::default());
+        let source = |number: usize, values: &[ValueRef<'_>]| {
+            let fetcher = self.fetchers.get(&number).ok_or_else(|| fault("SQLite has changed its plan".into()))?;
+            fetcher.fetch(application, values, &mut trace.borrow_mut())
+        };
+        let result = virtual_table::with_source(&source, || self.run(key));
+        let mut trace = trace.into_inner();
+        if let Some(error) = trace.error.take() {
+            return Err(error).step(STEP);
+        }
+        let outcome = match result {
+            Ok(outcome) => outcome,
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
+                trace.rows += MAX_ROWS;
+                Outcome::Failed("it takes too long to compute; check that its recursion ends".into())
+            }
+            Err(error) if is_caused_by_values(&error) => Outcome::Failed(describe(&error)),
+            Err(error) => return Err(error).step(STEP),
+        };
+        Ok((outcome, trace))
+    }
+
+    fn run(&self, key: &DocumentKey) -> rusqlite::Result<Outcome> {
+        let sandbox = self.sandbox.lock();
+        let mut millions = 0;
+        let is_exhausted = move || {
+            millions += 1;
+            millions > MAX_MILLION_STEPS
+        };
+        sandbox.progress_handler(1_000_000, Some(is_exhausted))?;
+        let mut statement = sandbox.prepare_cached(&self.sql)?;
+        let mut rows = statement.query(params_from_iter(&key.0))?;
+        let id = key.id();
+        let mut outcome = Outcome::Absent;
+        while let Some(found) = rows.next()? {
+            let mut values = vec![OwnedValue::Null; self.layout.width()];
+            for (position, index) in self.layout.order().iter().enumerate() {
+                values[*index] = found.get(position)?;
+            }
+            // A collation can also find the documents of other ids.
+            let Some(document) = Row::new(&self.layout, values).filter(|document| document.id == id) else { continue };
+            if !matches!(outcome, Outcome::Absent) {
+                return Ok(Outcome::Failed(
+                    "the query has several rows with this key; aggregate the joined rows in a subquery, or choose another \
+                     key"
+                    .into(),
+                ));
+            }
+            outcome = self.check_json(document);
+        }
+        Ok(outcome)
+    }
+
+    /// A nested value becomes part of the event as it is.
+    fn check_json(&self, document: Row) -> Outcome {
+        for (index, value) in document.values.iter().enumerate() {
+            if let ValueRef::Text(json) = value.as_value()
+                && self.layout.is_nested(index)
+                && serde_json::from_slice::<IgnoredAny>(json).is_err()
+            {
+                return Outcome::Failed(format!("{} is malformed JSON; correct the row", self.layout.label(index)));
+            }
+        }
+        Outcome::Document(document)
+    }
+}
+
+fn fault(reason: String) -> rusqlite::Error {
+    rusqlite::Error::ModuleError(reason)
+}
+
+/// Returns whether an error would recur with the same rows, and leaves the other documents unaffected.
+fn is_caused_by_values(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown | ErrorCode::TooBig | ErrorCode::TypeMismatch))
+}
+
+fn describe(error: &rusqlite::Error) -> String {
+    let message = message_of(error);
+    // SQLite quotes the path, which may come from a row.
+    if message.starts_with("bad JSON path") { "bad JSON path".into() } else { message }
+}
+
+/// Performs one lookup in the application's file.
+#[derive(Debug)]
+struct Fetcher {
+    table: String,
+    sql: String,
+    /// Replaces `sql` if one of `text_terms` has a number as its value.
+    sql_matching_text: String,
+    text_terms: Vec<usize>,
+    /// The positions in the table of the selected columns.
+    columns: Arc<[usize]>,
+    search: u32,
+    /// The search by key, and the key's places among the selected columns, unless `search` already covers the rows.
+    by_key: Option<(u32, Vec<usize>)>,
+    secrets: Option<RowRules>,
+    /// The name and the place of each column that the query reads.
+    used: Vec<(String, usize)>,
+}
+
+impl Fetcher {
+    /// Returns `None` if the record does not have this lookup.
+    fn new(query: &CompiledQuery, record: &QueryRecord, lookup: &Lookup) -> Option<Self> {
+        let table = query.table(lookup.table);
+        let input = record.input(&table.name)?;
+        let searched = table.names(&lookup.columns());
+        let mut searches = input.searches.iter().copied().chain([input.by_key]);
+        let search = searches.find(|search| record.columns_of(*search) == searched)?;
+        let key = input.key.iter().map(|name| table.position(name)).collect::<Option<Vec<_>>>()?;
+        let mut columns = [&lookup.used[..], &key, &table.order].concat();
+        columns.sort_unstable();
+        columns.dedup();
+        let place = |position: &usize| columns.partition_point(|column| column < position);
+        let covers_rows = search == input.by_key || searched.is_empty();
+        let included = input.columns.iter().filter(|column| record.declared.includes(&table.name, column));
+        Some(Self {
+            table: table.name.clone(),
+            sql: lookup.sql(table, &columns, false),
+            sql_matching_text: lookup.sql(table, &columns, true),
+            text_terms: (0..lookup.terms.len())
+                .filter(|term| lookup::keeps_text(table, &lookup.terms[*term]))
+                .collect(),
+            search,
+            by_key: (!covers_rows).then(|| (input.by_key, key.iter().map(place).collect())),
+            secrets: RowRules::of(&table.name, &input.spec).map(|rules| rules.except(included.cloned())),
+            used: table.names(&lookup.used).into_iter().zip(lookup.used.iter().map(place)).collect(),
+            columns: columns.into(),
+        })
+    }
+
+    fn fetch(&self, application: &Connection, values: &[ValueRef<'_>], trace: &mut Trace) -> rusqlite::Result<Rows> {
+        trace.reads.push(Read::new(self.search, values.iter().copied()));
+        match self.read_rows(application, values, trace) {
+            Err(error) if !is_caused_by_values(&error) => {
+                trace.error = Some(error);
+                Err(fault("the file cannot be read".into()))
+            }
+            rows => rows,
+        }
+    }
+
+    fn read_rows(
+        &self,
+        application: &Connection,
+        values: &[ValueRef<'_>],
+        trace: &mut Trace,
+    ) -> rusqlite::Result<Rows> {
+        self.count(0, trace)?;
+        let is_number = |term: &usize| matches!(values[*term], ValueRef::Integer(_) | ValueRef::Real(_));
+        let sql = if self.text_terms.iter().any(is_number) { &self.sql_matching_text } else { &self.sql };
+        let mut statement = application.prepare_cached(sql)?;
+        let mut found = statement.query(params_from_iter(values.iter().copied().map(ToSqlOutput::Borrowed)))?;
+        let mut rows = Rows { columns: self.columns.clone(), values: Vec::new() };
+        while let Some(row) = found.next()? {
+            let start = rows.values.len();
+            rows.values.extend((0..self.columns.len()).map(|place| OwnedValue::from(row.get_ref_unwrap(place))));
+            let row = &rows.values[start..];
+            if let Some((search, places)) = &self.by_key {
+                trace.reads.push(Read::new(*search, places.iter().map(|place| row[*place].as_value())));
+            }
+            self.count(row.iter().map(|value| row::size(value.as_value())).sum(), trace)?;
+            self.check_secrets(row)?;
+        }
+        Ok(rows)
+    }
+
+    fn count(&self, bytes: usize, trace: &mut Trace) -> rusqlite::Result<()> {
+        trace.rows += 1;
+        trace.bytes += bytes;
+        if trace.rows <= MAX_ROWS && trace.bytes <= MAX_BYTES {
+            return Ok(());
+        }
+        Err(fault(format!(
+            "it reads more than {MAX_ROWS} rows or {} MiB, the last of them in {}; join fewer rows into one document",
+            MAX_BYTES >> 20,
+            self.table
+        )))
+    }
+
+    fn check_secrets(&self, row: &[OwnedValue]) -> rusqlite::Result<()> {
+        let Some(rules) = &self.secrets else { return Ok(()) };
+        let secrets = rules.judge(self.used.iter().map(|(name, place)| (name.as_str(), row[*place].as_value())));
+        let Some(secret) = secrets.first() else { return Ok(()) };
+        let column = format!("{}.{}", self.table, secret.label);
+        Err(fault(format!(
+            "a value of {column} looks like a secret; change the row, or add {column:?} to include in the [[capture.query]]"
+        )))
+    }
+}

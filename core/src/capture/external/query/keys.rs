@@ -1,0 +1,101 @@
+//! Reads the keys that documents can have, from the table that has them.
+
+use std::collections::HashSet;
+use std::ops::ControlFlow;
+
+use rusqlite::{Connection, params_from_iter};
+
+use super::STEP;
+use super::compile::CompiledQuery;
+use super::lookup::{Lookup, Term};
+use super::read_set::{DocumentKey, fingerprint};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
+
+/// Each statement selects the parts of a key. The last two take a key as their parameters.
+#[derive(Debug)]
+pub(super) struct KeyScanner {
+    parts: usize,
+    from_start: String,
+    after: String,
+    find: String,
+}
+
+impl KeyScanner {
+    /// Returns the lookup of a key, which needs an index like the query's own lookups.
+    pub(super) fn lookup(query: &CompiledQuery) -> Lookup {
+        let source = &query.key_source;
+        let table = query.table(source.table);
+        let term =
+            |&column: &usize| Term { column, collation: table.columns[column].collation.clone(), matches_null: false };
+        Lookup { table: source.table, terms: source.columns.iter().map(term).collect(), used: Vec::new() }
+    }
+
+    pub(super) fn new(query: &CompiledQuery) -> Self {
+        let table = query.table(query.key_source.table);
+        let key = &query.key_source.columns;
+        // In any other order than that of an index, SQLite would sort the table for each chunk.
+        let prefixes = table
+            .indexes
+            .iter()
+            .map(|index| Vec::from_iter(index.columns.iter().take_while(|column| key.contains(column))));
+        let indexed = prefixes.max_by_key(Vec::len).unwrap_or_default();
+        let mut parts = Vec::from_iter(0..key.len());
+        parts.sort_by_key(|part| indexed.iter().position(|column| **column == key[*part]).unwrap_or(usize::MAX));
+        let order = Vec::from_iter(parts.iter().map(|part| table.reference(key[*part]))).join(", ");
+        let cursor = Vec::from_iter(parts.iter().map(|part| format!("?{}", part + 1))).join(", ");
+        let select = format!("SELECT {} FROM {} AS x", table.references(key), quote(&table.name));
+        Self {
+            parts: key.len(),
+            from_start: format!("{select} WHERE {} IS NOT NULL ORDER BY {order}", table.reference(key[parts[0]])),
+            after: format!("{select} WHERE ({order}) > ({cursor}) ORDER BY {order}"),
+            find: Self::lookup(query).sql(table, key, false),
+        }
+    }
+
+    /// Passes on each key after the cursor once, until `visit` breaks. Returns the next cursor, or `None` at the end.
+    ///
+    /// A cursor cannot separate keys that a collation finds equal, so all of those are passed on before a break.
+    pub(super) fn scan(
+        &self,
+        application: &Connection,
+        cursor: &[OwnedValue],
+        mut visit: impl FnMut(&DocumentKey) -> Result<ControlFlow<()>>,
+    ) -> Result<Option<Vec<OwnedValue>>> {
+        let sql = if cursor.is_empty() { &self.from_start } else { &self.after };
+        let mut statement = application.prepare_cached(sql).step(STEP)?;
+        let mut rows = statement.query(params_from_iter(cursor)).step(STEP)?;
+        let mut visited = HashSet::new();
+        let mut last: Option<DocumentKey> = None;
+        while let Some(row) = rows.next().step(STEP)? {
+            let Some(key) = self.read_key(row) else { continue };
+            if let Some(last) = last.take_if(|last| fingerprint(last.parts()) != fingerprint(key.parts())) {
+                return Ok(Some(last.0));
+            }
+            if visited.insert(key.identity()) && visit(&key)?.is_break() {
+                last = Some(key);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns whether the table has a key with the id of this one.
+    pub(super) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
+        if key.0.len() != self.parts {
+            return Ok(false);
+        }
+        let mut statement = application.prepare_cached(&self.find).step(STEP)?;
+        let mut rows = statement.query(params_from_iter(&key.0)).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            if self.read_key(row).is_some_and(|found| found.id() == key.id()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn read_key(&self, row: &rusqlite::Row<'_>) -> Option<DocumentKey> {
+        DocumentKey::new((0..self.parts).map(|part| row.get_ref_unwrap(part)))
+    }
+}

@@ -1,0 +1,61 @@
+//! Captured queries. Each row of a SELECT is a *document*, which gets an event whenever it differs.
+//!
+//! The query runs for one key at a time, on virtual tables that note each *lookup*, such as `lines` with `order_id = 7`.
+//! The lookups of a document, and the keys of the rows that they returned, are its *read set*. A deterministic query
+//! changes only if one of its lookups does, so a changed row needs neither foreign keys nor old values to find its
+//! documents. Everything else is shared with captured tables: the hashes, the comparisons and the events.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `text`, `nesting` | What the SQL text shows: its kind, unstable functions, and the columns that are JSON |
+//! | `table`, `lookup`, `virtual_table` | Pass SQLite's lookups on to the application's snapshot, and note them |
+//! | `sandbox`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
+//! | `admission` | Refuse a query that reads a secret, or a large table without an index |
+//! | `evaluate` | Compute one document |
+//! | `record`, `read_set`, `store` | What outboxd's file holds about a query |
+//! | `marks` | Find the documents that logged changes have made stale |
+//! | `documents`, `keys` | Compare the stale documents, or all documents, with their hashes |
+//! | `check` | Judge the declared queries without a daemon |
+//! | `erase` | Find the documents that have read a row |
+//!
+//! # Invariants
+//!
+//! - Q1: Every key that was evaluated has its read set, also if the key had no document or its evaluation failed.
+//! - Q2: The stale documents commit with the position in the log that has made them stale.
+//! - Q3: A document is evaluated only in a snapshot whose log has been read to its end.
+//! - Q4: A query is evaluated only while its tables and views are as they were when it was planned.
+//! - Q5: A read set only grows while its query is declared, because an erasure needs the old entries.
+
+pub(super) mod admission;
+pub mod check;
+pub(super) mod compile;
+pub(super) mod documents;
+pub mod erase;
+pub(super) mod evaluate;
+mod keys;
+mod lookup;
+pub(super) mod marks;
+mod nesting;
+mod read_set;
+pub(super) mod record;
+mod sandbox;
+pub(super) mod store;
+mod table;
+mod text;
+mod virtual_table;
+
+use crate::sqlite::error::{Result, StoreError};
+
+const STEP: &str = "run a captured query";
+
+fn refused<T>(reason: impl Into<String>) -> Result<T> {
+    Err(StoreError::Refused(reason.into()))
+}
+
+/// Returns SQLite's message without the statement, which rusqlite appends.
+fn message_of(error: &rusqlite::Error) -> String {
+    match error {
+        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
+        other => other.to_string(),
+    }
+}

@@ -1,0 +1,159 @@
+//! What the record of a capture holds about its query.
+
+use serde::{Deserialize, Serialize};
+
+use super::admission::TableScan;
+use super::compile::CompiledQuery;
+use crate::capture::QueryInfo;
+use crate::capture::declared::QueryDeclaration;
+use crate::capture::external::install::Schema;
+use crate::capture::external::row::digest;
+use crate::capture::plan::TriggerPlan;
+use crate::capture::spec::CaptureSpec;
+
+/// A query as it was planned.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct QueryRecord {
+    pub(crate) declared: QueryDeclaration,
+    pub(crate) inputs: Vec<Input>,
+    views: Vec<String>,
+    /// Read sets refer to these by index, so none is removed when the query changes.
+    pub(super) searches: Vec<Search>,
+    pub(crate) scans: Vec<TableScan>,
+    /// The version of outboxd and of its SQLite. Another version may choose other lookups.
+    planner: String,
+}
+
+/// A table that a query reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Input {
+    pub(crate) table: String,
+    /// Which of its columns may be published.
+    pub(crate) spec: CaptureSpec,
+    /// The layout of its rows in the log.
+    pub(super) layout: i64,
+    /// The key that the log has.
+    pub(super) key: Vec<String>,
+    /// The columns that the query reads.
+    pub(super) columns: Vec<String>,
+    /// Selects `columns` of the row whose key is the parameters.
+    pub(super) select: String,
+    /// The search by `key`, and the other searches that the query makes.
+    pub(super) by_key: u32,
+    pub(super) searches: Vec<u32>,
+    /// The columns that have the keys of the documents, if this table has those.
+    pub(super) document_key: Vec<String>,
+}
+
+/// The columns by which a table is searched.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Search {
+    pub(super) table: String,
+    /// Empty if the whole table is read.
+    pub(super) columns: Vec<String>,
+    /// The table's aggregate type, if the columns are its key or are empty. Such a search shows which rows were read.
+    pub(super) rows_of: Option<String>,
+}
+
+/// How the changes of a table are logged, and which of its columns may be published.
+#[derive(Clone, Debug)]
+pub(crate) struct LoggedTable {
+    pub(crate) plan: TriggerPlan,
+    pub(crate) layout: i64,
+    pub(crate) spec: CaptureSpec,
+}
+
+fn planner() -> String {
+    format!("{} {}", env!("CARGO_PKG_VERSION"), rusqlite::version())
+}
+
+impl QueryRecord {
+    /// `logged` has the [tables](CompiledQuery::table_names) of the query in their order.
+    pub(crate) fn new(
+        declared: &QueryDeclaration,
+        query: &CompiledQuery,
+        logged: Vec<LoggedTable>,
+        scans: Vec<TableScan>,
+        previous: Option<&Self>,
+    ) -> Self {
+        let mut record = Self {
+            declared: declared.clone(),
+            inputs: Vec::new(),
+            views: query.sandbox.views.iter().map(|view| view.name.clone()).collect(),
+            searches: previous.map(|previous| previous.searches.clone()).unwrap_or_default(),
+            scans,
+            planner: planner(),
+        };
+        for ((table, mut used), LoggedTable { plan, layout, spec }) in query.inputs().into_iter().zip(logged) {
+            let key = Vec::from_iter(plan.key.iter().map(|column| column.name.clone()));
+            let mut add = |columns: Vec<String>| {
+                let rows_of = (columns == key || columns.is_empty()).then(|| spec.aggregate_type.clone());
+                record.add_search(Search { table: table.name.clone(), columns, rows_of })
+            };
+            let by_key = add(key.clone());
+            let lookups = query.lookups.values().filter(|lookup| query.table(lookup.table).name == table.name);
+            let mut searches = Vec::from_iter(lookups.map(|lookup| add(table.names(&lookup.columns()))));
+            searches.sort_unstable();
+            searches.dedup();
+            searches.retain(|search| *search != by_key);
+            // The order of the rows can show in a document.
+            used.extend(&table.order);
+            let parameters = Vec::from_iter((1..=key.len()).map(|number| format!("?{number}")));
+            let has_keys = query.key_table() == table.name;
+            record.inputs.push(Input {
+                table: table.name.clone(),
+                columns: table.names(&used),
+                select: format!("SELECT {} {}", table.references(&used), plan.row(&parameters)),
+                document_key: if has_keys { table.names(&query.key_source.columns) } else { Vec::new() },
+                spec,
+                layout,
+                key,
+                by_key,
+                searches,
+            });
+        }
+        record
+    }
+
+    fn add_search(&mut self, search: Search) -> u32 {
+        if let Some(index) = self.searches.iter().position(|known| *known == search) {
+            return index as u32;
+        }
+        self.searches.push(search);
+        self.searches.len() as u32 - 1
+    }
+
+    pub(super) fn columns_of(&self, search: u32) -> &[String] {
+        &self.searches[search as usize].columns
+    }
+
+    pub(crate) fn input(&self, table: &str) -> Option<&Input> {
+        self.inputs.iter().find(|input| input.table.eq_ignore_ascii_case(table))
+    }
+
+    pub(crate) fn tables(&self) -> impl Iterator<Item = &String> {
+        self.inputs.iter().map(|input| &input.table)
+    }
+
+    /// Returns a hash of everything that concerns its tables and views, or `None` if one of them is gone.
+    pub(crate) fn definition(&self, schema: &Schema) -> Option<i64> {
+        let mut hash = 0;
+        for name in self.tables().chain(&self.views) {
+            hash = digest(hash, &schema.definition(name)?.to_le_bytes());
+        }
+        Some(hash.cast_signed())
+    }
+
+    pub(crate) fn info(&self) -> QueryInfo {
+        QueryInfo { sql: self.declared.sql.clone(), tables: self.tables().cloned().collect() }
+    }
+
+    pub(crate) fn is_planned_by_this_version(&self) -> bool {
+        self.planner == planner()
+    }
+
+    /// Returns whether the documents and the read sets of `other` are valid for this record.
+    pub(crate) fn continues(&self, other: &Self) -> bool {
+        self.declared == other.declared && self.inputs == other.inputs
+    }
+}

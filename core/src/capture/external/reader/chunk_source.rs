@@ -1,0 +1,45 @@
+//! Reads the chunks of a comparison, whether a table or a query is compared.
+
+use rusqlite::Connection;
+
+use super::context::Context;
+use crate::capture::external::changes::Changes;
+use crate::capture::external::compare::{Chunk, ChunkSize, Scanner};
+use crate::capture::external::comparison::Comparison;
+use crate::capture::external::query::documents::DocumentReader;
+use crate::capture::external::query::evaluate::Evaluator;
+use crate::capture::external::store::Record;
+use crate::sqlite::error::Result;
+
+#[derive(Debug)]
+pub(super) enum ChunkSource {
+    Table(Scanner),
+    Query(Evaluator),
+}
+
+impl ChunkSource {
+    /// The record must be current in this snapshot.
+    pub(super) fn of(snapshot: &Connection, record: &Record) -> Result<Self> {
+        match &record.query {
+            Some(query) => Evaluator::of(snapshot, query).map(Self::Query),
+            None => Scanner::of(snapshot, record).map(Self::Table),
+        }
+    }
+
+    /// See [`Scanner::read`].
+    pub(super) fn read(
+        &self,
+        snapshot: &Connection,
+        Context { own, state, .. }: Context<'_>,
+        (capture, comparison): (i64, &Comparison),
+        changes: &Changes,
+        size: ChunkSize,
+    ) -> Result<Chunk> {
+        match self {
+            Self::Table(scanner) => scanner.read(snapshot, own, state, (capture, comparison), changes, size),
+            Self::Query(evaluator) => {
+                DocumentReader::new(evaluator, snapshot, own, state, capture, size.rows)?.compare(comparison)
+            }
+        }
+    }
+}
