@@ -6,6 +6,7 @@ mod add_all;
 mod args;
 mod backfill;
 mod from_log;
+pub(super) mod queries;
 mod report;
 pub(super) mod stall;
 pub(super) mod verification;

@@ -1,12 +1,13 @@
-//! `outboxd config check` and `config show`. Neither opens the database or contacts the daemon.
+//! `outboxd config check` and `config show`. Neither contacts the daemon, and only a declared query needs a database.
 
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::cli::report::{Output, Report};
-use crate::cli::{CliError, Exit, context};
-use crate::config::{self, EffectiveValue, LoadOptions, LoadedConfig, Problem};
+use crate::cli::{CliError, Exit, capture, context};
+use crate::config::{self, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
 use crate::telemetry::humanize::count;
+use outboxd_core::sqlite::error::chain;
 
 /// The result of `config check`. The exit code is 78 if there are errors.
 #[derive(Serialize)]
@@ -38,14 +39,31 @@ fn note_warnings(warnings: &[Remark], out: &mut Output) {
 /// Runs `config check`, which loads the configuration as the daemon would.
 pub(super) fn check(options: &LoadOptions) -> ConfigCheck {
     match config::load(options) {
-        Ok(loaded) => ConfigCheck {
-            valid: true,
-            path: Some(loaded.display_path().to_string()),
-            errors: Vec::new(),
-            warnings: remarks(&loaded.warnings),
-        },
+        Ok(loaded) => check_queries(&loaded),
         Err(problems) => ConfigCheck { valid: false, path: None, errors: remarks(&problems.0), warnings: Vec::new() },
     }
+}
+
+/// Completes the check of a configuration that has loaded.
+fn check_queries(loaded: &LoadedConfig) -> ConfigCheck {
+    let remark = |key: &str, message: String| {
+        let location = loaded.origins.get(key).cloned().unwrap_or(Location::Unknown);
+        Remark { location: location.to_string(), message }
+    };
+    let mut errors = Vec::new();
+    let mut warnings = remarks(&loaded.warnings);
+    match capture::queries::refusals(&loaded.config) {
+        Ok(refusals) => {
+            for refusal in refusals {
+                errors.push(remark(&format!("capture.query[{}].sql", refusal.aggregate_type), refusal.to_string()));
+            }
+        }
+        Err(error) => {
+            warnings.push(remark("capture.database", format!("the queries were not checked: {}", chain(&error))))
+        }
+    }
+    let valid = errors.is_empty();
+    ConfigCheck { valid, path: valid.then(|| loaded.display_path()), errors, warnings }
 }
 
 impl Report for ConfigCheck {

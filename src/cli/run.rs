@@ -34,6 +34,9 @@ pub(crate) struct RunArgs {
     /// Capture this table, or those that match a pattern with *; can be repeated
     #[arg(long, value_name = "TABLE", value_parser = NonEmptyStringValueParser::new())]
     capture: Vec<String>,
+    /// Capture the rows of a SELECT on the file of --capture-from as documents of this type; can be repeated
+    #[arg(long, value_name = "TYPE=SQL")]
+    capture_query: Vec<String>,
     /// Apply the captured changes in the stream to this database's tables of the same names
     #[arg(long)]
     copy: bool,
@@ -44,9 +47,28 @@ pub(crate) struct RunArgs {
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let RunArgs { grace, webhook, webhook_secret_file, capture_from, read_only, capture, copy, source_column } = args;
-    let load =
-        LoadOptions { webhook, webhook_secret_file, capture_from, read_only, capture, copy, source_column, ..load };
+    let RunArgs {
+        grace,
+        webhook,
+        webhook_secret_file,
+        capture_from,
+        read_only,
+        capture,
+        capture_query,
+        copy,
+        source_column,
+    } = args;
+    let load = LoadOptions {
+        webhook,
+        webhook_secret_file,
+        capture_from,
+        read_only,
+        capture,
+        capture_query,
+        copy,
+        source_column,
+        ..load
+    };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
     // The log is read in other directories.
     let absolute = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());

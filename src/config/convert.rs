@@ -5,11 +5,13 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::config::keys::{self, Capture, CaptureTable, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook};
+use crate::config::keys::{
+    self, Capture, CaptureQuery, CaptureTable, Config, Handler, Http, Inbox, MaxRate, Relay, Webhook,
+};
 use crate::config::value::{Apply, OnFailed};
 use crate::config::{endpoint_url, validate};
 use outboxd_core::backoff::Backoff;
-use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_core::jetstream::subject::SubjectTemplate;
@@ -47,11 +49,18 @@ impl Capture {
                 refresh: false,
             }
         };
+        let query = |query: &CaptureQuery| QueryDeclaration {
+            aggregate_type: query.r#type.clone(),
+            sql: query.sql.clone(),
+            key: query.key.clone(),
+            include: query.include.clone(),
+        };
         Declarations {
             tables: self.tables.clone(),
             skip_tables: self.skip_tables.clone(),
             backfill: self.backfill,
             options: self.table.iter().map(options).collect(),
+            queries: self.query.iter().map(query).collect(),
         }
     }
 

@@ -19,6 +19,7 @@ use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
 use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
+use outboxd_core::capture::external::query;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
@@ -695,8 +696,8 @@ keys! {
         skip_tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "Tables that are not captured although `tables` matches them.";
         backfill: bool, Bool, "false", Hot,
-            "Write a snapshot for each existing row of a newly declared table. The rows of a table that appears later \
-             always get events.";
+            "Write a snapshot for each existing row of a newly declared table or query. The rows of a table that appears \
+             later always get events.";
         restore: bool, Bool, "true", Restart,
             "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
              only reported. A capture from another file is always updated.";
@@ -705,6 +706,7 @@ keys! {
              find changes that fired no trigger. If false, they are compared only after a migration, a restore or \
              `outboxd maintenance`.";
         + table: Vec<CaptureTable>;
+        + query: Vec<CaptureQuery>;
     }
 
     [[capture.table]] CaptureTable {
@@ -735,6 +737,25 @@ keys! {
              file always allows that.";
         inbound: bool, Bool, "false", Hot,
             "Also capture the changes that the inbox makes to database.path.";
+    }
+
+    [[capture.query]] CaptureQuery {
+        r#type(Required): String,
+            Text { description: "a name of at most 200 bytes", normalize: normalize::trim, check: validate::aggregate_type },
+            "\"order\"", Hot,
+            "The aggregate type of the query's documents, which no captured table may have. For several queries, repeat \
+             the table as [[capture.query]].";
+        sql(Required): String,
+            Text { description: "one SELECT statement", normalize: normalize::trim, check: query::check::check_text },
+            "\"SELECT o.id, c.name FROM orders o JOIN customers c ON c.id = o.customer_id\"", Hot,
+            "A query of capture.database. Each of its rows is a document, which gets an event whenever it differs.";
+        key: Vec<String>, COLUMNS, "[]", Hot,
+            "The result columns that identify a document. They must be plain columns of one table. If empty, the first \
+             column.";
+        include: Vec<String>,
+            TextList { min_len: 0, description: "columns such as \"users.api_key\"", normalize: normalize::trim, check: validate::qualified_column },
+            "[]", Hot,
+            "Columns that the query may read although they are excluded or look like secrets.";
     }
 
     [retention] Retention {

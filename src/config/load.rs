@@ -46,6 +46,8 @@ pub struct LoadOptions {
     pub read_only: bool,
     /// `--capture`: the value of `capture.tables`, unless it is empty.
     pub capture: Vec<String>,
+    /// `--capture-query`: each as `TYPE=SELECT ...`. It replaces the `sql` of a `[[capture.query]]` with that type.
+    pub capture_query: Vec<String>,
     /// The port of the nats-server of `outboxd dev`, which replaces the configured server and its credentials.
     pub private_broker: Option<u16>,
     /// All environment variables. Bytes that are not UTF-8 are replaced by U+FFFD.

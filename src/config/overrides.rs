@@ -8,7 +8,7 @@ use crate::config::keys::{self, Capture, Config, ENV_PREFIX, Handler, KEYS, Key,
 use crate::config::load::LoadOptions;
 use crate::config::parser::{ConfigParser, DATABASE_PATH, ValueSource};
 use crate::config::problem::{Problem, did_you_mean};
-use crate::config::tables::{WEBHOOK, shorthand};
+use crate::config::tables::{CAPTURE_QUERY, CAPTURE_TABLE, WEBHOOK, shorthand};
 use crate::config::value::Apply;
 use crate::config::{normalize, tenants};
 
@@ -110,6 +110,24 @@ impl ConfigParser {
         if !options.capture.is_empty() {
             self.read_key(&ValueSource::Argument("--capture"), key("capture.tables"), 0, &list(&options.capture));
         }
+        for query in &options.capture_query {
+            self.read_query_flag(query);
+        }
+    }
+
+    fn read_query_flag(&mut self, text: &str) {
+        let flag = ValueSource::Argument("--capture-query");
+        let parts = text.split_once('=').filter(|(name, _)| !name.trim().contains(char::is_whitespace));
+        let Some((aggregate_type, sql)) = parts else {
+            return self.add_problem(&flag, 0..0, "put the type before the query, as in 'order=SELECT ...'".into());
+        };
+        let queries = &self.config.capture.query;
+        let declared = queries.iter().position(|query| query.r#type == aggregate_type.trim());
+        let index = declared.unwrap_or(queries.len());
+        if declared.is_some() || self.open_table(&flag, 0..0, &CAPTURE_QUERY, index) {
+            self.read_key(&flag, key("capture.query.type"), index, &string(aggregate_type));
+            self.read_key(&flag, key("capture.query.sql"), index, &string(sql));
+        }
     }
 
     /// Adds the handler of `--copy` to those of the first inbox, in place of any other for `*`.
@@ -172,8 +190,9 @@ impl ConfigParser {
             if options.private_broker.is_some() && describes_server(key.path) {
                 continue;
             }
-            if key.path.starts_with("capture.table.") {
-                self.warn(&source, 0..0, "ignored, because [[capture.table]] can only be set in the file".into());
+            let (table, _) = key.split();
+            if [CAPTURE_TABLE.name, CAPTURE_QUERY.name].contains(&table) {
+                self.warn(&source, 0..0, format!("ignored, because [[{table}]] can only be set in the file"));
                 continue;
             }
             let Some(index) = (if is_webhook_key(key) { webhook } else { Some(0) }) else { continue };

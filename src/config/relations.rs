@@ -40,6 +40,9 @@ pub(super) fn validate(parser: &mut ConfigParser, brings_handlers: bool) {
             report(parser, index, vec![(&["capture.table.name"][..], message)], Vec::new());
         }
     }
+    for index in 0..config.capture.query.len() {
+        report(parser, index, query_errors(config, index), Vec::new());
+    }
     let mut taken = Vec::new();
     for (index, inbox) in config.inboxes().enumerate() {
         if parser.problems.len() > MAX_PROBLEMS {
@@ -166,6 +169,21 @@ fn capture_error(config: &Config) -> Option<&'static str> {
         "capture.database and database.path are the same file; set database.path to a file for outboxd alone, or remove \
          capture.database to keep the outbox in the application's",
     )
+}
+
+fn query_errors(Config { capture, .. }: &Config, index: usize) -> Vec<Violation> {
+    let aggregate_type = &capture.query[index].r#type;
+    let mut violations: Vec<Violation> = Vec::new();
+    if capture.query[..index].iter().any(|other| other.r#type == *aggregate_type) {
+        let message = format!("two [[capture.query]] have the type \"{aggregate_type}\"; give each its own");
+        violations.push((&["capture.query.type"], message));
+    }
+    if index == 0 && capture.database.is_none() {
+        let message = "a query is captured only from another file than the outbox, and not from tenants; set \
+                       capture.database or pass --capture-from";
+        violations.push((&["capture.query.type", "capture.database"], message.into()));
+    }
+    violations
 }
 
 fn read_only_errors(Config { capture, .. }: &Config, violations: &mut Vec<Violation>) {

@@ -3,7 +3,7 @@
 //! A key of a repeated table, or of a table nested in one, has a value per table. It is addressed by its [`Key`] and
 //! the index of the table. Every other key has the index 0.
 
-use crate::config::keys::{CaptureTable, Config, Inbox, KEYS, Key, Webhook};
+use crate::config::keys::{CaptureQuery, CaptureTable, Config, Inbox, KEYS, Key, Webhook};
 use crate::config::value::Value;
 
 /// The maximum number of `[[webhook]]` tables.
@@ -47,7 +47,15 @@ pub(crate) const CAPTURE_TABLE: RepeatedTable = RepeatedTable {
     label: Some(|config, index| &config.capture.table[index].name),
 };
 
-pub(crate) const REPEATED_TABLES: [&RepeatedTable; 3] = [&INBOX, &WEBHOOK, &CAPTURE_TABLE];
+pub(crate) const CAPTURE_QUERY: RepeatedTable = RepeatedTable {
+    name: "capture.query",
+    max: 64,
+    len: |config| config.capture.query.len(),
+    push: |config| config.capture.query.push(CaptureQuery::default()),
+    label: Some(|config, index| &config.capture.query[index].r#type),
+};
+
+pub(crate) const REPEATED_TABLES: [&RepeatedTable; 4] = [&INBOX, &WEBHOOK, &CAPTURE_TABLE, &CAPTURE_QUERY];
 
 pub(super) fn inbox(config: &mut Config, index: usize) -> &mut Inbox {
     match index {

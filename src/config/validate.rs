@@ -266,6 +266,17 @@ pub(super) fn sql_name(text: &str) -> Result<(), String> {
     if text.is_empty() { Err("it is empty".into()) } else { Ok(()) }
 }
 
+pub(super) fn aggregate_type(text: &str) -> Result<(), String> {
+    if text.len() > 200 || text.contains(char::is_control) {
+        return Err("it is too long, or has a control character".into());
+    }
+    sql_name(text)
+}
+
+pub(super) fn qualified_column(text: &str) -> Result<(), String> {
+    if text.contains('.') { Ok(()) } else { Err("write the table's name and a dot before the column".into()) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -153,6 +153,7 @@ mod tests {
         for key in KEYS.iter().filter(|key| key.class != ReloadClass::Restart && !is_ignored(key)) {
             let mut config = Config { webhooks: vec![Webhook::default()], ..Config::default() };
             config.capture.table.push(Default::default());
+            config.capture.query.push(Default::default());
             config.capture.database = Some("shop.db".into());
             let before = component_settings(&config);
             let field = (key.field)(&mut config, 0);

@@ -45,16 +45,23 @@ fn warnings(text: &str) -> Vec<String> {
 
 /// Returns whether the default configuration has a value for this key.
 fn is_in_defaults(key: &Key) -> bool {
-    !key.path.starts_with("webhook.") && !key.path.starts_with("capture.table.")
+    !["webhook.", "capture.table.", "capture.query."].iter().any(|table| key.path.starts_with(table))
 }
 
 /// Returns a file that sets `key` to `value`, and otherwise only what its table requires.
 fn file_with(key: &Key, value: &str) -> String {
     let url = if key.path == "webhook.url" { ("webhook.url_file", "'url'") } else { ("webhook.url", "'https://a'") };
-    let required = [("webhook.name", "'a'"), url, ("capture.table.name", "'a'")];
+    let required = [
+        ("webhook.name", "'a'"),
+        url,
+        ("capture.table.name", "'a'"),
+        ("capture.query.type", "'a'"),
+        ("capture.query.sql", "'SELECT 1'"),
+    ];
     let is_in_table = |path: &str| path.rsplit_once('.').is_some_and(|(table, _)| key.path.starts_with(table));
     let others = required.into_iter().filter(|(path, _)| is_in_table(path) && *path != key.path);
-    others.chain([(key.path, value)]).map(|(path, value)| format!("{path} = {value}\n")).collect()
+    let application = key.path.starts_with("capture.query.").then_some(("capture.database", "'app.db'"));
+    others.chain(application).chain([(key.path, value)]).map(|(path, value)| format!("{path} = {value}\n")).collect()
 }
 
 #[track_caller]
@@ -98,12 +105,12 @@ fn reference() -> String {
     for table in tables() {
         let heading = match table {
             "" => "Top level".to_owned(),
-            "webhook" | "capture.table" => format!("[[{table}]]"),
+            "webhook" | "capture.table" | "capture.query" => format!("[[{table}]]"),
             _ => format!("[{table}]"),
         };
         let keys = KEYS.iter().filter(|key| key.split().0 == table);
         let variable = |key: &Key| match key.split().0 {
-            "capture.table" => "none".into(),
+            "capture.table" | "capture.query" => "none".into(),
             _ => format!("`{}`", key.env_var()),
         };
         text += &reference_table(&heading, keys, variable);
@@ -180,7 +187,7 @@ fn every_field_of_the_configuration_is_a_key() {
     fields.retain(|field| !KEYS.iter().any(|key| key.path == field));
     assert_eq!(
         fields,
-        ["tenant", "pattern_path", "webhooks", "more_inboxes", "capture.table"],
+        ["tenant", "pattern_path", "webhooks", "more_inboxes", "capture.table", "capture.query"],
         "only the fields of `for_tenant` and the lists of repeated tables may lack a key"
     );
 }

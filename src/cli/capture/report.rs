@@ -169,7 +169,11 @@ impl Report for CaptureList {
             let remarks = columns.chain([detail.clone()]).chain(verified);
             let remarks = remarks.filter(|remark| !remark.is_empty());
             let remarks = Vec::from_iter(remarks).join("; ");
-            cells![table, aggregate_type, key, image, options(capture), state, remarks]
+            let (table, options) = match &capture.query {
+                Some(query) => ("(query)", format!("reads {}", query.tables.join(", "))),
+                None => (table.as_str(), options(capture)),
+            };
+            cells![table, aggregate_type, key, image, options, state, remarks]
         });
         out.table(&Listing::of(["table", "type", "key", "image", "options", "state", "detail"], rows));
         // A cell would be cut at the width of the terminal.

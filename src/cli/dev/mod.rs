@@ -46,6 +46,9 @@ pub(super) struct DevArgs {
     /// Capture this table, unless it is already captured; can be repeated
     #[arg(long, value_name = "TABLE")]
     capture: Vec<String>,
+    /// Capture the rows of a SELECT on the file of --capture-from as documents of this type; can be repeated
+    #[arg(long, value_name = "TYPE=SQL")]
+    capture_query: Vec<String>,
     /// Capture the tables of this file from outside; the outbox is then in --database, by default outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<std::path::PathBuf>,
@@ -64,6 +67,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
         webhook: args.webhook,
         capture_from: args.capture_from,
         read_only: args.read_only,
+        capture_query: args.capture_query,
         private_broker: Some(0),
         ..load
     };
@@ -89,6 +93,7 @@ pub(super) fn run(load: LoadOptions, args: DevArgs) -> Result<Exit, CliError> {
     let has_stream = context.broker_setting().is_on();
     let directory = DevDirectory::of(database);
     daemon::check_capture_flags(&load, context.config()).map_err(CliError::config)?;
+    setup::check_queries(context.config())?;
     let survey = setup::check(&context, &directory, &tables)?;
     if has_stream {
         PrivateServer::find()?;

@@ -7,6 +7,7 @@ use crate::cli::db::advice::{self, ApplicationAdvice};
 use crate::cli::dev::undo::{relative, shell_path};
 use crate::cli::report::{self, Output};
 use crate::cli::{CliError, Exit, capture, render};
+use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use outboxd_core::capture::CaptureOptions;
@@ -64,6 +65,12 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
         ))),
         StreamUse::None | StreamUse::Private | StreamUse::Other(_) => Ok(survey),
     }
+}
+
+/// Refuses a query that would show nothing. A file that cannot be read yet is left to the daemon.
+pub(super) fn check_queries(config: &Config) -> Result<(), CliError> {
+    let refusals = capture::queries::refusals(config).unwrap_or_default();
+    refusals.first().map_or(Ok(()), |refusal| Err(CliError::config(refusal.to_string())))
 }
 
 pub(super) fn already_running(database: &Path) -> CliError {

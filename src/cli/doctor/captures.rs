@@ -26,7 +26,7 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     let captures = Captures::read(conn)?;
     let mut found = Vec::new();
     let stats = CaptureStats::read(conn)?;
-    let verification = stats.external.as_ref().and_then(|external| describe_verification(&external.verified));
+    let verification = stats.external.as_deref().and_then(describe_verification);
     found.extend(verification.map(|detail| Finding::ok("verification", detail)));
     for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
         found.push(describe_skipped(&captures, skipped));

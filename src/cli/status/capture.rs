@@ -26,7 +26,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
     let CaptureStatus { missed, skipped, external, log, .. } = &status.capture;
     let mut lines = Vec::new();
     if let Some(external) = external {
-        let tables = format!("{} of {}", count(external.tables, "table"), external.database);
+        let tables = format!("{} of {}", external.describe_count(), external.database);
         let log = log.as_ref().filter(|log| log.problem.is_empty());
         let delay = log.filter(|log| !log.is_locked_out).and_then(CaptureLog::delay_seconds);
         let state = match (delay, log) {
@@ -36,6 +36,9 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
             (None, None) => String::new(),
         };
         lines.push(("capture", join(&[&tables, &state])));
+        if !external.queries.is_empty() {
+            lines.push(("queries", external.queries.join(", ")));
+        }
         if delay.is_some_and(|seconds| seconds >= LONG_DELAY_SECONDS) {
             lines.push(("note", format!("for a shorter delay, {}", CaptureLog::DELAY_REMEDY)));
         }
@@ -43,7 +46,7 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
             lines.push(("note", CaptureLog::LOCKED_OUT.into()));
         }
         lines.extend(application_file(&status.database));
-        lines.extend(describe_verification(&external.verified).map(|text| ("verified", text)));
+        lines.extend(describe_verification(external).map(|text| ("verified", text)));
         lines.extend(external.emit_table.as_ref().map(emit_table));
         lines.extend(comparing(&external.comparing));
     }

@@ -1,4 +1,4 @@
-//! Follows the foreign keys of captured tables from the aggregates of an erasure.
+//! Follows the foreign keys of captured tables, and the read sets of captured queries, from the aggregates of an erasure.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
 use crate::ports::MessageSearch;
+use outboxd_core::capture::external::query::erase::QuotingDocuments;
 use outboxd_core::erase::custom::CustomAggregates;
 use outboxd_core::erase::reassigned::{self, ReassignedRow};
 use outboxd_core::erase::related::{Parents, References, RelatedRow, RelatedRows};
@@ -32,7 +33,12 @@ pub(super) async fn scope<F: EraseFrontEnd>(
     let mut related = Aggregates::from_iter(relatives.rows.keys().cloned());
     let named = order.aggregates.clone();
     let classified = front.read(move |conn| Ok(relatives.classify(conn, &named))).await?;
-    let (reassigned, custom) = or_empty(classified, order, report);
+    let (mut reassigned, custom) = or_empty(classified, order, report);
+    let rows: Aggregates = related.union(&order.aggregates).cloned().collect();
+    let documents = front.read(move |conn| QuotingDocuments::find(conn, &rows)).await?;
+    if !documents.former_queries.is_empty() {
+        report.leave(Remainder::FormerQueries(documents.former_queries));
+    }
     if !custom.uncertain.is_empty() {
         report.leave(Remainder::UncertainCustomEvents(custom.uncertain));
     }
@@ -40,9 +46,14 @@ pub(super) async fn scope<F: EraseFrontEnd>(
         if !custom.related.is_empty() {
             report.leave(Remainder::CustomEvents(custom.related));
         }
+        if !documents.all.is_empty() {
+            report.leave(Remainder::Documents(documents.all));
+        }
         return Ok(Scope { aggregates: Aggregates::clone(&order.aggregates), reassigned: Vec::new() });
     }
     related.extend(custom.related);
+    related.extend(documents.all);
+    reassigned.extend(documents.existing.into_iter().map(ReassignedRow::of_document));
     report.related = related.iter().map(ToString::to_string).collect();
     report.reassigned = reassigned.iter().map(|row| row.name.0.to_string()).collect();
     Ok(Scope { aggregates: related.union(&order.aggregates).cloned().collect(), reassigned })

@@ -193,6 +193,9 @@ pub(super) enum Remainder {
     /// Such a table, whose events do not all show which rows they refer to.
     Unsearchable(String),
     FormerTables(Vec<String>),
+    /// The documents of queries that have read an erased row.
+    Documents(Aggregates),
+    FormerQueries(Vec<String>),
     /// The aggregates of the custom events that `--related` would erase.
     CustomEvents(Aggregates),
     /// The aggregates that have the id of an erased row, but may be somebody else's.
@@ -264,6 +267,19 @@ impl fmt::Display for Remainder {
                 "any events of {} that refer to the erased data, because these tables are no longer captured; name \
                  those rows with --aggregate",
                 tables.join(", ")
+            ),
+            Self::Documents(documents) => {
+                write!(
+                    f,
+                    "the events of {}, whose query has read the erased data; erase those too with --related",
+                    list(documents)
+                )
+            }
+            Self::FormerQueries(types) => write!(
+                f,
+                "any documents of {} that quote the erased data, because that query is no longer declared; name those \
+                 documents with --aggregate",
+                types.join(", ")
             ),
             Self::CustomEvents(aggregates) => {
                 write!(f, "any custom events of {}; erase those too with --related", list(aggregates))

@@ -15,7 +15,7 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
-use outboxd_core::capture::external::report::TableVerification;
+use outboxd_core::capture::external::report::{TableVerification, count_captures};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{self, Fail, Warn};
@@ -588,9 +588,11 @@ impl Problem<'_> {
             Self::EmitIgnored {} => read_only::describe_ignored_events(),
             Self::TablesSkipped { tables } => {
                 let named = tables.iter().filter(|table| table.is_named);
+                let queries = named.clone().filter(|skipped| skipped.is_query).count() as u64;
                 let reasons = Vec::from_iter(named.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));
-                let headline =
-                    format!("{} not captured as declared", count_with(reasons.len() as u64, "table is", "tables are"));
+                let captures = count_captures(reasons.len() as u64 - queries, queries);
+                let verb = if reasons.len() == 1 { "is" } else { "are" };
+                let headline = format!("{captures} {verb} not captured as declared");
                 Description::new(&headline, shortlist(reasons.iter()).join(". "))
                     .in_list(format!("{headline}: {}", reasons[0]))
                     .in_doctor(shortlist(reasons.iter()).join(". "), "change the table or its declaration")
@@ -745,7 +747,9 @@ impl Problem<'_> {
             Self::TablesUnverified { tables } => {
                 let doubts = tables.iter().filter_map(|table| Some(format!("{}: {}", table.table, table.doubt()?)));
                 let doubts = Vec::from_iter(doubts);
-                let headline = format!("The events of {} may be incomplete", count(doubts.len() as u64, "table"));
+                let queries = tables.iter().filter(|table| table.is_query && table.is_doubtful()).count() as u64;
+                let captures = count_captures(doubts.len() as u64 - queries, queries);
+                let headline = format!("The events of {captures} may be incomplete");
                 let detail = shortlist(doubts.iter()).join(". ");
                 Description::new(headline, &detail).in_doctor(detail, "change the table or its declaration")
             }

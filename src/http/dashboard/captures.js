@@ -25,6 +25,7 @@ import { scopedCommand } from "./scope.js";
  * @property {?{ detail: string }} drift
  * @property {boolean} missed
  * @property {Backfill} backfill
+ * @property {{ sql: string, tables: string[] }} [query]
  * @property {{ refresh: ?string, include: ?string, exclude: ?string, backfill: string }} commands
  *
  * @typedef {object} Status The member `capture` of `/v1/status`.
@@ -63,7 +64,8 @@ const GROUPS = { key: "Key", published: "Published", pending: "Awaiting refresh"
 export function captures(root, { tables, daemon }) {
   const { withheld = [], skipped = [], external, log } = daemon?.capture ?? {};
   const of = external ? ` of ${external.database}` : "";
-  const lead = `Tables${of} whose changes become events. Those that need attention come first.`;
+  const kinds = tables.some(({ query }) => query) ? "Tables and queries" : "Tables";
+  const lead = `${kinds}${of} whose changes become events. Those that need attention come first.`;
   const cards = tables.map((capture) => ({
     ...capture,
     settings: withheld.find(({ table }) => table === capture.table)?.settings,
@@ -117,6 +119,7 @@ function warning({ drift, missed, columns, comparison, isStopped }) {
 /** @param {Card} capture */
 function card(capture) {
   const [label, kind] = warning(capture) ?? ["up to date", "published"];
+  const content = capture.query ? "the document after the change" : IMAGES[capture.image];
   const groups = Object.entries(GROUPS).map(([state, title]) => {
     const names = capture.columns.filter((column) => column.state === state).map(({ name }) => h("li", {}, name));
     return names.length > 0 && section(title, h("ul", { class: `columns ${state}` }, names));
@@ -130,7 +133,9 @@ function card(capture) {
       { class: "whole" },
       drift(capture),
       comparison(capture),
-      section("Events", h("p", {}, h("code", {}, `${capture.type}.*`), ` with ${IMAGES[capture.image]}`)),
+      section("Events", h("p", {}, h("code", {}, `${capture.type}.*`), ` with ${content}`)),
+      capture.query && section("Query", h("pre", { class: "query" }, capture.query.sql)),
+      capture.query && section("Reads", h("p", {}, capture.query.tables.join(", "))),
       groups,
       withheld(capture),
       section("Backfill", backfill(capture)),
