@@ -14,14 +14,18 @@ use serde_json::Value;
 use super::super::database;
 use super::super::rng::Rng;
 use super::disk::FileCopy;
+use super::queries::{Query, Results};
 
-/// Each table with the type of its key.
+/// Each captured table with the type of its key.
 pub(super) const TABLES: [(&str, &str); 2] = [("a", "INTEGER"), ("b", "TEXT")];
+
+/// The table that only queries read. A seed without queries does not have it.
+pub(super) const UNCAPTURED: &str = "c";
 
 /// The column that the captures exclude, and its value in every row.
 pub(super) const HIDDEN: &str = "hidden";
 
-/// The name of a table and an aggregate id, such as `a 7`.
+/// The name of a table or query and an aggregate id, such as `a 7`.
 pub(super) type RowId = String;
 
 /// The published values of each row, without those that are NULL.
@@ -30,6 +34,7 @@ pub(super) type Rows = BTreeMap<RowId, Value>;
 pub(super) struct Application {
     pub(super) path: PathBuf,
     pub(super) journal_mode: &'static str,
+    pub(super) queries: Vec<Query>,
     conn: Connection,
     stamp: i64,
 }
@@ -44,8 +49,17 @@ fn connect(path: &Path, journal_mode: &str) -> Connection {
 
 impl Application {
     /// The file does not exist until it is [replaced](Self::replace).
-    pub(super) fn new(path: PathBuf, journal_mode: &'static str) -> Self {
-        Self { path, journal_mode, conn: Connection::open_in_memory().unwrap(), stamp: 0 }
+    pub(super) fn new(path: PathBuf, journal_mode: &'static str, queries: Vec<Query>) -> Self {
+        Self { path, journal_mode, queries, conn: Connection::open_in_memory().unwrap(), stamp: 0 }
+    }
+
+    /// Returns each table with the type of its key.
+    pub(super) fn tables(&self) -> Vec<(&'static str, &'static str)> {
+        let mut tables = TABLES.to_vec();
+        if !self.queries.is_empty() {
+            tables.push((UNCAPTURED, "INTEGER"));
+        }
+        tables
     }
 
     pub(super) fn replace(&mut self, copy: &FileCopy) {
@@ -99,13 +113,29 @@ impl Application {
         let mut rows = Rows::new();
         for (table, _) in TABLES {
             let extra = if self.has_extra_column(table) { ", 'extra', extra" } else { "" };
-            // A merge patch leaves out the members that are null.
-            let sql =
-                format!("SELECT json_patch('{{}}', json_object('id', id, 'code', code, 'n', n{extra})) FROM {table}");
-            for json in self.texts(&sql) {
-                let row: Value = serde_json::from_str(&json).unwrap();
-                rows.insert(format!("{table} {}", row["id"].to_string().trim_matches('"')), row);
+            rows.extend(self.select(table, &format!("'id', id, 'code', code, 'n', n{extra}"), table));
+        }
+        rows
+    }
+
+    pub(super) fn results(&self) -> Results {
+        let mut results = Results::new();
+        for Query { name, sql, members } in &self.queries {
+            let compiles = !sql.contains("c.extra") || self.has_extra_column(UNCAPTURED);
+            if compiles {
+                results.insert(name, self.select(name, members, &format!("({sql})")));
             }
+        }
+        results
+    }
+
+    /// Returns the rows of a table or subquery. `members` are the arguments of `json_object`.
+    fn select(&self, aggregate_type: &str, members: &str, source: &str) -> Rows {
+        let mut rows = Rows::new();
+        // A merge patch leaves out the members that are null.
+        for json in self.texts(&format!("SELECT json_patch('{{}}', json_object({members})) FROM {source}")) {
+            let row: Value = serde_json::from_str(&json).unwrap();
+            rows.insert(format!("{aggregate_type} {}", row["id"].to_string().trim_matches('"')), row);
         }
         rows
     }
@@ -143,7 +173,11 @@ impl Application {
                 "CREATE TABLE {table} (id {key} PRIMARY KEY, code UNIQUE, n, {HIDDEN}); INSERT INTO {table} VALUES {rows};"
             )
         };
-        TABLES.map(create).concat()
+        let mut sql = String::from_iter(self.tables().into_iter().map(create));
+        if !self.queries.is_empty() {
+            sql += &format!("ALTER TABLE {UNCAPTURED} ADD COLUMN extra DEFAULT {n};");
+        }
+        sql
     }
 
     /// Returns one statement, which changes each row at most once.

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 
 use super::super::database::Database;
 use super::super::rng::Rng;
-use super::application::TABLES;
+use super::application::UNCAPTURED;
 use super::disk::{self, FileCopy};
 use super::oracle::Invariant;
 use super::plan::{Action, Mode, Step};
@@ -20,7 +20,7 @@ impl Simulator {
         self.update_application_disk();
         self.check_emitted_rows();
         let rng = &mut Rng::new(step.seed);
-        let (table, key) = rng.pick(&TABLES);
+        let (table, key) = rng.pick(&self.application.tables());
         match step.action {
             Action::Write => {
                 for _ in 0..rng.between(1, 3) {
@@ -65,6 +65,7 @@ impl Simulator {
             Action::Backup => self.back_up(rng),
             Action::RestoreApplication => self.restore_application(),
             Action::RestoreOutbox => self.restore_outbox(),
+            Action::Backfill if table == UNCAPTURED => self.request_backfill(rng.pick(&self.application.queries).name),
             Action::Backfill => self.request_backfill(table),
             Action::Publish => self.sync_outbox(),
             Action::Crash if self.mode == Mode::Switching => {
@@ -95,6 +96,7 @@ impl Simulator {
         self.is_written = true;
         self.record_emitted_rows();
         self.oracle.record(self.application.rows(), self.written_at, are_logged);
+        self.oracle.results.record(self.application.results());
         self.oracle.check(!self.application.log().contains(&true), Invariant::Hidden, || sql.into());
     }
 
@@ -200,6 +202,7 @@ impl Simulator {
             self.note(|| "  the application's file loses what was not synced".into());
             self.application.replace(&self.application_disk.copy);
             self.oracle.undo(self.application_disk.changes, self.application.rows());
+            self.oracle.results.undo(self.application_disk.commits);
             self.undo_emitted_rows(self.application_disk.emitted);
         }
         if rng.one_in(2) {

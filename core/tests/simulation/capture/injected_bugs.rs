@@ -33,6 +33,10 @@ pub(crate) enum InjectedBug {
     InvalidRowBlocksNothing,
     /// Nothing tells the reader that a page was torn.
     TornSnapshotIsKept,
+    /// The read sets of documents are kept only in memory.
+    RestartLosesReadSets,
+    /// The stale documents that a batch has no room for are dropped.
+    BacklogIsDropped,
 }
 
 impl InjectedBug {
@@ -52,7 +56,13 @@ impl InjectedBug {
         (Self::IdsAreForgotten, Invariant::Once),
         (Self::InvalidRowBlocksNothing, Invariant::Ordered),
         (Self::TornSnapshotIsKept, Invariant::Healthy),
+        (Self::RestartLosesReadSets, Invariant::Fresh),
+        (Self::BacklogIsDropped, Invariant::Fresh),
     ];
+
+    pub(super) fn concerns_queries(self) -> bool {
+        matches!(self, Self::RestartLosesReadSets | Self::BacklogIsDropped)
+    }
 
     pub(super) fn misconfigure(self, settings: &mut ReaderSettings) {
         match self {
@@ -79,6 +89,9 @@ impl InjectedBug {
                 let sql = "UPDATE outbox_events SET status = 'published' WHERE aggregate_type = 'cart'";
                 world.outbox.execute_batch(sql).unwrap();
             }
+            (Self::BacklogIsDropped, Moment::AfterBatch) if world.has_query_state() => {
+                world.outbox.execute_batch("DELETE FROM outboxd_query_stale").unwrap();
+            }
             // The tables do not exist before the first custom event.
             (Self::IdsAreForgotten, Moment::AfterBatch) => {
                 let _ = world.outbox.execute_batch("DELETE FROM outboxd_emit_ids WHERE removed_at IS NOT NULL");
@@ -96,8 +109,15 @@ impl InjectedBug {
             Self::HashesAreUnstable => "UPDATE outboxd_log_rows SET hash = random()",
             Self::VersionIsSkipped => "UPDATE outboxd_versions SET version = version + 1",
             Self::CrashLosesCustomEvents => "DELETE FROM outbox_events WHERE aggregate_type = 'cart'",
+            Self::RestartLosesReadSets if world.has_query_state() => "DELETE FROM outboxd_query_reads",
             _ => return,
         };
         world.outbox.execute_batch(sql).unwrap();
+    }
+}
+
+impl Simulator {
+    fn has_query_state(&self) -> bool {
+        self.outbox.table_exists(None, "outboxd_query_reads").unwrap()
     }
 }

@@ -13,6 +13,7 @@
 //! | `faults` | what each step does |
 //! | `torn_reads` | snapshots that the reader has to discard |
 //! | `oracle` | the history of the rows, and the invariants |
+//! | `queries` | the captured queries, and the history of their results |
 //! | `custom_events` | the emit table, its receiver and its invariants |
 //! | `injected_bugs` | deliberate bugs that must violate them |
 
@@ -23,6 +24,7 @@ mod faults;
 mod injected_bugs;
 mod oracle;
 mod plan;
+mod queries;
 mod simulator;
 mod torn_reads;
 
@@ -50,7 +52,12 @@ impl Simulation for CaptureSimulation {
     }
 
     fn run(scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Outcome<Self> {
-        let mut world = Simulator::new(SeedPlan::new(scenario.seed), bug, traced);
+        let mut plan = SeedPlan::new(scenario.seed);
+        // A query must not reveal a bug that the invariants of the tables have to detect.
+        if bug.is_some_and(|bug| !bug.concerns_queries()) {
+            plan.queries.clear();
+        }
+        let mut world = Simulator::new(plan, bug, traced);
         world.run_to_end(scenario);
         Outcome { violation: world.oracle.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
     }
@@ -61,7 +68,8 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L10 of the capture from another file and E1 to E4 of its emit table, in every journal mode.
+    /// L1 to L10 of the capture from another file, E1 to E4 of its emit table and Q1 to Q4 of its queries, in every
+    /// journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {
         runner::assert_invariants_hold::<CaptureSimulation>(1..9);
@@ -83,6 +91,13 @@ mod tests {
     #[test]
     fn restore_with_the_same_schema_version_is_followed() {
         runner::assert_invariants_hold::<CaptureSimulation>(8_539..8_540);
+    }
+
+    #[test]
+    fn injected_bugs_of_queries_are_detected() {
+        for (bug, invariant) in InjectedBug::ALL.iter().filter(|(bug, _)| bug.concerns_queries()) {
+            runner::assert_detected::<CaptureSimulation>(*bug, *invariant, 1..41);
+        }
     }
 
     #[test]

@@ -10,10 +10,11 @@ use serde_json::Value;
 use super::super::runner::Violation;
 use super::application::{HIDDEN, RowId, Rows};
 use super::plan::Start;
+use super::queries::{ResultHistory, query_of};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Invariant {
-    /// L2: an event reports a committed change, also after a power failure.
+    /// L2: an event reports a committed change, also after a power failure. A document is as a snapshot has shown it.
     Committed,
     /// L1, L3: a change that was logged has an event by the time the reader waits.
     Complete,
@@ -27,7 +28,10 @@ pub(crate) enum Invariant {
     Minimal,
     /// L4, L8: soon after the last step, or within a day if one fired no trigger, replaying the events gives the tables.
     Converged,
-    /// The log is then empty, and the reader commits nothing more.
+    /// Q1, Q2: replaying the events gives the result of each query then, and whenever the reader waits at the end of an
+    /// intact log.
+    Fresh,
+    /// In the end the log is empty, and the reader commits nothing more.
     Quiet,
     /// E4: a row leaves the emit table only after its event was delivered.
     Kept,
@@ -113,10 +117,20 @@ struct Consumer {
     reported: BTreeSet<(RowId, Millis)>,
 }
 
+impl Consumer {
+    /// Describes the first difference from the documents of a query, or without a query from the rows of the tables.
+    fn difference(&self, query: Option<&str>, expected: &Rows) -> Option<String> {
+        let known = self.rows.keys().filter(|row| query_of(row) == query);
+        let row = expected.keys().chain(known).find(|row| expected.get(*row) != self.rows.get(*row))?;
+        Some(format!("{row} is {:?}, but its events give {:?}", expected.get(row), self.rows.get(row)))
+    }
+}
+
 pub(super) struct Oracle {
     pub(super) violation: Option<Violation<Invariant>>,
     /// A snapshot may repeat what the consumer knows.
     pub(super) has_backfill: bool,
+    pub(super) results: ResultHistory,
     start: Start,
     /// The rows that the consumer has without an event.
     baseline: Rows,
@@ -134,6 +148,7 @@ impl Oracle {
         Self {
             violation: None,
             has_backfill: start == Start::Backfill,
+            results: ResultHistory::default(),
             start,
             baseline: Rows::new(),
             rows: Rows::new(),
@@ -150,10 +165,11 @@ impl Oracle {
         }
     }
 
-    /// Gives the consumer the rows that exist now.
+    /// Gives the consumer the rows and the documents that exist now.
     pub(super) fn set_baseline(&mut self) {
         self.baseline = self.rows.clone();
-        self.consumer.rows = self.rows.clone();
+        self.baseline.extend(self.results.documents());
+        self.consumer.rows = self.baseline.clone();
     }
 
     /// Records the rows after a commit.
@@ -186,6 +202,7 @@ impl Oracle {
     /// Starts from the first event again, because one of the files has lost commits.
     pub(super) fn reread(&mut self, outbox: &Connection) {
         self.consumer = Consumer { rows: self.baseline.clone(), ..Consumer::default() };
+        self.results.rewind();
         self.read(outbox);
     }
 
@@ -216,6 +233,10 @@ impl Oracle {
     }
 
     fn check_origin(&mut self, event: &Event) {
+        if let Some(query) = query_of(&event.row) {
+            let was_visible = self.results.was_visible(query, &event.row, event.data.as_ref());
+            return self.check(was_visible, Invariant::Committed, || event.describe());
+        }
         let is_source = |change: &Change| {
             change.row == event.row
                 && change.stamp == event.stamp()
@@ -246,7 +267,9 @@ impl Oracle {
         });
         let known = self.consumer.rows.get(&event.row).cloned();
         // Until a table has been read once, the reader does not know which rows existed.
-        let may_guess = self.start == Start::Backfill || self.start == Start::Baseline && version == 0;
+        let may_be_unread = self.start == Start::Backfill || self.start == Start::Baseline && version == 0;
+        // A document gets a snapshot in that case.
+        let may_guess = may_be_unread && query_of(&event.row).is_none();
         let is_needed = match event.event_kind.as_str() {
             "created" => known.is_none() || may_guess && known != event.data,
             "updated" => known != event.data && (known.is_some() || may_guess),
@@ -266,11 +289,17 @@ impl Oracle {
     }
 
     pub(super) fn check_converged(&mut self) {
-        let table = &self.rows;
-        let known = &self.consumer.rows;
-        let differing = table.keys().chain(known.keys()).find(|row| table.get(*row) != known.get(*row));
-        let detail =
-            differing.map(|row| format!("{row} is {:?}, but its events give {:?}", table.get(row), known.get(row)));
-        self.check(detail.is_none(), Invariant::Converged, || detail.unwrap_or_default());
+        let difference = self.consumer.difference(None, &self.rows);
+        self.check(difference.is_none(), Invariant::Converged, || difference.unwrap_or_default());
+        for query in self.results.compiling_queries() {
+            self.check_fresh(query);
+        }
+    }
+
+    /// A query that does not compile has no result to compare with.
+    pub(super) fn check_fresh(&mut self, query: &str) {
+        let Some(documents) = self.results.current(query) else { return };
+        let difference = self.consumer.difference(Some(query), documents);
+        self.check(difference.is_none(), Invariant::Fresh, || difference.unwrap_or_default());
     }
 }

@@ -3,6 +3,7 @@
 use outboxd_core::event::Millis;
 
 use super::super::rng::Rng;
+use super::queries::{self, Query};
 
 /// Something that the application, an operator or the machine does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,6 +122,7 @@ const EMIT_ACTIONS: [Action; 10] = [
 
 pub(super) struct SeedPlan {
     pub(super) has_emit_table: bool,
+    pub(super) queries: Vec<Query>,
     pub(super) mode: Mode,
     pub(super) start: Start,
     pub(super) journal_mode: &'static str,
@@ -157,9 +159,12 @@ impl SeedPlan {
             Step { action, pause, moment, seed: rng.next() }
         });
         let steps = steps.collect();
+        let has_queries = matches!(seed % 7, 1 | 3 | 5);
         Self {
             steps,
             has_emit_table,
+            // A generator of their own keeps the rest of the plan independent of the queries.
+            queries: if has_queries { queries::choose(&mut Rng::new(!seed)) } else { Vec::new() },
             mode: match seed % 5 {
                 1 if !has_emit_table => Mode::ReadOnly,
                 0 if !has_emit_table => Mode::Switching,

@@ -24,6 +24,7 @@ use super::disk::{self, FileCopy};
 use super::injected_bugs::InjectedBug;
 use super::oracle::{Invariant, Oracle};
 use super::plan::{Action, Mode, Moment, SeedPlan, Start, Step};
+use super::queries;
 use super::torn_reads::{self, Sign};
 
 /// The system time at the start.
@@ -62,6 +63,8 @@ pub(super) struct Synced {
     pub(super) copy: FileCopy,
     /// The length of the oracle's history.
     pub(super) changes: usize,
+    /// The length of the history of the queries' results.
+    pub(super) commits: usize,
     /// The stamp of the last custom event.
     pub(super) emitted: i64,
 }
@@ -128,6 +131,7 @@ impl Simulator {
         let declarations = Declarations {
             options: options.into(),
             backfill: plan.start == Start::Backfill,
+            queries: queries::declare(&plan.queries),
             ..Declarations::default()
         };
         let mut settings = ReaderSettings::new(application.clone(), outbox.clone(), declarations);
@@ -140,7 +144,7 @@ impl Simulator {
         Self {
             now: 0,
             written_at: EPOCH,
-            application: Application::new(application, plan.journal_mode),
+            application: Application::new(application, plan.journal_mode, plan.queries),
             application_disk: Synced::default(),
             application_backup: None,
             outbox: open_outbox(&EMPTY_OUTBOX, &outbox),
@@ -189,7 +193,7 @@ impl Simulator {
             self.drain_emit_table(recovery_time);
         }
         self.oracle.check_complete();
-        if self.settings.read_only || self.injected.iter().all(|(action, _)| *action != Action::UnloggedWrite) {
+        if self.settings.read_only || !self.has_unlogged_writes() {
             self.oracle.check_converged();
         }
         let length = self.application.log().len();
@@ -203,6 +207,10 @@ impl Simulator {
         self.run_a_day_later();
         let last_job_at = self.last_job_at;
         self.oracle.check(last_job_at < verified_at, Invariant::Quiet, || format!("the last job was at {last_job_at}"));
+    }
+
+    fn has_unlogged_writes(&self) -> bool {
+        self.injected.iter().any(|(action, _)| *action == Action::UnloggedWrite)
     }
 
     fn drain_emit_table(&mut self, recovery_time: Millis) {
@@ -230,6 +238,9 @@ impl Simulator {
         self.note(|| {
             format!("{mode:?}, {start:?}, {journal_mode}, batches of {batch_rows} rows, chunks of {chunk_rows}")
         });
+        for query in self.settings.declarations.queries.clone() {
+            self.note(|| query.label());
+        }
         // The first step creates the reader's tables. The second notices that the file is missing, or captures it.
         if start != Start::NewFile {
             self.reset();
@@ -244,10 +255,14 @@ impl Simulator {
         }
         self.is_logging = start != Start::NewFile && !self.settings.read_only;
         // The daemon's start waits for this too.
-        while self.settings.read_only && !self.has_baseline && self.oracle.violation.is_none() {
+        let needs_baseline = self.settings.read_only || !self.application.queries.is_empty();
+        let mut has_started = self.has_baseline || !needs_baseline;
+        while !has_started && self.oracle.violation.is_none() {
             self.now += self.step_reader();
             let status = self.reader.as_ref().unwrap().status();
-            self.has_baseline = status.is_planned && !status.lacks_baseline;
+            has_started = status.is_planned && !status.lacks_baseline;
+            // The start does not wait for a table that has triggers.
+            self.has_baseline |= has_started && self.settings.read_only;
             self.last_step_at = self.now;
         }
     }
@@ -295,6 +310,7 @@ impl Simulator {
         let clock = (EPOCH + self.now) | 1;
         let before = self.settings.read_only.then(|| FileCopy::read(&self.application.path));
         let steps_before = self.injected.len();
+        self.oracle.results.begin_step();
         self.plan_tear(is_written);
         let result = reader.step(&mut |job| self.write(&job), is_written, now, clock);
         self.finish_tear();
@@ -363,10 +379,25 @@ impl Simulator {
             return;
         }
         self.oracle.check_complete();
+        self.check_documents();
         self.is_logging = true;
         if !self.has_baseline {
             self.has_baseline = true;
             self.sync_outbox();
+        }
+    }
+
+    /// Checks that the log alone has kept the documents current, before a round of verification can correct them.
+    fn check_documents(&mut self) {
+        const COMPARISONS: &str = "SELECT 1 FROM outboxd_log_captures WHERE aggregate_type = ?1 AND comparison NOTNULL";
+        if self.is_written || self.has_unlogged_writes() {
+            return;
+        }
+        for query in &self.application.queries {
+            let is_compared = self.outbox.prepare_cached(COMPARISONS).unwrap().exists([query.name]).unwrap();
+            if !is_compared {
+                self.oracle.check_fresh(query.name);
+            }
         }
     }
 
@@ -420,6 +451,7 @@ impl Simulator {
         self.application_disk = Synced {
             copy: FileCopy::read(&self.application.path),
             changes: self.oracle.changes(),
+            commits: self.oracle.results.commits(),
             emitted: self.custom.stamp,
         };
     }
