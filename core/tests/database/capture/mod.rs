@@ -17,6 +17,7 @@ mod old_sqlite;
 mod outbox_restore;
 mod parity;
 mod random_migrations;
+mod random_queries;
 mod read_only;
 mod rejections;
 mod resets;
