@@ -472,7 +472,9 @@ impl<'a> Batch<'a> {
         const STEP: &str = "write the event of a row that differs";
         let Chunk { capture, layout, .. } = chunk;
         let origin = origin_of(cursor);
-        chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
+        if layout.is_query() {
+            chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
+        }
         comparison.findings.deleted += self.write_deletions(chunk, at, origin)?;
         let resync_headers = comparison.resync.as_ref().map(Scan::headers);
         let mut appeared = Vec::new();
