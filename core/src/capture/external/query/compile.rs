@@ -190,8 +190,8 @@ fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Re
     let columns = Vec::from_iter(origins.into_iter().map(|(_, column)| column));
     if !columns.iter().enumerate().all(|(part, column)| literals.contains(&(table, *column, probe(part)))) {
         return refused(format!(
-            "each document depends on all rows of {}, as with LIMIT, a window function, or a GROUP BY without the key; \
-             remove that clause, or move it into a correlated subquery",
+            "each document depends on all rows of {}, as with LIMIT, a window function, a FULL JOIN, or a GROUP BY \
+             without the key or on a NOCASE or RTRIM column; remove that clause, or move it into a correlated subquery",
             sandbox.catalog.tables[table].name
         ));
     }
