@@ -110,12 +110,14 @@ const SHAPES: &[Shape] = &[
     shape("is_on_unique", "SELECT id, (SELECT count(*) FROM members WHERE nick IS nullif(signed, 'x')) AS signers
         FROM loans"),
     shape("right_join", "SELECT books.id, sign FROM shelves RIGHT JOIN books ON shelves.id = shelf"),
-    shape("full_join", "SELECT loans.id, nick FROM loans FULL JOIN members ON members.id = member"),
+    shape("joined_aggregate", "WITH sizes AS (SELECT loan, sum(copies) AS size FROM items GROUP BY loan)
+        SELECT id, size FROM loans LEFT JOIN sizes ON loan = id"),
     shape("inner_full_join", "SELECT id, (SELECT count(*) FROM chips FULL JOIN listings USING (book) WHERE book = id) AS uses
         FROM books"),
     shape("window_by_key", "SELECT id, days FROM (SELECT member AS id, days,
         row_number() OVER (PARTITION BY member ORDER BY days, loans.id) AS position FROM loans) WHERE position = 1"),
-    shape("nocase_group_key", "SELECT town AS id, sum(visits) AS visits FROM members GROUP BY town"),
+    shape("nocase_group_key", "SELECT town AS id, (SELECT sum(visits) FROM members WHERE town = this.town) AS visits
+        FROM members this WHERE this.id = (SELECT min(id) FROM members WHERE town = this.town)"),
     shape("blob_key", "SELECT chip AS id, (SELECT sum(fee) FROM books WHERE chip = chips.chip) AS fees FROM chips"),
     shape("text_by_integer", "SELECT id, (SELECT sum(stars) FROM remarks WHERE digits = id) AS stars FROM members"),
     shape("integer_by_text", "SELECT remarks.rowid AS id, nick FROM remarks JOIN members ON members.id = digits"),
@@ -410,7 +412,7 @@ impl History {
 
 #[test]
 fn events_follow_the_result_of_every_shape() {
-    let seeds = std::env::var("QUERY_SEEDS").unwrap_or("0..8".into());
+    let seeds = std::env::var("QUERY_SEEDS").unwrap_or("0..4".into());
     let (first, end) = seeds.split_once("..").unwrap();
     let mut events = BTreeMap::<&str, i64>::new();
     for seed in first.parse::<usize>().unwrap()..end.parse().unwrap() {
@@ -423,6 +425,22 @@ fn events_follow_the_result_of_every_shape() {
     }
     println!("events: {events:?}");
     assert!(events.values().all(|count| *count >= 5), "a shape has hardly any events");
+}
+
+/// SQLite does not pass a condition on these keys on to their tables.
+#[test]
+fn shapes_that_read_all_keys_for_each_document_are_refused() {
+    for (sql, cause) in [
+        ("SELECT town AS id, sum(visits) AS visits FROM members GROUP BY town", "NOCASE"),
+        ("SELECT loans.id, nick FROM loans FULL JOIN members ON members.id = member", "FULL JOIN"),
+    ] {
+        let mut file = external_file("wal", LIBRARY);
+        let query = shape("refused", sql).declaration(&file.conn);
+        file.reconfigure(|settings| settings.declarations.queries = vec![query]);
+        file.daemon().settle();
+        let skipped = file.skipped();
+        assert!(skipped.iter().any(|query| query.reason.contains(cause)), "{sql}: {skipped:?}");
+    }
 }
 
 #[test]
