@@ -8,6 +8,7 @@ mod custom_events;
 mod delivery;
 mod lock_errors;
 mod outbox_insert;
+mod query;
 mod read_only;
 mod statements;
 mod verification;
@@ -38,6 +39,7 @@ pub(super) fn capture(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "read_only": read_only::measure(ctx)?,
         "custom_events": custom_events::measure(ctx)?,
         "outbox_insert": outbox_insert::measure(ctx)?,
+        "query": query::measure(ctx)?,
     }))
 }
 

@@ -17,7 +17,7 @@ use crate::workdir::sync_filesystem;
 use crate::{LabError, cannot, ensure, wait};
 
 /// The time between two transactions of the latency measurement.
-const INTERVAL: Duration = Duration::from_millis(5);
+pub(super) const INTERVAL: Duration = Duration::from_millis(5);
 
 /// The target for the p50, in excess of that of an event in the outbox.
 const TARGET_OVERHEAD_MS: f64 = 2.0;
@@ -35,8 +35,18 @@ fn insert_order() -> String {
     format!("INSERT INTO orders VALUES (?1, {VALUES})")
 }
 
+/// Returns the number of transactions in a latency measurement.
+pub(super) fn transactions(ctx: &BenchContext<'_>) -> usize {
+    (ctx.options.duration.div_duration_f64(INTERVAL) as usize).max(1)
+}
+
+/// Returns the sorted latencies of `count` rows that a new daemon captures from another file.
+pub(super) fn row_latencies(ctx: &BenchContext<'_>, count: usize) -> Result<Vec<Duration>, LabError> {
+    change_latencies(orders(ctx, CaptureKind::External)?, count)
+}
+
 pub(super) fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
-    let count = (ctx.options.duration.div_duration_f64(INTERVAL) as usize).max(1);
+    let count = transactions(ctx);
     ctx.heading_with_profile(&format!(
         "capture: from commit to stream, {} transactions with one change each, {} ms apart",
         format_thousands(count as f64),
@@ -47,8 +57,7 @@ pub(super) fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         ctx.row(&format!("{name}, p50"), &format!("{p50:.2} ms"), &format!("p99 {p99:.2} ms"));
         (p50, json!({ "p50_ms": p50, "p99_ms": p99 }))
     };
-    let (external_p50, external) =
-        report("from another file", change_latencies(orders(ctx, CaptureKind::External)?, count)?);
+    let (external_p50, external) = report("from another file", row_latencies(ctx, count)?);
     let with_journal = orders(ctx, CaptureKind::External)?;
     with_journal.execute("PRAGMA journal_mode = DELETE")?;
     let (_, rollback) = report("with a rollback journal", change_latencies(with_journal, count)?);
@@ -89,7 +98,7 @@ fn change_latencies(mut captured: CapturedApplication, count: usize) -> Result<V
     Ok(latencies)
 }
 
-fn order_id(message: &StoredMessage) -> Option<u64> {
+pub(super) fn order_id(message: &StoredMessage) -> Option<u64> {
     serde_json::from_slice::<Value>(&message.payload).ok()?["data"]["id"].as_u64()
 }
 
