@@ -1,5 +1,5 @@
-//! The recipes of docs/recipes.md, against endpoints that behave as their services document. The recipe for Meilisearch
-//! is tested against the real server in `tests/system/`.
+//! The recipes of docs/recipes.md, against endpoints that behave as their services document. The recipes for
+//! Meilisearch are tested against the real server in `tests/system/`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,6 +9,13 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use super::*;
+
+/// Returns the first code block of the recipes that is in `language` and contains `text`.
+fn code_block(language: &str, text: &str) -> &'static str {
+    let fenced = include_str!("../../../docs/recipes.md").split("```").skip(1).step_by(2);
+    let mut blocks = fenced.filter_map(|block| block.strip_prefix(language));
+    blocks.find(|block| block.contains(text)).expect("a block")
+}
 
 /// Starts the daemon, and waits until it captures the table.
 fn start(node: &mut Node, application: &Connection, table: &str) {
@@ -110,4 +117,66 @@ fn chat_message_is_sent_only_when_the_column_changes_to_the_value() {
     await_webhook(&node, "shipped", "an empty backlog", |webhook| webhook["pending"] == 0 && webhook["failed"] == 0);
     let messages = Value::from_iter(receiver.requests().iter().map(Request::json));
     assert_eq!(messages, json!([{"text": "Order 1 of &lt;!channel> &amp; Co has shipped"}]));
+}
+
+#[test]
+fn paid_order_is_sent_with_its_lines_until_it_is_refunded() {
+    let site = Site::new();
+    let receiver = Receiver::start().unwrap();
+    let (mut node, application) = site.recipe("fulfillment", &receiver.origin());
+    write_file(&node, "fulfillment.headers", "Authorization: Bearer token\n");
+    receiver.respond(|request| Response::status(if request.method == "DELETE" { 404 } else { 200 }));
+    application.execute_batch(code_block("sql", "TABLE order_lines")).unwrap();
+    // The lines of the unpaid order 3 make the table large enough to need the recipe's index.
+    let existing = "INSERT INTO products VALUES ('hat', 'Hat', 7.5), ('tie', 'Tie', 2.5);
+        INSERT INTO orders VALUES (1, 'Ann', 'new', 17.5), (2, 'Bob', 'paid', 0.5), (3, 'Eve', 'new', 1);
+        WITH RECURSIVE n (i) AS (SELECT 10 UNION ALL SELECT i + 1 FROM n WHERE i < 1100)
+        INSERT INTO order_lines SELECT i, 3, 'hat', 1 FROM n";
+    application.execute_batch(existing).unwrap();
+    // A verification would hide a missed change.
+    node.set("capture.verify", false);
+    node.start().unwrap();
+    eventually("the first pass", TIMEOUT, || {
+        let status = node.status().map_err(|error| error.to_string())?;
+        let capture = &status["capture"]["external"];
+        let has_ended = capture["queries"] == json!(["paid_order"]) && capture["comparing"] == json!([]);
+        if has_ended { Ok(()) } else { Err(capture.to_string()) }
+    });
+
+    let mut count = 0;
+    let mut next_request = |method: &str, order: u32| {
+        count += 1;
+        receiver.wait_for_requests(count, TIMEOUT).unwrap();
+        let request = receiver.requests().remove(count - 1);
+        assert_eq!(request.method, method, "{request:?}");
+        assert_eq!(request.target, format!("/v1/orders/{order}"));
+        request
+    };
+    let payment = "BEGIN IMMEDIATE;
+        UPDATE orders SET status = 'paid' WHERE id = 1;
+        INSERT INTO order_lines VALUES (1, 1, 'hat', 2), (2, 1, 'tie', 1);
+        COMMIT";
+    application.execute_batch(payment).unwrap();
+    let mut order: Value = serde_json::from_str(code_block("json", "quantity")).unwrap();
+    assert_eq!(next_request("PUT", 1).json(), order);
+
+    let invisible = "UPDATE orders SET status = 'shipped' WHERE id = 1; UPDATE products SET price = price + 1";
+    application.execute_batch(invisible).unwrap();
+    application.execute_batch("UPDATE order_lines SET quantity = 3 WHERE id = 2").unwrap();
+    order["lines"][1]["quantity"] = json!(3);
+    assert_eq!(next_request("PUT", 1).json(), order);
+
+    application.execute_batch("UPDATE products SET name = 'Cap' WHERE id = 'hat'").unwrap();
+    order["lines"][0]["product"] = json!("Cap");
+    assert_eq!(next_request("PUT", 1).json(), order);
+
+    application.execute_batch("UPDATE orders SET status = 'refunded' WHERE id = 1").unwrap();
+    assert!(next_request("DELETE", 1).body.is_empty());
+
+    node.cli(&["capture", "backfill", "paid_order"]).unwrap().ok().unwrap();
+    assert_eq!(next_request("PUT", 2).json(), json!({"id": 2, "customer": "Bob", "total": 0.5, "lines": []}));
+    await_webhook(&node, "fulfillment", "an empty backlog", |webhook| {
+        webhook["pending"] == 0 && webhook["failed"] == 0
+    });
+    assert_eq!(receiver.requests().len(), count);
 }
