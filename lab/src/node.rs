@@ -95,6 +95,12 @@ impl Node {
         self
     }
 
+    /// Declares one `[[capture.query]]`, in place of any others.
+    pub fn set_query(&mut self, aggregate_type: &str, sql: &str) -> &mut Self {
+        let keys = [("type".to_owned(), aggregate_type.into()), ("sql".to_owned(), sql.into())];
+        self.set("capture.query", vec![toml::Table::from_iter(keys)])
+    }
+
     /// Removes a top-level key such as `source`.
     pub fn unset(&mut self, key: &str) -> &mut Self {
         self.settings.remove(key);

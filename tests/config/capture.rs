@@ -65,3 +65,19 @@ fn expression_that_misses_the_row_of_both_images_gets_a_warning() {
     assert_eq!(with(both, &of_sales), [""; 0]);
     assert_one(&with("image = 'both'\ntype = 'sale'", &of_sales), "8:", &["table orders"]);
 }
+
+#[test]
+fn queries_become_declarations_or_are_refused_where_they_stand() {
+    let query = |sql: &str| format!("[[capture.query]]\ntype = 'order'\nsql = '{sql}'\n");
+    let valid = query("SELECT id FROM orders");
+    let with_database = |rest: &str| format!("capture.database = 'a.db'\n{rest}");
+    let loaded = parse(&with_database(&format!("{valid}key = ['id']\ninclude = ['users.api_key']"))).unwrap();
+    assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
+    let declared = &loaded.config.capture.declarations().queries[0];
+    assert_eq!([&declared.aggregate_type, &declared.key[0], &declared.include[0]], ["order", "id", "users.api_key"]);
+
+    assert_one(&problems(&valid), "2:", &["capture.database"]);
+    assert_one(&problems(&with_database(&valid.repeat(2))), "", &["two [[capture.query]]"]);
+    assert_one(&problems(&with_database(&query("DELETE FROM orders"))), "4:", &["single SELECT"]);
+    assert_one(&problems(&with_database(&format!("{valid}include = ['api_key']"))), "5:", &["table's name"]);
+}

@@ -2,6 +2,7 @@
 
 mod captures;
 mod deleted_rows;
+mod documents;
 mod related;
 mod returned;
 mod shop;

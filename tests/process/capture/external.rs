@@ -5,6 +5,7 @@ mod custom_events;
 mod faults;
 mod harmless;
 mod life_cycle;
+mod queries;
 mod read_only;
 #[cfg(target_os = "linux")]
 mod stopping;

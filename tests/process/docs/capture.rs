@@ -221,3 +221,33 @@ fn documented_restore_of_the_outbox_and_of_the_application_ends_clean() {
     });
     operator.await_clean("");
 }
+
+#[test]
+fn queries_page_shows_a_document_and_then_publishes_an_order_with_its_lines() {
+    let mut operator = Operator::without_config();
+    let text = page("docs/capture/queries.md");
+    operator.run_block(&text, "outboxd dev");
+    operator.run_block(&text, "UPDATE customers");
+    let promised = block(&text, "text", "published");
+    eventually(&promised, s(20), || {
+        let output = operator.run("cat daemon.log");
+        if output.contains(&promised) { Ok(()) } else { Err(output) }
+    });
+    operator.stop();
+
+    let config = block(&text, "toml", "capture.query");
+    operator.write_config(&config);
+    operator.run_block(&text, "config check");
+    operator.change_shop("INSERT INTO lines VALUES (7, 'hat', 2)");
+    let expected = json!({"id": 7, "customer": "Anna", "lines": [{"product": "hat", "qty": 2}]});
+    let client = Client::connect(&operator.nats.url()).expect("connected");
+    eventually("the order with its line", s(30), || {
+        let last = client.messages("EVENTS").unwrap_or_default().pop().ok_or("no event")?;
+        let event: Value = serde_json::from_slice(&last.payload).expect("JSON");
+        if event["data"] == expected { Ok(()) } else { Err(event.to_string()) }
+    });
+
+    operator.change_shop("ALTER TABLE orders ADD total");
+    operator.write_config(&format!("{config}\n{}", block(&page("README.md"), "toml", "capture.query")));
+    operator.run("outboxd config check --config config.toml");
+}

@@ -100,6 +100,23 @@ fn captures_page_shows_another_file_with_its_declarations() {
 }
 
 #[test]
+fn captures_page_shows_a_query_as_text() {
+    let mut fixture = Fixture::new();
+    let shop = rusqlite::Connection::open(fixture.node.dir().join("shop.db")).expect("opened");
+    shop.execute_batch("CREATE TABLE users (id INTEGER PRIMARY KEY)").expect("executed");
+    let sql = format!("SELECT id, '{MARKUP}' AS greeting FROM users");
+    fixture.node.stop(Duration::from_secs(30)).expect("stopped");
+    fixture.node.set("capture.database", "shop.db").set_query("member", &sql).start().expect("up");
+    fixture.address = format!("http://{}/", fixture.node.http_address().expect("an HTTP address"));
+    fixture.open_view("captures");
+    let browser = &fixture.browser;
+    await_texts(browser, "pre.query", &[&sql]);
+    await_texts(browser, ".cards .badge", &["up to date"]);
+    assert_accessible(browser, &fixture.address, &[("captures", "Tables and queries")]);
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
 fn counts_filter_the_list_and_previews_need_a_key() {
     let fixture = Fixture::new();
     let browser = &fixture.browser;

@@ -16,6 +16,7 @@ mod migrations;
 mod old_sqlite;
 mod outbox_restore;
 mod parity;
+mod queries;
 mod random_migrations;
 mod random_queries;
 mod read_only;

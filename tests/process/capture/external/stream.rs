@@ -250,3 +250,23 @@ fn custom_events_leave_a_copy_equal_and_healthy() {
     let status = pair.copy.status().expect("status");
     assert!(status["troubles"].as_array().expect("problems").iter().all(|it| it["about"] == "disk"), "{status}");
 }
+
+#[test]
+fn copy_ignores_the_documents_in_its_stream() {
+    let mut pair = Pair::start();
+    pair.source.set_query("note", "SELECT id, upper(body) AS body FROM notes").write_config().expect("write config");
+    run(&pair.source, "reload");
+    eventually("the document", TIMEOUT, || {
+        let messages = pair.world.client().messages("EVENTS").expect("read stream");
+        messages
+            .into_iter()
+            .find(|message| message.header("ce-type") == "note.snapshot")
+            .ok_or_else(|| pair.source.log())
+    });
+    pair.execute("INSERT INTO notes VALUES (2, 'new')");
+    pair.await_equal();
+    run(&pair.copy, &format!("copy compare {} app.db", pair.source.database().display()));
+    let unapplied =
+        "SELECT count(*) + (SELECT count(*) FROM outboxd_inbox_waiting) FROM inbox_events WHERE state = 'dead'";
+    assert_eq!(application::query_i64(&pair.copy.database(), unapplied).expect("read inbox"), 0);
+}
