@@ -123,7 +123,7 @@ impl Shop {
         arrivals.latencies(&changes)
     }
 
-    /// Renames the bestseller, and changes lines of other orders until the bestseller's orders are in the stream.
+    /// Renames the bestseller, and changes lines of other orders while the bestseller's orders are being sent.
     pub(super) fn rename_bestseller(&mut self) -> Result<WideChange, LabError> {
         const RENAME: &str = "UPDATE products SET name = 'Renamed' WHERE id = 0";
         let documents = self.orders / BESTSELLER_STRIDE;
@@ -136,7 +136,9 @@ impl Shop {
         for order in orders {
             changes.push(self.change_line(order)?);
             std::thread::sleep(PROBE_INTERVAL);
-            if self.published()? >= earlier + documents + changes.len() {
+            // The count includes the changed lines, so this ends a little early. On a slow machine, there is never a
+            // moment at which all of them are published.
+            if self.published()? >= earlier + documents {
                 break;
             }
             ensure(start.elapsed() < DRAIN_TIMEOUT, || "the renamed product does not reach all of its orders")?;
