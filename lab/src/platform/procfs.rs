@@ -27,6 +27,11 @@ pub(crate) fn cpu_seconds(id: u32) -> Result<f64, LabError> {
     Ok(ticks as f64 / TICKS_PER_SECOND)
 }
 
+/// Returns the bytes that a process has passed to `write` and its variants, which do not depend on the file system.
+pub(crate) fn written_bytes(id: u32) -> Result<u64, LabError> {
+    status_field(&proc_file(id, "io")?, "wchar:").ok_or_else(|| LabError::failed(format!("no wchar in /proc/{id}/io")))
+}
+
 /// Returns a process's current and peak resident memory in bytes.
 pub(crate) fn resident_bytes(id: u32) -> Result<(u64, u64), LabError> {
     let status = proc_file(id, "status")?;

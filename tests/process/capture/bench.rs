@@ -35,6 +35,9 @@ fn benchmark_reports_every_measurement_beside_its_baseline() {
         "/verification/rollback/longest_commit_ms/during",
         "/custom_events/cached/table_ratio_to_bare",
         "/custom_events/prepared/view_ratio_to_bare",
+        "/query/full/first_pass/stored_bytes_per_document",
+        "/query/full/latency/line/p99_ms",
+        "/query/full/wide_change/documents",
         "/outbox_insert/ratio_to_classic",
     ] {
         let value = result["capture"].pointer(field).and_then(Value::as_f64);

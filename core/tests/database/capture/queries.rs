@@ -115,7 +115,7 @@ fn query_that_cannot_be_followed_is_refused_and_adds_no_trigger() {
         ("SELECT id FROM orders UNION ALL SELECT id FROM lines", "UNION"),
         ("SELECT id + 1 AS next FROM orders", "is computed"),
         ("SELECT id, slug(status) AS slug FROM orders", "slug"),
-        ("SELECT id FROM orders WHERE status IN (SELECT body FROM texts)", "virtual table"),
+        ("SELECT id FROM orders WHERE status IN (SELECT body FROM texts)", "texts is a virtual"),
         ("SELECT id FROM orders WHERE status = \"paid\"", "paid"),
         ("SELECT id FROM orders WHERE id = ?", "parameter"),
         ("SELECT * FROM orders JOIN lines ON order_id = orders.id", "two of its columns are named id"),

@@ -11,7 +11,8 @@ use super::delivery;
 use crate::bench::report::format_thousands;
 use crate::bench::{BenchContext, median_of, millis};
 use crate::checker::percentile;
-use crate::{LabError, application, cannot};
+use crate::platform::procfs::written_bytes;
+use crate::{LabError, application};
 
 /// The target for the p50 of a changed line, as a multiple of the p50 of a captured row.
 const TARGET_RATIO: f64 = 3.0;
@@ -114,14 +115,6 @@ fn first_pass(ctx: &BenchContext<'_>, shop: &mut Shop) -> Result<Value, LabError
         "written_bytes": written, "written_bytes_per_document": written / documents,
         "stored_bytes_per_document": stored / documents, "written_ratio_to_stored": written / stored,
     }))
-}
-
-/// Returns the bytes that a process has passed to `write` and its variants, which do not depend on the file system.
-fn written_bytes(process: u32) -> Result<u64, LabError> {
-    let path = format!("/proc/{process}/io");
-    let text = std::fs::read_to_string(&path).map_err(cannot(format!("read {path}")))?;
-    let bytes = text.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
-    bytes.ok_or_else(|| LabError::failed(format!("no wchar in {path}")))
 }
 
 /// Returns the p50 of a changed line in milliseconds, and all results.

@@ -71,8 +71,7 @@ impl Shop {
         let database = fixture.node.dir().join(FILE);
         create_database(&database, &setup(orders))?;
         sync_filesystem(fixture.dir.path())?;
-        let query = toml::Table::from_iter([("type".into(), "order".into()), ("sql".into(), QUERY.into())]);
-        fixture.node.set("capture.database", FILE).set("capture.query", vec![query]);
+        fixture.node.set("capture.database", FILE).set_query("order", QUERY);
         // A verification would overlap only some of the rounds, and would hide a missed change.
         fixture.node.set("capture.verify", false);
         let conn = application::open(&database)?;
