@@ -162,7 +162,7 @@ impl Erasure {
         if !self.reassigned.is_empty() {
             let sent = if self.dry_run { "would be sent" } else { "is sent" };
             let rows = abridged(&self.reassigned);
-            out.line(format!("{rows}: no longer related, so the current state {sent} as a snapshot"));
+            out.line(format!("{rows}: still in use, so the current state {sent} as a snapshot"));
         }
     }
 }

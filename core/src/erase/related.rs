@@ -140,6 +140,7 @@ impl References {
                 found.add(outbox, child, &key, parent, parents)?;
             }
         }
+        found.unsearchable.extend(unsearchable_queries(source, outbox, &tables, parents)?);
         Ok(found)
     }
 
@@ -264,6 +265,34 @@ impl References {
         }
         Ok(found)
     }
+}
+
+/// Returns the queries that read an uncaptured table with a foreign key to one of the parents, but not the parent's table.
+/// Neither events nor read sets show which of their documents are related.
+fn unsearchable_queries(
+    source: &Connection,
+    outbox: &Connection,
+    captured: &[PublishedTable],
+    parents: &Parents,
+) -> Result<Vec<String>> {
+    if capture::application_path(outbox)?.is_none() {
+        return Ok(Vec::new());
+    }
+    let is_parent = |table: &String| {
+        let aggregate_type = find(captured, table).map_or(table, |table| &table.aggregate_type);
+        parents.keys().any(|parent| parent.kind.eq_ignore_ascii_case(aggregate_type))
+    };
+    let mut types = Vec::new();
+    for capture in capture::list(outbox)? {
+        let Some(query) = capture.query else { continue };
+        let is_read = |table: &str| query.tables.iter().any(|read| read.eq_ignore_ascii_case(table));
+        for table in query.tables.iter().filter(|table| find(captured, table).is_none()) {
+            if ForeignKey::all_of(source, table)?.iter().any(|key| is_parent(&key.parent) && !is_read(&key.parent)) {
+                types.push(capture.table.clone());
+            }
+        }
+    }
+    Ok(types)
 }
 
 /// Runs `job` on the database that has the captured tables. The job may be repeated.

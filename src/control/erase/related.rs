@@ -39,6 +39,9 @@ pub(super) async fn scope<F: EraseFrontEnd>(
     if !documents.former_queries.is_empty() {
         report.leave(Remainder::FormerQueries(documents.former_queries));
     }
+    if !documents.former_names.is_empty() {
+        report.leave(Remainder::FormerNames(documents.former_names));
+    }
     if !custom.uncertain.is_empty() {
         report.leave(Remainder::UncertainCustomEvents(custom.uncertain));
     }

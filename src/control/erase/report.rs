@@ -196,6 +196,7 @@ pub(super) enum Remainder {
     /// The documents of queries that have read an erased row.
     Documents(Aggregates),
     FormerQueries(Vec<String>),
+    FormerNames(Aggregates),
     /// The aggregates of the custom events that `--related` would erase.
     CustomEvents(Aggregates),
     /// The aggregates that have the id of an erased row, but may be somebody else's.
@@ -275,6 +276,12 @@ impl fmt::Display for Remainder {
                     list(documents)
                 )
             }
+            Self::FormerNames(rows) => write!(
+                f,
+                "the documents that have read {}; if that is the same row before its table was renamed, erase it too \
+                 with --related",
+                list(rows)
+            ),
             Self::FormerQueries(types) => write!(
                 f,
                 "any documents of {} that quote the erased data, because that query is no longer declared; name those \

@@ -768,8 +768,8 @@ impl Problem<'_> {
             Self::ErasedRowsReturned { rows } => {
                 let what = format!("{} appeared in the application's file again, as after a restore", abridged(rows));
                 let fix = format!(
-                    "delete those rows, unless their ids now belong to others; then run `{}` for each, with --related \
-                     if its first erasure had that",
+                    "delete those rows, or the erased rows that a document contains, unless their ids now belong to \
+                     others; then run `{}` for each, with --related if its first erasure had that",
                     suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT")
                 );
                 Description::new("Erased rows have come back", format!("{what}; {fix}")).in_doctor(what, fix)

@@ -25,11 +25,11 @@ impl Shop {
         shop
     }
 
-    fn back_up_application(&self) {
+    pub(super) fn back_up_application(&self) {
         sql(&self.node.database(), &format!("VACUUM INTO '{}/app.bak'", self.node.dir().display()));
     }
 
-    fn restore_application(&self) {
+    pub(super) fn restore_application(&self) {
         std::fs::rename(self.node.dir().join("app.bak"), self.node.database()).expect("restore");
     }
 

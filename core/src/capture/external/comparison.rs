@@ -74,6 +74,9 @@ pub(crate) struct Comparison {
     /// It serves a [`Purpose::Conversion`], and no gap has come up since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_conversion: bool,
+    /// It compares a query after the change log was replaced or lost, as in a restore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) follows_restore: bool,
     /// Why the table cannot be read. The comparison then waits for its next purpose.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) failure: Option<String>,
@@ -129,6 +132,7 @@ impl Comparison {
         let is_repair = matches!(purpose, Purpose::Repair(_));
         let mut comparison = Self::new(purpose);
         comparison.is_conversion |= unfinished.is_conversion && !is_repair;
+        comparison.follows_restore = unfinished.follows_restore;
         if let Pass::FormerKeys(_) = unfinished.pass {
             comparison.pass = Pass::FormerKeys(Vec::new());
         }
@@ -157,6 +161,7 @@ impl Comparison {
             is_verification_due: false,
             findings: Findings::default(),
             is_conversion: false,
+            follows_restore: false,
             failure: None,
         };
         match purpose {

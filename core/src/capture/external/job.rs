@@ -423,15 +423,20 @@ impl<'a> Batch<'a> {
     fn write_documents(&mut self, chunk: &Chunk, at: Millis, cursor: &Cursor) -> Result<()> {
         let Chunk { capture, layout, .. } = chunk;
         let origin = row::digest(origin_of(cursor), b"stale");
-        let is_baseline = store::comparison(self.tx, *capture)?.is_some_and(|comparison| comparison.is_baseline());
+        let comparison = store::comparison(self.tx, *capture)?;
+        let is_baseline = comparison.as_ref().is_some_and(Comparison::is_baseline);
+        let after_restore = comparison.as_ref().filter(|comparison| comparison.follows_restore);
         chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
         self.write_deletions(chunk, at, origin)?;
         for row in &chunk.rows {
-            let kind = match self.remember(*capture, layout, row)? {
-                Some(_) => EventKind::Updated,
+            let hash = self.remember(*capture, layout, row)?.map(|stored| stored.hash);
+            let kind = match self.erased.check_document(chunk, row, hash, after_restore)? {
+                Treatment::Withhold => continue,
+                Treatment::Snapshot => EventKind::Snapshot,
+                Treatment::Ordinary if hash.is_some() => EventKind::Updated,
                 // The document may have existed before the query was declared.
-                None if is_baseline => EventKind::Snapshot,
-                None => EventKind::Created,
+                Treatment::Ordinary if is_baseline => EventKind::Snapshot,
+                Treatment::Ordinary => EventKind::Created,
             };
             self.events.write(&Draft { layout, hidden: &[], kind, row, before: None, at, origin, headers: None })?;
         }
@@ -490,9 +495,14 @@ impl<'a> Batch<'a> {
                 }
                 Some(_) => None,
             };
-            let has_new_members = layout.is_query() && stored.is_some_and(|stored| stored.layout != layout.id);
-            let has_new_columns = has_new_members || comparison.differing == EventKind::Snapshot;
-            let differing = match self.erased.check(chunk, row, stored.map(|stored| stored.hash), has_new_columns)? {
+            let hash = stored.map(|stored| stored.hash);
+            let has_new_columns = comparison.differing == EventKind::Snapshot;
+            let treatment = if layout.is_query() {
+                self.erased.check_document(chunk, row, hash, Some(comparison))?
+            } else {
+                self.erased.check(chunk, row, hash, has_new_columns)?
+            };
+            let differing = match treatment {
                 Treatment::Ordinary => differing,
                 Treatment::Snapshot => Some(EventKind::Snapshot),
                 Treatment::Withhold => continue,

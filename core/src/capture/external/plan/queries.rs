@@ -232,6 +232,8 @@ impl<'a> Planner<'a> {
         } else {
             return unfinished.cloned();
         };
-        Some(Comparison::begin(purpose, unfinished))
+        let mut comparison = Comparison::begin(purpose, unfinished);
+        comparison.follows_restore |= self.given.has_gap && !is_read_only;
+        Some(comparison)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use rusqlite::Connection;
 
 use super::read_set::Read;
-use super::record::Search;
+use super::record::{QueryRecord, Search};
 use super::store;
 use crate::capture::external::returned::tombstone::stored_hash;
 use crate::capture::external::row;
@@ -25,13 +25,16 @@ pub struct QuotingDocuments {
     pub existing: BTreeSet<AggregateKey>,
     /// The types of the queries that have had events, but whose read sets went with their declarations.
     pub former_queries: Vec<String>,
+    /// The rows with the same ids in tables that a query no longer reads. Such a table may have been renamed.
+    pub former_names: BTreeSet<AggregateKey>,
 }
 
 impl QuotingDocuments {
     /// The type of a row is that of its table's events, or the table's name if only queries read the table.
-    pub fn find(own: &Connection, rows: &BTreeSet<AggregateKey>) -> Result<Self> {
+    pub fn find(own: &Connection, named: &BTreeSet<AggregateKey>) -> Result<Self> {
         let mut found = Self::default();
         let Some(state) = State::read(own, None)? else { return Ok(found) };
+        let rows: BTreeSet<_> = named.iter().filter_map(|it| own_row(&state, it)).chain(named.clone()).collect();
         for (capture, record) in &state.records {
             let Some(query) = &record.query else { continue };
             let aggregate_type = &record.spec.aggregate_type;
@@ -42,16 +45,39 @@ impl QuotingDocuments {
             if record.is_undeclared && !reads.is_empty() && versions::exist(own, aggregate_type)? {
                 found.former_queries.push(aggregate_type.clone());
             }
+            found.add_former_names(own, *capture, query, &rows)?;
             for read in reads {
                 for key in store::readers(own, *capture, read, None, usize::MAX)? {
                     found.add(own, AggregateKey::new(aggregate_type, &lossy(&key.id())))?;
                 }
             }
         }
-        found.all.retain(|document| !rows.contains(document));
-        found.existing.retain(|document| !rows.contains(document));
+        found.all.retain(|document| !named.contains(document));
+        found.existing.retain(|document| !named.contains(document));
         found.former_queries.sort();
         Ok(found)
+    }
+
+    fn add_former_names(
+        &mut self,
+        own: &Connection,
+        capture: i64,
+        query: &QueryRecord,
+        rows: &BTreeSet<AggregateKey>,
+    ) -> Result<()> {
+        let former_searches = (0..).zip(&query.searches).filter(|(_, search)| query.input(&search.table).is_none());
+        for (index, search) in former_searches {
+            for row in rows.iter().filter(|row| query.input(&row.kind).is_some()) {
+                let former = AggregateKey::new(&search.table, &row.id);
+                if let Some(read) = read_of(index, search, &former)
+                    && !rows.contains(&former)
+                    && !store::readers(own, capture, read, None, 1)?.is_empty()
+                {
+                    self.former_names.insert(former);
+                }
+            }
+        }
+        Ok(())
     }
 
     fn add(&mut self, own: &Connection, document: AggregateKey) -> Result<()> {
@@ -65,6 +91,13 @@ impl QuotingDocuments {
         self.all.insert(document);
         Ok(())
     }
+}
+
+/// Returns the row that a document stands for, if the two have the same key.
+fn own_row(state: &State, document: &AggregateKey) -> Option<AggregateKey> {
+    let record = state.records.values().find(|record| record.spec.aggregate_type == *document.kind)?;
+    let input = record.query.as_ref()?.inputs.iter().find(|input| input.document_key == input.key)?;
+    Some(AggregateKey::new(&input.table, &document.id))
 }
 
 /// Returns the entry that a search leaves in a read set when it reads this row.

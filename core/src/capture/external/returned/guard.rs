@@ -6,6 +6,7 @@ use super::tombstone::{RowStatus, Tombstone};
 use super::{is_reported, report, report_by_id};
 use crate::capture::external::changes::Operation;
 use crate::capture::external::compare::Chunk;
+use crate::capture::external::comparison::Comparison;
 use crate::capture::external::event::{Draft, EventWriter};
 use crate::capture::external::layout::Layout;
 use crate::capture::external::restored::DOUBTED;
@@ -81,6 +82,33 @@ impl<'a> ErasureGuard<'a> {
         self.withhold(&aggregate, &mut tombstone, chunk, row)
     }
 
+    /// Like [`Self::check`], for a document. Without `comparison`, a logged change explains its state.
+    ///
+    /// A withheld document stays so until its next erasure, because a change to any of its rows gives it a new state.
+    pub(in crate::capture::external) fn check_document(
+        &self,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+        comparison: Option<&Comparison>,
+    ) -> Result<Treatment> {
+        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        if stored == Some(DOUBTED) && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
+            return Ok(Treatment::Snapshot);
+        }
+        let was_withheld = stored.is_some_and(|hash| tombstone.has_state(hash)) && is_reported(self.tx, &aggregate)?;
+        let is_still_withheld = was_withheld && tombstone.kept_hash() != Some(row.hash);
+        let is_erased_state = comparison.is_some() && tombstone.matches(&chunk.layout, row);
+        // A backup can have a state that has never had an event.
+        let may_be_earlier_state = comparison.is_some_and(|comparison| comparison.follows_restore)
+            && tombstone.differs_from_kept_state(&chunk.layout, row);
+        let has_changed = stored != Some(row.hash);
+        if is_still_withheld || has_changed && (is_erased_state || may_be_earlier_state) {
+            return self.withhold(&aggregate, &mut tombstone, chunk, row);
+        }
+        Ok(Treatment::Ordinary)
+    }
+
     fn withhold(
         &self,
         aggregate: &AggregateKey,
@@ -107,8 +135,7 @@ impl<'a> ErasureGuard<'a> {
         if chunk.is_read_only || tombstone.is_complete || !has_changed {
             return Ok(false);
         }
-        // A document also changes without a logged update when its query does.
-        let may_be_migration = (has_new_columns || chunk.layout.is_query()) && stored != tombstone.kept_hash();
+        let may_be_migration = has_new_columns && stored != tombstone.kept_hash();
         let may_be_renumbered = store::record(self.tx, chunk.capture)?.spec.rowid_key().is_some();
         Ok(!may_be_migration && !may_be_renumbered && tombstone.differs_from_kept_state(&chunk.layout, row))
     }
