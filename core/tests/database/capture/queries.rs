@@ -173,6 +173,25 @@ fn missing_index_refuses_a_new_query_until_the_advice_is_followed() {
 }
 
 #[test]
+fn subquery_that_reads_the_same_rows_for_each_document_is_refused_despite_its_index() {
+    let mut file = shop(Kind::External);
+    file.run(&format!("{NUMBERS} INSERT INTO orders SELECT i, i, 'paid', '' FROM n"));
+    file.run("CREATE INDEX by_status ON orders (status); CREATE INDEX by_customer ON orders (customer_id)");
+    for (rest, is_refused) in [
+        ("WHERE id IN (SELECT customer_id FROM orders WHERE status = 'paid')", true),
+        ("WHERE id IN (SELECT customer_id FROM orders WHERE status IN ('paid', 'sent'))", true),
+        ("WHERE id < (SELECT count(*) FROM orders WHERE status = 'paid')", true),
+        ("WHERE id = (SELECT customer_id FROM orders WHERE id = 1)", false),
+        ("WHERE EXISTS (SELECT 1 FROM orders WHERE customer_id = c.id AND status = 'paid')", false),
+        ("WHERE (SELECT count(*) FROM orders WHERE customer_id IN (c.id, c.phone))", false),
+    ] {
+        file.declare_query(query(&format!("SELECT id, name FROM customers c {rest}")));
+        let refusal = file.refusal();
+        assert!(if is_refused { refusal.contains("use EXISTS") } else { refusal.is_empty() }, "{rest}: {refusal}");
+    }
+}
+
+#[test]
 fn bad_document_is_reported_and_the_others_continue() {
     const JOINED: &str =
         "SELECT o.id, status, json(extra) AS extra, product FROM orders o JOIN lines ON order_id = o.id";

@@ -46,6 +46,8 @@ pub(crate) struct TableScan {
     table: String,
     /// The statement that creates the index which would help, if one would.
     index: Option<String>,
+    /// It searches for the key of the document.
+    is_for_key: bool,
 }
 
 impl TableScan {
@@ -64,8 +66,11 @@ impl TableScan {
             };
             let mut steps = statement.raw_query().mapped(|step| step.get::<_, String>("detail"));
             let is_search = steps.next().transpose().step(STEP)?.is_some_and(|detail| detail.starts_with("SEARCH"));
-            let scan = Self { table: table.name.clone(), index: create_index(query, lookup) };
-            if !is_search && !scans.contains(&scan) {
+            let is_shared = query.is_shared_scan(lookup);
+            let index = if is_shared { None } else { create_index(query, lookup) };
+            let is_for_key = lookup.table == by_key.table && lookup.columns() == by_key.columns();
+            let scan = Self { table: table.name.clone(), index, is_for_key };
+            if (is_shared || !is_search) && !scans.contains(&scan) {
                 scans.push(scan);
             }
         }
@@ -81,10 +86,14 @@ impl TableScan {
         }
         let what = format!("each document reads all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
         let remedy = match &self.index {
+            Some(statement) if self.is_for_key => format!(
+                "make an indexed column the query's key, which by default is its first column, or add an index to the \
+                 application's database: {statement}"
+            ),
             Some(statement) => format!("add an index to the application's database: {statement}"),
             None => format!(
                 "look up {table} by an indexed column in a correlated subquery, as in (SELECT ... FROM {table} WHERE \
-                 column = outer.id)"
+                 column = outer.id), and use EXISTS instead of IN (SELECT ...)"
             ),
         };
         Ok(Some(ColumnWarning { what, remedy: Some(remedy) }))

@@ -25,6 +25,8 @@ pub(crate) struct CompiledQuery {
     pub(crate) layout: Layout,
     /// The lookups of that statement, by their numbers.
     pub(super) lookups: BTreeMap<usize, Lookup>,
+    /// See [`Structure::uncorrelated`].
+    uncorrelated: BTreeSet<usize>,
     pub(super) key_source: KeySource,
 }
 
@@ -53,7 +55,9 @@ impl CompiledQuery {
         let key = find_key(&labels, &declared.key)?;
         let key_columns = Vec::from_iter(key.iter().map(|position| &columns[*position]));
         let sql = for_one_key(select, &key_columns, |part| format!("?{}", part + 1));
-        if has_compound(&sandbox.conn, &sql).map_err(|error| sandbox.explain(&error))? {
+        let Structure { is_compound, uncorrelated } =
+            Structure::read(&sandbox.conn, &sql).map_err(|error| sandbox.explain(&error))?;
+        if is_compound {
             return refused(
                 "it has a UNION, INTERSECT or EXCEPT outside a correlated subquery; declare each part as a query of its \
                  own, or use OR and EXISTS",
@@ -64,7 +68,7 @@ impl CompiledQuery {
         let nesting = Nesting::of([select].into_iter().chain(sandbox.views.iter().map(|view| view.sql.as_str())));
         let is_nested = |position: usize| columns[position].origin.is_none() && nesting.is_json(&labels[position]);
         let layout = Layout::of_query(&declared.aggregate_type, &labels, &key, is_nested);
-        let compiled = Self { sandbox, sql, layout, lookups, key_source };
+        let compiled = Self { sandbox, sql, layout, lookups, uncorrelated, key_source };
         compiled.check_collations()?;
         Ok(compiled)
     }
@@ -90,6 +94,11 @@ impl CompiledQuery {
     /// Returns the table that has the keys of the documents.
     pub(crate) fn key_table(&self) -> &str {
         &self.table(self.key_source.table).name
+    }
+
+    /// Returns whether every document makes this lookup with the same values, and may get most of the table.
+    pub(super) fn is_shared_scan(&self, lookup: &Lookup) -> bool {
+        lookup.is_broad && self.uncorrelated.iter().any(|number| self.lookups.get(number) == Some(lookup))
     }
 
     fn check_collations(&self) -> Result<()> {
@@ -190,29 +199,56 @@ fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Re
     let columns = Vec::from_iter(origins.into_iter().map(|(_, column)| column));
     if !columns.iter().enumerate().all(|(part, column)| literals.contains(&(table, *column, probe(part)))) {
         return refused(format!(
-            "each document depends on all rows of {}, as with LIMIT, a window function, a FULL JOIN, or a GROUP BY \
-             without the key or on a NOCASE or RTRIM column; remove that clause, or move it into a correlated subquery",
+            "each document depends on all rows of {}, as with LIMIT, a window function, a FULL JOIN, a key from \
+             a recursive CTE, or a GROUP BY without the key or on a NOCASE column; remove that clause, or move it \
+             into a correlated subquery",
             sandbox.catalog.tables[table].name
         ));
     }
     Ok(KeySource { table, columns })
 }
 
-/// Returns whether the documents come from a compound SELECT, whose keys may be in several tables.
-fn has_compound(conn: &Connection, sql: &str) -> rusqlite::Result<bool> {
-    let mut statement = conn.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
-    let mut steps = statement.raw_query();
-    let mut in_subquery = BTreeSet::<i64>::new();
-    while let Some(step) = steps.next()? {
-        let detail: String = step.get("detail")?;
-        let is_subquery = detail.contains("SCALAR SUBQUERY") || detail.contains("LIST SUBQUERY");
-        if is_subquery || in_subquery.contains(&step.get("parent")?) {
-            in_subquery.insert(step.get("id")?);
-        } else if detail.starts_with("COMPOUND") || detail.starts_with("MERGE") {
-            return Ok(true);
+/// What EXPLAIN QUERY PLAN shows about the statement for one key.
+#[derive(Default)]
+struct Structure {
+    /// The documents come from a compound SELECT, whose keys may be in several tables.
+    is_compound: bool,
+    /// The numbers of the lookups in subqueries that do not refer to the outer query.
+    uncorrelated: BTreeSet<usize>,
+}
+
+impl Structure {
+    fn read(conn: &Connection, sql: &str) -> rusqlite::Result<Self> {
+        const UNCORRELATED: [&str; 3] = ["SCALAR SUBQUERY", "LIST SUBQUERY", "MATERIALIZE"];
+        let mut statement = conn.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
+        let mut steps = statement.raw_query();
+        let mut structure = Self::default();
+        let mut in_subquery = BTreeSet::<i64>::new();
+        let mut uncorrelated_steps = BTreeSet::<i64>::new();
+        while let Some(step) = steps.next()? {
+            let id = step.get("id")?;
+            let parent = step.get("parent")?;
+            let detail: String = step.get("detail")?;
+            let is_subquery = detail.contains("SCALAR SUBQUERY") || detail.contains("LIST SUBQUERY");
+            if is_subquery || in_subquery.contains(&parent) {
+                in_subquery.insert(id);
+            } else if detail.starts_with("COMPOUND") || detail.starts_with("MERGE") {
+                structure.is_compound = true;
+            }
+            if UNCORRELATED.iter().any(|kind| detail.starts_with(kind)) {
+                uncorrelated_steps.insert(id);
+            } else if uncorrelated_steps.contains(&parent) {
+                structure.uncorrelated.extend(lookup_number(&detail));
+            }
         }
+        Ok(structure)
     }
-    Ok(false)
+}
+
+/// Reads the number from a step such as `SCAN lines VIRTUAL TABLE INDEX 3:3`.
+fn lookup_number(detail: &str) -> Option<usize> {
+    let (_, index) = detail.rsplit_once(" VIRTUAL TABLE INDEX ")?;
+    index.split([':', ' ']).nth(1)?.parse().ok()
 }
 
 fn chosen_lookups(sandbox: &Sandbox, sql: &str) -> rusqlite::Result<BTreeMap<usize, Lookup>> {

@@ -29,7 +29,12 @@ impl KeyScanner {
         let table = query.table(source.table);
         let term =
             |&column: &usize| Term { column, collation: table.columns[column].collation.clone(), matches_null: false };
-        Lookup { table: source.table, terms: source.columns.iter().map(term).collect(), used: Vec::new() }
+        Lookup {
+            table: source.table,
+            terms: source.columns.iter().map(term).collect(),
+            used: Vec::new(),
+            is_broad: false,
+        }
     }
 
     pub(super) fn new(query: &CompiledQuery) -> Self {

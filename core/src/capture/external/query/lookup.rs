@@ -42,7 +42,12 @@ pub(super) struct Lookup {
     pub(super) terms: Vec<Term>,
     /// The columns that the query reads from the rows.
     pub(super) used: Vec<usize>,
+    /// It has only constants and lists as values, and may match most of the table.
+    pub(super) is_broad: bool,
 }
+
+/// The least number of rows that SQLite is told to expect from a broad lookup.
+pub(super) const BROAD_ROWS: i64 = 100_000;
 
 /// Returns the offers to search by, and the number of rows that SQLite should expect.
 ///
@@ -68,7 +73,7 @@ pub(super) fn choose(table: &Table, mut offers: Vec<Offer>) -> (Vec<Offer>, i64)
         (true, true) => 10,
         _ if unique.is_some() => 100,
         (false, true) => 1_000,
-        (true, false) => 100_000,
+        (true, false) => BROAD_ROWS,
         (false, false) if !offers.is_empty() => 500_000,
         (false, false) => 1_000_000,
     };

@@ -136,7 +136,7 @@ unsafe impl<'vtab> VTab<'vtab> for VirtualTable {
         let is_used = |column: &usize| info.col_used() >> column.min(&63) & 1 == 1;
         let used = (0..self.table().width()).filter(is_used).collect();
         let terms = chosen.into_iter().map(|offer| offer.term).collect();
-        let number = self.number_of(Lookup { table: self.index, terms, used });
+        let number = self.number_of(Lookup { table: self.index, terms, used, is_broad: rows >= lookup::BROAD_ROWS });
         info.set_idx_num(number as c_int);
         // EXPLAIN shows this text, which tells which lookups the planner has chosen.
         info.set_idx_str(&number.to_string());
