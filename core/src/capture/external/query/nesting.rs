@@ -130,11 +130,18 @@ fn classify(sql: &str, expression: &[Token<'_>]) -> Expression {
         }
         [function, rest @ ..] if function.is_any_of(&CONSTRUCTORS) && is_only_arguments(rest) => Expression::Json,
         [function, rest @ ..] if function.is_any_of(&["coalesce", "ifnull"]) && is_only_arguments(rest) => {
-            let is_json = |item: &&[Token<'_>]| {
-                matches!(item, [empty] if empty.is_any_of(&["'[]'", "'{}'"])) || classify(sql, item) == Expression::Json
-            };
-            let arguments = split_list(enclosed(rest).unwrap_or_default());
-            if arguments.iter().all(is_json) { Expression::Json } else { Expression::Other }
+            classify_choice(sql, &split_list(enclosed(rest).unwrap_or_default()))
+        }
+        [function, rest @ ..] if function.is_any_of(&["if", "iif"]) && is_only_arguments(rest) => {
+            classify_choice(sql, &split_list(enclosed(rest).unwrap_or_default())[1..])
+        }
+        [case, body @ .., end] if case.is_any_of(&["case"]) && end.is_any_of(&["end"]) => {
+            classify_choice(sql, &results_of_case(body))
+        }
+        [operand @ .., Token { text: "-", .. }, Token { text: ">", .. }, _]
+            if classify(sql, operand) != Expression::Other =>
+        {
+            Expression::Json
         }
         _ => match enclosed(expression).filter(|inner| inner.len() + 2 == expression.len()) {
             Some(inner) => split_select(inner)
@@ -142,6 +149,25 @@ fn classify(sql: &str, expression: &[Token<'_>]) -> Expression {
             None => Expression::Other,
         },
     }
+}
+
+/// A choice is JSON if one of its results is, and the others are JSON, NULL or an empty array or object.
+fn classify_choice(sql: &str, results: &[Tokens<'_, '_>]) -> Expression {
+    let is_empty = |result: Tokens<'_, '_>| matches!(result, [only] if only.is_any_of(&["null", "'[]'", "'{}'"]));
+    let others = Vec::from_iter(results.iter().filter(|result| !is_empty(result)));
+    let is_json = !others.is_empty() && others.iter().all(|result| classify(sql, result) == Expression::Json);
+    if is_json { Expression::Json } else { Expression::Other }
+}
+
+/// Returns what follows each THEN and ELSE. An inner CASE without parentheses gives results that are not JSON.
+fn results_of_case<'t, 's>(mut body: Tokens<'t, 's>) -> Vec<Tokens<'t, 's>> {
+    let mut results = Vec::new();
+    while let Some(keyword) = find_outside_parentheses(body, &["then", "else"]) {
+        body = &body[keyword + 1..];
+        let end = find_outside_parentheses(body, &["when", "else"]).unwrap_or(body.len());
+        results.push(&body[..end]);
+    }
+    results
 }
 
 /// Returns whether these are the arguments of a function, with at most a FILTER and an OVER clause after them.
@@ -173,6 +199,9 @@ mod tests {
             "SELECT coalesce((SELECT json_object() FROM s), '{}') AS x FROM t",
             "SELECT s.z AS x FROM (SELECT json(a) AS z FROM t) s",
             "WITH a (z) AS (SELECT json(a) FROM t), b AS (SELECT z AS u FROM a) SELECT u AS x FROM b",
+            "SELECT CASE WHEN a THEN json_object() WHEN b THEN NULL ELSE json(c) END x FROM t",
+            "SELECT iif(a, json(b), NULL) AS x FROM t",
+            "SELECT t.a -> 'b' -> 0 AS x FROM t",
             "SELECT * FROM v",
             "SELECT w.y x FROM w",
         ] {
@@ -187,6 +216,9 @@ mod tests {
             "SELECT a || json_array(a) AS x FROM t",
             "SELECT json(a) ->> 'b' AS x FROM t",
             "SELECT coalesce(json(a), b) AS x FROM t",
+            "SELECT CASE WHEN a THEN json(a) ELSE b END AS x FROM t",
+            "SELECT CASE WHEN a THEN json(a) END || CASE WHEN b THEN json(b) END AS x FROM t",
+            "SELECT a = b -> 'c' AS x FROM t",
             "SELECT upper(x) AS x FROM v",
             "SELECT (SELECT json(a) AS x), 'y' AS x FROM t",
         ] {
