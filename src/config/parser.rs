@@ -383,7 +383,9 @@ fn unknown_name(table: &str, name: &str, value: &DeValue<'_>) -> String {
         .map(|(t, _)| if t.is_empty() { "the top level".into() } else { format!("[{t}]") })
         .collect();
     let place = if table.is_empty() { "at the top level".to_owned() } else { format!("in [{table}]") };
-    if !elsewhere.is_empty() && nearest(name, here.iter().copied()).is_none() {
+    // `exclude` looks like a misspelled `include`, but means the opposite.
+    let may_be_misspelled = name != "exclude" && nearest(name, here.iter().copied()).is_some();
+    if !elsewhere.is_empty() && !may_be_misspelled {
         return format!("unknown key \"{name}\" {place}; it belongs in {}", elsewhere.join(" or "));
     }
     let nested = keys::tables().into_iter().filter_map(|other| other.strip_prefix(table)?.strip_prefix('.'));

@@ -17,6 +17,7 @@ use crate::daemon::{Daemon, inboxes, log_capture};
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
+use outboxd_core::capture::external::query::check::{self, Refusal};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
@@ -48,7 +49,8 @@ impl Reconfigurable for Database {
     async fn prepare(&self, config: &Config, handlers: &Handlers) -> Result<Inboxes, String> {
         let checked = inboxes::load(config, &self.source, handlers, &self.store).await;
         let (inboxes, problems) = checked.map_err(|error| chain(&error))?;
-        let texts: Vec<String> = problems.into_iter().map(|problem| problem.text).collect();
+        let mut texts: Vec<String> = problems.into_iter().map(|problem| problem.text).collect();
+        texts.extend(refused_queries(self, config).await.iter().map(ToString::to_string));
         if texts.is_empty() { Ok(inboxes) } else { Err(texts.join("; ")) }
     }
 
@@ -62,6 +64,17 @@ impl Reconfigurable for Database {
     async fn webhook_counts(&self, now: Millis) -> Option<Vec<WebhookCounts>> {
         self.store.read(move |conn| WebhookCounts::read_all(conn, now)).await.ok()
     }
+}
+
+/// Returns the new and changed queries that cannot be captured. A file that cannot be read now is left to the reader.
+async fn refused_queries(database: &Database, config: &Config) -> Vec<Refusal> {
+    let Some(application) = config.capture.database.clone() else { return Vec::new() };
+    if config.capture.query.is_empty() {
+        return Vec::new();
+    }
+    let declarations = config.capture.declarations();
+    let refusals = database.store.read(move |conn| check::refusals(&application, Some(conn), &declarations)).await;
+    refusals.unwrap_or_default().into_iter().filter(|refusal| refusal.is_new).collect()
 }
 
 impl<D: Reconfigurable> Daemon<D> {

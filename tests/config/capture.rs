@@ -80,4 +80,5 @@ fn queries_become_declarations_or_are_refused_where_they_stand() {
     assert_one(&problems(&with_database(&valid.repeat(2))), "", &["two [[capture.query]]"]);
     assert_one(&problems(&with_database(&query("DELETE FROM orders"))), "4:", &["single SELECT"]);
     assert_one(&problems(&with_database(&format!("{valid}include = ['api_key']"))), "5:", &["table's name"]);
+    assert_one(&problems(&with_database(&format!("{valid}exclude = ['api_key']"))), "5:", &["capture.table"]);
 }

@@ -93,8 +93,8 @@ pub fn require_inline(outbox: &Connection) -> Result<()> {
     match application_path(outbox)? {
         None => Ok(()),
         Some(path) => Err(StoreError::Refused(format!(
-            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables or \
-             [[capture.table]] and run `{}`, or restart the daemon with other --capture flags",
+            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables, \
+             [[capture.table]] or [[capture.query]] and run `{}`, or restart the daemon with other --capture flags",
             path.display(),
             suggest!(Reload)
         ))),

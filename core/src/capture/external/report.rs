@@ -541,7 +541,7 @@ impl Report {
             return Ok(BackfillProgress {
                 table: table.clone(),
                 event_type,
-                rows: store::known_rows(own, id)?,
+                rows: store::known_rows(own, id)? - query::store::count_hashed_faults(own, id)?,
                 finished: false,
             });
         }

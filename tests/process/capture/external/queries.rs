@@ -61,6 +61,8 @@ fn query_is_listed_and_its_problems_are_reported() {
     shop.execute("ALTER TABLE tags RENAME name TO label; CREATE INDEX by_note ON tags (note_id)");
     shop.execute("INSERT INTO tags VALUES (1, 1, 'red', NULL)");
     shop.await_problem("tables_skipped", true);
+    shop.node.set("relay.batch", 64);
+    shop.reload();
     shop.node.set_query("note", &TAGGED.replace("name", "label"));
     shop.reload();
     shop.assert_events(1, &["note.updated 1"]);
@@ -87,4 +89,28 @@ fn query_is_backfilled_restored_and_uninstalled() {
     shop.run("db uninstall --yes");
     assert_eq!(shop.count("SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'"), 0);
     shop.execute("DELETE FROM tags");
+}
+
+#[test]
+fn reload_with_a_mistake_leaves_the_query_running() {
+    let mut shop = start();
+    shop.node.set_query("note", &TAGGED.replace("name", "nmae")).write_config().expect("write config");
+    let output = output_of(&shop, &["reload"]);
+    assert!(output.contains("rejected") && output.contains("no such column: nmae"), "{output}");
+    shop.execute("INSERT INTO tags VALUES (1, 1, 'red', NULL)");
+    shop.assert_events(1, &["note.updated 1"]);
+}
+
+#[test]
+fn bad_documents_are_reported_by_reason_and_left_out_of_a_backfill() {
+    let mut shop = shop_with("SELECT n.id, json(name) AS tag FROM notes n LEFT JOIN tags ON note_id = n.id");
+    shop.execute("INSERT INTO notes (id) VALUES (2), (3)");
+    shop.node.start().expect("start daemon");
+    shop.assert_events(0, &["note.snapshot 1", "note.snapshot 2", "note.snapshot 3"]);
+    shop.execute("INSERT INTO tags (note_id, name) VALUES (1, '{'), (2, '1'), (2, '2')");
+    shop.await_problem("tables_unverified", true);
+    let status = output_of(&shop, &["status"]);
+    assert!(status.contains("id 1: malformed JSON") && status.contains("id 2: the query has several"), "{status}");
+    assert!(shop.run("capture backfill note").contains("created 1 event"));
+    shop.assert_events(3, &["note.snapshot 3"]);
 }

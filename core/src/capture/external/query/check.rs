@@ -30,6 +30,8 @@ pub struct Refusal {
     pub aggregate_type: String,
     /// Why, and what to do.
     pub reason: String,
+    /// The daemon's last plan did not have this declaration.
+    pub is_new: bool,
 }
 
 /// Returns the queries that the daemon would refuse. `outbox` is outboxd's file, if it exists.
@@ -58,7 +60,8 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
     let mut refusals = Vec::new();
     for query in &declarations.queries {
         let Some(reason) = plan.skip_reason(&query.label()) else { continue };
-        refusals.push(Refusal { aggregate_type: query.aggregate_type.clone(), reason: reason.into() });
+        let is_new = !state.source.declarations.queries.contains(query);
+        refusals.push(Refusal { aggregate_type: query.aggregate_type.clone(), reason: reason.into(), is_new });
     }
     Ok(refusals)
 }

@@ -139,15 +139,24 @@ pub(super) fn has_faults(own: &Connection, capture: i64) -> Result<bool> {
     own.exists("SELECT 1 FROM outboxd_query_faults WHERE capture = ?1", [capture]).step(READ)
 }
 
-/// Says how many documents cannot be computed, and why the first cannot.
+/// Says how many documents cannot be computed, for each of the first five reasons.
 pub(crate) fn describe_faults(own: &Connection, capture: i64) -> Result<Option<String>> {
-    const SQL: &str = "SELECT count(*), min(id), reason FROM outboxd_query_faults WHERE capture = ?1 GROUP BY capture";
+    const SQL: &str =
+        "SELECT count(*), min(id), reason FROM outboxd_query_faults WHERE capture = ?1 GROUP BY reason LIMIT 5";
     let describe = |row: &rusqlite::Row<'_>| {
         let documents = count_with(row.get::<_, i64>(0)?.unsigned_abs(), "document is", "documents are");
         let id = lossy(row.get_ref(1)?.as_bytes()?);
         Ok(format!("{documents} not sent, such as the one with the id {id}: {}", row.get::<_, String>(2)?))
     };
-    own.fetch_optional(SQL, [capture], describe).step(READ)
+    let reasons = own.fetch_all(SQL, [capture], describe).step(READ)?;
+    Ok((!reasons.is_empty()).then(|| reasons.join(". ")))
+}
+
+/// Returns the number of documents that have a hash, but can no longer be computed.
+pub(crate) fn count_hashed_faults(own: &Connection, capture: i64) -> Result<i64> {
+    const SQL: &str =
+        "SELECT count(*) FROM outboxd_query_faults CROSS JOIN outboxd_log_rows USING (capture, id) WHERE capture = ?1";
+    own.fetch_one(SQL, [capture], |row| row.get(0)).step(READ)
 }
 
 /// What the evaluations of one chunk leave in these tables.
