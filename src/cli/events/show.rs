@@ -39,9 +39,9 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
     }
     let fix = match id.parse::<u32>() {
         Ok(seq) => format!(
-            "for the number that lists print as SEQ, use `{}`, and for the id of an aggregate, `{}`",
-            suggest!(EventsShow, "--seq", seq),
-            suggest!(EventsList, "--aggregate", format!("TYPE/{id}"))
+            "for the id of an aggregate, use `{}`; for the number that lists print as SEQ, use `{}`",
+            suggest!(EventsList, "--aggregate", format!("TYPE/{id}")),
+            suggest!(EventsShow, "--seq", seq)
         ),
         Err(_) => format!(
             "list the IDs with `{}`; published events are removed after retention.published, and discarded ones are \
