@@ -200,7 +200,7 @@ pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
 
 /// The state of captured queries. Created on first use.
 ///
-/// - `reads` has the read set of each document.
+/// - `reads` has the read set of each document. The `segment` is computed from the document's key.
 /// - `rows` has, for a row that several documents have read, the hash of the columns that they have read.
 /// - `stale` is the backlog. An entry is one document if `search` is -1, and otherwise the documents after `document` that
 ///   have made this search.
@@ -209,10 +209,11 @@ pub(crate) const QUERY_STATE: [SchemaObject; 5] = [
     table(
         "CREATE TABLE outboxd_query_reads (
     capture  INTEGER NOT NULL,
+    segment  INTEGER NOT NULL,
     search   INTEGER NOT NULL,
     value    INTEGER NOT NULL,
     document BLOB NOT NULL,
-    PRIMARY KEY (capture, search, value, document)
+    PRIMARY KEY (capture, segment, search, value, document)
 ) WITHOUT ROWID",
     ),
     table(

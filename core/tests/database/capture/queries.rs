@@ -332,7 +332,8 @@ fn backfill_sends_a_snapshot_of_each_document() {
 #[test]
 fn small_change_overtakes_a_wide_one_which_survives_a_restart() {
     let mut file = shop(Kind::External);
-    file.run(&format!("{NUMBERS} INSERT INTO orders SELECT i, 1, 'paid', '' FROM n"));
+    // These ids are in every segment of the read sets, and wrap around.
+    file.run(&format!("{NUMBERS} INSERT INTO orders SELECT i * 3000, 1, 'paid', '' FROM n"));
     file.run("CREATE INDEX by_order ON lines (order_id)");
     file.declare_query(query(ORDER));
     file.limit_batches(500);

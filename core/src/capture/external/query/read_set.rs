@@ -87,6 +87,23 @@ impl DocumentKey {
         id
     }
 
+    /// Returns the part of the stored read sets that has this document. The result must be the same in every release.
+    ///
+    /// Neighbouring documents read rows all over other tables. In one index, each chunk of a first pass would therefore
+    /// rewrite most pages. Neighbours share a segment instead, and a search visits every segment.
+    pub(super) fn segment(&self) -> i64 {
+        const SEGMENTS: i64 = 64;
+        const KEYS_PER_SEGMENT: i64 = 32_768;
+        let range = match self.parts().next() {
+            // Larger numbers are rarely consecutive.
+            Some(ValueRef::Integer(number @ 0..=0xffff_ffff)) => number / KEYS_PER_SEGMENT,
+            Some(ValueRef::Text([first, ..])) => i64::from(*first),
+            Some(ValueRef::Blob([first, ..])) => i64::from(first >> 4),
+            _ => 0,
+        };
+        range % SEGMENTS
+    }
+
     /// Returns a value that only equal keys share. Their ids can also be equal otherwise, as for `1` and `'1'`.
     pub(super) fn identity(&self) -> (Vec<u8>, Vec<u8>) {
         (self.id(), row::encode_key(&self.0))
@@ -124,6 +141,13 @@ mod tests {
         }
         assert_eq!(fingerprint([Text(b"Ab "), Text(b"0.50")]), fingerprint([Blob(&[0xab]), Real(0.5)]));
         assert_ne!(fingerprint([Integer(1), Integer(2)]), fingerprint([Integer(2), Integer(1)]));
+    }
+
+    #[test]
+    fn neighbouring_keys_share_a_stored_segment() {
+        let keys =
+            [Integer(1), Integer(32_767), Integer(32_768), Integer(-40_000), Text(b"a1"), Text(b"a9"), Blob(&[0xf1])];
+        assert_eq!(keys.map(|key| DocumentKey(vec![key.into()]).segment()), [0, 0, 1, 0, 33, 33, 15]);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
     Ok(())
 }
 
-/// Returns up to `limit` of the documents after `after` that have this entry in their read sets.
+/// Returns up to `limit` of the documents after `after` that have this entry in their read sets, by segment and key.
 pub(super) fn readers(
     own: &Connection,
     capture: i64,
@@ -65,11 +65,28 @@ pub(super) fn readers(
     after: Option<&DocumentKey>,
     limit: usize,
 ) -> Result<Vec<DocumentKey>> {
-    const SQL: &str = "SELECT document FROM outboxd_query_reads
-        WHERE capture = ?1 AND search = ?2 AND value = ?3 AND document > coalesce(?4, ?5) ORDER BY document";
+    // The first row that does not match shows which segment is next.
+    const SQL: &str = "SELECT segment, search = ?3 AND value = ?4, document FROM outboxd_query_reads
+        WHERE capture = ?1 AND (segment, search, value, document) > (?2, ?3, ?4, coalesce(?5, ?6))
+        ORDER BY segment, search, value, document";
     let mut statement = own.prepare_cached(SQL).step(READ)?;
-    let documents = statement.query_map((capture, read.search, read.value, after, BEFORE_ALL), |row| row.get(0));
-    documents.and_then(|documents| documents.take(limit).collect()).step(READ)
+    let mut documents = Vec::new();
+    let mut start = Some((after.map_or(0, DocumentKey::segment), after));
+    while let Some((segment, after)) = start.take() {
+        let mut rows = statement.query((capture, segment, read.search, read.value, after, BEFORE_ALL)).step(READ)?;
+        while documents.len() < limit
+            && let Some(row) = rows.next().step(READ)?
+        {
+            let found_in: i64 = row.get(0).step(READ)?;
+            let is_match: bool = row.get(1).step(READ)?;
+            if found_in != segment || !is_match {
+                start = Some((found_in.max(segment + 1), None));
+                break;
+            }
+            documents.push(row.get(2).step(READ)?);
+        }
+    }
+    Ok(documents)
 }
 
 /// Returns the hash of the columns that a query reads from a row, if it is stored.
@@ -181,14 +198,15 @@ impl Evaluations {
     }
 
     pub(crate) fn write(&self, tx: &Transaction<'_>, capture: i64) -> rusqlite::Result<()> {
-        const ADD_READ: &str =
-            "INSERT OR IGNORE INTO outboxd_query_reads (capture, search, value, document) VALUES (?1, ?2, ?3, ?4)";
+        const ADD_READ: &str = "INSERT OR IGNORE INTO outboxd_query_reads (capture, segment, search, value, document)
+            VALUES (?1, ?2, ?3, ?4, ?5)";
         const ADD_FAULT: &str =
             "REPLACE INTO outboxd_query_faults (capture, id, document, reason) VALUES (?1, ?2, ?3, ?4)";
         const END_FAULT: &str = "DELETE FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
         let mut add_read = tx.prepare_cached(ADD_READ)?;
         for (read, document) in &self.reads {
-            add_read.execute((capture, read.search, read.value, &self.documents[*document]))?;
+            let key = &self.documents[*document];
+            add_read.execute((capture, key.segment(), read.search, read.value, key))?;
         }
         for (key, reason) in &self.faults {
             match reason {
