@@ -210,8 +210,9 @@ fn examples_in_config_toml_are_valid_when_uncommented() {
     assert_eq!(loaded.config.webhooks, [config::Webhook { name, url, ..Default::default() }]);
     assert_eq!(loaded.origins.len(), KEYS.iter().filter(|key| key.path.starts_with("webhook.")).count());
 
-    let loaded = parse(&example("[[capture.table]]")).unwrap();
+    let loaded = parse(&format!("capture.database = 'shop.db'{}", example("[[capture.table]]"))).unwrap();
     assert_eq!(loaded.config.capture.table[0].name, "users");
+    assert_eq!(loaded.config.capture.query[0].r#type, "order");
 }
 
 #[test]

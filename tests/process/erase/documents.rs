@@ -82,7 +82,7 @@ fn restored_document_is_withheld_through_later_changes_until_it_is_erased_again(
         shop.await_idle();
         shop.change("UPDATE tickets SET votes = 1", 1);
         shop.change(&format!("{DELETE}; UPDATE tickets SET votes = 2"), 2);
-        assert!(!shop.sent_after(5).contains(MARK), "{}", shop.sent_after(5));
+        assert!(!shop.sent_after(8).contains(MARK), "{}", shop.sent_after(8));
 
         shop.erase("--related");
         shop.await_events(15);
