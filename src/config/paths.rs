@@ -148,8 +148,8 @@ pub(super) fn clean(text: &str) -> &str {
 /// Returns whether `file` names a device or a file descriptor, such as `/dev/null` or the `/dev/fd/63` of `<(command)`.
 pub(super) fn is_device(file: &Path) -> bool {
     let Some(directory) = file.parent() else { return false };
-    let is_descriptor =
-        directory == Path::new("/dev/fd") || directory.starts_with("/proc") && directory.ends_with("fd");
+    let is_number = file.file_name().is_some_and(|name| name.as_encoded_bytes().iter().all(u8::is_ascii_digit));
+    let is_descriptor = is_number && directory.ends_with("fd");
     is_descriptor || directory == Path::new("/dev")
 }
 

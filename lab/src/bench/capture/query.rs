@@ -34,7 +34,7 @@ impl Delays {
         Self { p50, p99, longest }
     }
 
-    fn median(rounds: &[Round], select: fn(&Round) -> &Self) -> Self {
+    fn median(rounds: &[LatencyRound], select: fn(&LatencyRound) -> &Self) -> Self {
         Self {
             p50: median_of(rounds, |round| select(round).p50),
             p99: median_of(rounds, |round| select(round).p99),
@@ -56,7 +56,7 @@ impl Delays {
     }
 }
 
-struct Round {
+struct LatencyRound {
     row: Delays,
     line: Delays,
 }
@@ -124,7 +124,7 @@ fn latency(ctx: &BenchContext<'_>, shop: &mut Shop) -> Result<(f64, Value), LabE
     for _ in 0..ctx.options.rounds.max(1) {
         let row = Delays::new(&delivery::row_latencies(ctx, count)?);
         let line = Delays::new(&shop.line_latencies(count)?);
-        rounds.push(Round { row, line });
+        rounds.push(LatencyRound { row, line });
     }
     let row = Delays::median(&rounds, |round| &round.row);
     let line = Delays::median(&rounds, |round| &round.line);

@@ -22,14 +22,14 @@ enum Expression {
 }
 
 #[derive(Debug)]
-struct ResultColumn {
+struct NamedExpression {
     name: String,
     expression: Expression,
 }
 
 /// The result columns of a query and of the subqueries and views that it selects from, from the outside in.
 #[derive(Debug)]
-pub(super) struct Nesting(Vec<ResultColumn>);
+pub(super) struct Nesting(Vec<NamedExpression>);
 
 impl Nesting {
     /// `statements` are the query, and then its views.
@@ -55,7 +55,7 @@ impl Nesting {
 }
 
 /// Adds the columns of one SELECT, and then those of its subqueries. `names` is the column list of a CTE.
-fn collect(sql: &str, all: &[Token<'_>], names: Option<&[Token<'_>]>, columns: &mut Vec<ResultColumn>) {
+fn collect(sql: &str, all: &[Token<'_>], names: Option<&[Token<'_>]>, columns: &mut Vec<NamedExpression>) {
     let Some((before, list, after)) = split_select(all) else { return };
     let names = names.or_else(|| column_list(before)).map(split_list).unwrap_or_default();
     for (index, item) in split_list(list).into_iter().enumerate() {
@@ -109,7 +109,7 @@ fn column_list<'t, 's>(header: Tokens<'t, 's>) -> Option<Tokens<'t, 's>> {
     Some(&rest[open + 1..])
 }
 
-fn parse_column(sql: &str, item: &[Token<'_>]) -> ResultColumn {
+fn parse_column(sql: &str, item: &[Token<'_>]) -> NamedExpression {
     let unaliased = classify(sql, item);
     let (name, expression) = match (item, unaliased) {
         (_, Expression::Column(name)) => (name.clone(), Expression::Column(name)),
@@ -120,7 +120,7 @@ fn parse_column(sql: &str, item: &[Token<'_>]) -> ResultColumn {
         ([rest @ .., alias], _) => (unquoted(alias.text).into(), classify(sql, rest)),
         ([], _) => (String::new(), Expression::Other),
     };
-    ResultColumn { name, expression }
+    NamedExpression { name, expression }
 }
 
 fn classify(sql: &str, expression: &[Token<'_>]) -> Expression {
