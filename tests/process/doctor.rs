@@ -665,6 +665,8 @@ fn every_check_has_a_failing_case() {
         include_str!("webhooks/lifecycle.rs"),
         include_str!("../system/doctor.rs"),
         include_str!("waiting.rs"),
+        include_str!("capture/external/commands.rs"),
+        include_str!("capture/external/custom_events.rs"),
         include_str!("capture/external/faults.rs"),
         include_str!("tenants/commands.rs"),
         // These checks cannot fail for root, or without changing a limit of the kernel, so they have unit tests.
