@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod demo;
 pub mod history;
 pub mod http;
+pub mod instructions;
 pub mod isolation;
 pub mod lock_sampler;
 pub mod nats_client;

@@ -248,8 +248,19 @@ impl Node {
 
     /// Starts the daemon with the existing configuration file, without waiting for it.
     pub fn spawn(&mut self) -> Result<(), LabError> {
+        self.spawn_command(self.command(&["run"]))
+    }
+
+    /// Like [`Self::spawn`], with the daemon's command line appended to `wrapper`. The daemon must take over the
+    /// wrapper's process, as it does under Valgrind.
+    pub(crate) fn spawn_under(&mut self, mut wrapper: Command) -> Result<(), LabError> {
+        let daemon = self.command(&["run"]);
+        wrapper.current_dir(&self.dir).arg(daemon.get_program()).args(daemon.get_args());
+        self.spawn_command(wrapper)
+    }
+
+    fn spawn_command(&mut self, mut command: Command) -> Result<(), LabError> {
         self.process = None;
-        let mut command = self.command(&["run"]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         self.process = Some(Process::spawn_logged(&mut command, "outboxd run", &self.log_path())?);
         Ok(())
