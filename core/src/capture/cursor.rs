@@ -1,16 +1,17 @@
 //! SQL that reads a captured table in parts. The cursor is the last row that was read, in the order of a unique index.
 
-use rusqlite::Connection;
+use rusqlite::{Connection, params_from_iter};
 
 use super::conflicts::UniqueConstraint;
 use super::plan::TriggerPlan;
+use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
-/// Returns the columns of the cursor, each with its COLLATE clause. They are those of a unique index within the key, so
+/// Returns the columns of the cursor, for the table `x`. They are those of a unique index within the key, so
 /// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
 /// change.
-pub(crate) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
+pub(crate) fn key_order(plan: &TriggerPlan) -> KeyOrder {
     if plan.is_logged && !plan.has_binary_key() {
         return independent_of_index(plan);
     }
@@ -22,22 +23,23 @@ pub(crate) fn cursor_columns(plan: &TriggerPlan) -> Vec<(String, String)> {
                 let term = |(name, collation): &(String, String)| {
                     (format!("x.{}", quote(name)), format!(" COLLATE {}", quote(collation)))
                 };
-                return columns.iter().map(term).collect();
+                return KeyOrder::of_index(columns.iter().map(term).collect());
             }
             UniqueConstraint::Rowid(name) => terms = vec![(format!("x.{name}"), String::new())],
             UniqueConstraint::Columns(_) | UniqueConstraint::Expression { .. } => {}
         }
     }
-    terms
+    KeyOrder::of_index(terms)
 }
 
 /// Returns a cursor for a key whose index may not be in the order that this program expects. VACUUM keeps the rowids of a
 /// table that has an index. Without a rowid, each part takes a scan of the whole table.
-fn independent_of_index(plan: &TriggerPlan) -> Vec<(String, String)> {
-    match plan.uniques.first() {
-        Some(UniqueConstraint::Rowid(name)) => vec![(format!("x.{name}"), String::new())],
-        _ => plan.key_of("x").into_iter().map(|column| (column, " COLLATE BINARY".into())).collect(),
+fn independent_of_index(plan: &TriggerPlan) -> KeyOrder {
+    if let Some(UniqueConstraint::Rowid(name)) = plan.uniques.first() {
+        return KeyOrder::of_index(vec![(format!("x.{name}"), String::new())]);
     }
+    let columns = plan.key_of("x").into_iter().map(|column| (column, " COLLATE BINARY".into()));
+    KeyOrder { columns: columns.collect(), indexed_columns: 0 }
 }
 
 /// Lets a connection read the tables that need a collation of the application, with a substitute for it. The connection must
@@ -46,24 +48,20 @@ pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
     conn.collation_needed(|conn, name| conn.create_collation(name, str::cmp))
 }
 
-/// Returns the WHERE clause for the rows after a cursor, whose values are the parameters from `?1`. A row with NULL in
-/// its key has no events; the inbox may have written it.
-pub(crate) fn where_after(plan: &TriggerPlan, cursor: &[OwnedValue]) -> String {
-    let fits = plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")));
-    // The collations go with the parameters: SQLite does not search an index for a row value whose columns have a
-    // COLLATE.
-    let (columns, values): (Vec<String>, Vec<String>) = cursor_columns(plan)
-        .into_iter()
-        .zip(1..)
-        .map(|((column, collate), i)| (column, format!("?{i}{collate}")))
-        .unzip();
-    let later = (!cursor.is_empty()).then(|| format!("({}) > ({})", columns.join(", "), values.join(", ")));
-    format!("WHERE {}", fits.chain(later).collect::<Vec<_>>().join(" AND "))
+/// Returns the condition that the row `x` has no NULL in its key. Such a row has no events; the inbox may have written it.
+pub(crate) fn has_key(plan: &TriggerPlan) -> String {
+    Vec::from_iter(plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")))).join(" AND ")
 }
 
-pub(crate) fn order_by(plan: &TriggerPlan) -> String {
-    let terms: Vec<String> = cursor_columns(plan).into_iter().map(|(column, collate)| column + &collate).collect();
-    format!("ORDER BY {}", terms.join(", "))
+/// Selects the rows that [have a key](has_key).
+pub(crate) fn rows_with_key(plan: &TriggerPlan) -> RowSelection {
+    RowSelection::new(format!("FROM {} AS x WHERE {}", quote(&plan.table), has_key(plan)), Vec::new())
+}
+
+/// Counts the rows after a cursor.
+pub(crate) fn count_after(conn: &Connection, plan: &TriggerPlan, cursor: &[OwnedValue]) -> rusqlite::Result<i64> {
+    let rows = key_order(plan).all_after(rows_with_key(plan), cursor);
+    conn.query_row(&format!("SELECT count(*) {}", rows.sql()), params_from_iter(rows.values), |row| row.get(0))
 }
 
 /// Returns SQLite's message if a statement needs a collation or function that only the application defines.

@@ -7,6 +7,7 @@ use super::plan::{KeyColumn, TriggerPlan};
 use super::{Captures, cursor, inline};
 use crate::outbox::versions;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::key_order::KeyOrder;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -29,8 +30,8 @@ pub(crate) struct PublishedTable {
     pub(crate) key: Vec<KeyColumn>,
     /// The name in the table and the name in events of each published column.
     pub(crate) columns: Vec<(String, String)>,
-    /// The columns of the table `x` by which it can be read in parts, each with its COLLATE clause.
-    pub(crate) cursor: Vec<(String, String)>,
+    /// The columns of the table `x` by which it can be read in parts.
+    pub(crate) order: KeyOrder,
 }
 
 impl PublishedTable {
@@ -95,7 +96,7 @@ impl From<TriggerPlan> for PublishedTable {
     fn from(plan: TriggerPlan) -> Self {
         let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
         let columns = plan.image_columns().into_iter().map(labelled).collect();
-        let cursor = cursor::cursor_columns(&plan);
-        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, cursor }
+        let order = cursor::key_order(&plan);
+        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, order }
     }
 }

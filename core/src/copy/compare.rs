@@ -12,6 +12,7 @@ use crate::capture::secrets::values::contains_secret;
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
+use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::values::lossy;
@@ -205,8 +206,8 @@ struct Side<'a> {
     key: Vec<(usize, String)>,
     /// The source column of a merged table, and its value.
     filter: Option<(&'a str, &'a str)>,
-    /// The order in which it is read in pages, with a COLLATE clause for each column.
-    cursor: Vec<(String, String)>,
+    /// The order in which it is read in pages.
+    order: KeyOrder,
 }
 
 impl<'a> Side<'a> {
@@ -214,8 +215,8 @@ impl<'a> Side<'a> {
         let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
         let position = |name: &str| columns.iter().position(|column| *column == name);
         let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
-        let cursor = copy.source.cursor.clone();
-        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, cursor }
+        let order = copy.source.order.clone();
+        Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, order }
     }
 
     /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
@@ -246,15 +247,22 @@ impl<'a> Side<'a> {
         // The filter fixes the source column.
         let is_filtered = |name: &str| index.len() > 1 && source_column.is_some_and(|it| it.eq_ignore_ascii_case(name));
         let ordered = index.iter().filter(|(name, _)| !is_filtered(name));
-        let cursor = ordered.map(|(name, collation)| (quote(name), format!(" COLLATE {}", quote(collation)))).collect();
-        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), cursor })
+        let terms = ordered.map(|(name, collation)| (quote(name), format!(" COLLATE {}", quote(collation))));
+        let order = KeyOrder::of_index(terms.collect());
+        Ok(Self { conn, table, columns, key, filter: source_column.map(|column| (column, source_name)), order })
+    }
+
+    /// Selects the compared rows.
+    fn rows(&self) -> RowSelection {
+        let filter = self.filter.map_or("1".into(), |(column, _)| format!("{} = ?1", quote(column)));
+        let values = Vec::from_iter(self.filter.map(|(_, value)| OwnedValue::text(value.as_bytes())));
+        RowSelection::new(format!("FROM {} AS x WHERE {filter}", quote(self.table)), values)
     }
 
     /// Prepares a query whose parameters are the filter's value, if any, and then those of `conditions`.
     fn select(&self, output: &str, conditions: impl Iterator<Item = String>) -> rusqlite::Result<Statement<'a>> {
-        let filter = self.filter.map_or("1".into(), |(column, _)| format!("{} = ?", quote(column)));
         let conditions: String = conditions.map(|condition| format!(" AND {condition}")).collect();
-        self.conn.prepare(&format!("SELECT {output} FROM {} AS x WHERE {filter}{conditions}", quote(self.table)))
+        self.conn.prepare(&format!("SELECT {output} {}{conditions}", self.rows().sql()))
     }
 
     fn query<'s, 'v>(
@@ -288,33 +296,33 @@ impl<'a> Side<'a> {
             format!("{} = ? COLLATE {}", quote(other.columns[*at]), quote(collation))
         };
         let mut lookup = other.select(&other.output(), other.key.iter().map(is_equal))?;
-        let (mut scan, after, limit) = match page {
-            Page::All => (self.select(&self.output(), std::iter::empty())?, &[][..], usize::MAX),
-            Page::Part { after, rows } => (self.select_page(!after.is_empty())?, after, rows),
-        };
-        let mut rows = self.query(&mut scan, after.iter().map(OwnedValue::as_value))?;
-        let mut count = 0;
-        while let Some(row) = rows.next()? {
+        let mut look_up = |row: &Row<'_>| -> rusqlite::Result<()> {
             let key = self.key.iter().map(|(at, _)| row.get_ref_unwrap(*at));
             visit(row, other.query(&mut lookup, key)?.next()?);
+            Ok(())
+        };
+        let Page::Part { after, rows } = page else {
+            let mut scan = self.select(&self.output(), std::iter::empty())?;
+            let mut rows = self.query(&mut scan, std::iter::empty())?;
+            while let Some(row) = rows.next()? {
+                look_up(row)?;
+            }
+            return Ok(None);
+        };
+        // A page that sorts the whole table takes no less time if it is smaller.
+        let limit = if self.order.scans_table() { PAGE_ROWS } else { rows };
+        let output = format!("{}, {}", self.output(), self.order.column_list());
+        let mut count = 0;
+        self.order.ranges(self.conn, self.rows(), after).find_map(&output, None, |row| {
+            look_up(row)?;
             count += 1;
-            let cursor = self.columns.len()..self.columns.len() + self.cursor.len();
+            let cursor = self.columns.len()..self.columns.len() + self.order.columns.len();
             // No row compares as greater than NULL.
             if count >= limit && cursor.clone().all(|at| row.get_ref_unwrap(at) != ValueRef::Null) {
                 return cursor.map(|at| row.get(at)).collect::<rusqlite::Result<_>>().map(Some);
             }
-        }
-        Ok(None)
-    }
-
-    /// Prepares a query for the compared columns and those of the cursor. If it `continues`, it also takes a cursor.
-    fn select_page(&self, continues: bool) -> rusqlite::Result<Statement<'a>> {
-        let list = |term: fn(&(String, String)) -> String| Vec::from_iter(self.cursor.iter().map(term)).join(", ");
-        let columns = list(|(column, _)| column.clone());
-        let parameters = list(|(_, collate)| format!("?{collate}"));
-        let order = list(|(column, collate)| format!("{column}{collate}"));
-        let condition = if continues { format!("({columns}) > ({parameters})") } else { "1".into() };
-        self.select(&format!("{}, {columns}", self.output()), std::iter::once(format!("{condition} ORDER BY {order}")))
+            Ok(None)
+        })
     }
 }
 

@@ -94,7 +94,8 @@ pub(super) fn snapshot(tx: &Transaction<'_>, reassigned: &ReassignedRow) -> Resu
     let Some((table, spec)) = specs.find(|(_, spec)| *row.kind == spec.aggregate_type) else { return Ok(()) };
     let plan = backfill::installed_plan(tx, &table, spec)?;
     let Some(RowLookup { clause, parts }) = RowLookup::new(&plan.key, &row.id) else { return Ok(()) };
-    for sql in plan.snapshots(&BackfillKind::Snapshot.event_type(&plan), None, &clause) {
+    let rows = format!("FROM {} AS x {clause}", quote(&plan.table));
+    for sql in plan.snapshots(&BackfillKind::Snapshot.event_type(&plan), None, &rows) {
         tx.execute_cached(&sql, params_from_iter(&parts)).step(ERASE)?;
     }
     Ok(())

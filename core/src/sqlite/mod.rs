@@ -18,6 +18,7 @@ pub mod error;
 pub mod guest;
 pub(crate) mod integrity;
 pub mod journal;
+pub(crate) mod key_order;
 pub mod lock_file;
 pub mod locks;
 pub(crate) mod math;

@@ -40,8 +40,7 @@ pub enum Workload {
 }
 
 impl Workload {
-    pub const ALL: [Self; 5] =
-        [Self::Drain, Self::Inbox, Self::Webhook, Self::Batches, Self::Capture];
+    pub const ALL: [Self; 5] = [Self::Drain, Self::Inbox, Self::Webhook, Self::Batches, Self::Capture];
 
     pub fn name(self) -> &'static str {
         match self {

@@ -24,6 +24,7 @@ use super::stored_hashes::StoredHashes;
 use crate::capture::plan::{TriggerPlan, column};
 use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::key_order::KeyOrder;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -37,6 +38,8 @@ pub(crate) const CHUNK_ROWS: usize = 5_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkSize {
     pub(crate) rows: usize,
+    /// The rows of a chunk that scans the whole table, which would take no less time for fewer rows.
+    pub(crate) rows_of_table_scan: usize,
     /// Whether the last chunk may count the table's rows. That can save the second pass, but SQLite counts in one step.
     pub(crate) may_count: bool,
 }
@@ -99,8 +102,9 @@ impl Chunk {
 #[derive(Debug)]
 pub(crate) struct Scanner {
     plan: TriggerPlan,
-    /// The columns of the cursor follow the logged ones.
-    select: String,
+    order: KeyOrder,
+    /// The result columns of a scan. The columns of the cursor follow the logged ones.
+    output: String,
     find: String,
 }
 
@@ -113,13 +117,13 @@ impl Scanner {
     /// # Errors
     /// [`StoreError::Refused`] if the table needs a function or collation that only the application has.
     pub(super) fn new(conn: &Connection, plan: TriggerPlan) -> Result<Self> {
-        let cursor = cursor::cursor_columns(&plan).into_iter().map(|(column, _)| column);
-        let columns = Vec::from_iter(logged_columns(&plan).into_iter().map(|name| column("x", name)).chain(cursor));
-        let select = format!("SELECT {} FROM {} AS x", columns.join(", "), quote(&plan.table));
+        let order = cursor::key_order(&plan);
+        let logged = Vec::from_iter(logged_columns(&plan).into_iter().map(|name| column("x", name)));
+        let output = format!("{}, {}", logged.join(", "), order.column_list());
+        let scan = format!("SELECT {output} {}", order.all_in_order(cursor::rows_with_key(&plan)).sql());
         let parameters = Vec::from_iter((1..=plan.key.len()).map(|i| format!("?{i}")));
         let find = format!("SELECT {} {}", plan.key_of("x").join(", "), plan.row(&parameters));
-        let scanner = Self { plan, select, find };
-        for sql in [&scanner.scan(&[], 1), &scanner.find] {
+        for sql in [&scan, &find] {
             if let Err(error) = conn.prepare(sql) {
                 return Err(match cursor::missing_definition(&error) {
                     Some(reason) => StoreError::Refused(format!(
@@ -130,13 +134,7 @@ impl Scanner {
                 });
             }
         }
-        Ok(scanner)
-    }
-
-    fn scan(&self, after: &[OwnedValue], limit: usize) -> String {
-        let condition = cursor::where_after(&self.plan, after);
-        // If the rows have to be sorted, the limit keeps that cheap.
-        format!("{} {condition} {} LIMIT {limit}", self.select, cursor::order_by(&self.plan))
+        Ok(Self { plan, order, output, find })
     }
 
     /// Returns whether a lookup finds the row with this key and id. Only [`Self::remove_existing`] proves the opposite.
@@ -195,7 +193,9 @@ impl Scanner {
             return Err(StoreError::Conflict("the capture has ended".into()));
         };
         let chunk = Chunk::new(capture, layout.clone(), state.source.is_read_only());
-        let mut reader = ChunkReader { scanner: self, application, own, limit: size.rows, chunk };
+        let scans_table = self.order.scans_table() && matches!(comparison.pass, Pass::Table(_));
+        let limit = if scans_table { size.rows_of_table_scan } else { size.rows };
+        let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
         let _snapshot = own.unchecked_transaction().step(STEP)?;
         let end = match &comparison.pass {
             Pass::FormerKeys(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
@@ -250,14 +250,14 @@ impl ChunkReader<'_> {
         // The hashes of these rows are about to change, so they prove nothing.
         let logged: HashSet<&[u8]> = changes.ids(layout.aggregate_type()).collect();
         let mut hashes = StoredHashes::new(self.own, self.chunk.capture)?;
-        let mut statement = self.application.prepare_cached(&self.scanner.scan(after, self.limit))?;
-        let mut rows = statement.query(params_from_iter(after))?;
-        let can_share_ids = !matches!(&self.scanner.plan.key[..], [only] if only.is_rowid);
+        let Scanner { plan, order, output, .. } = self.scanner;
+        let ranges = order.ranges(self.application, cursor::rows_with_key(plan), after);
+        let can_share_ids = !matches!(&plan.key[..], [only] if only.is_rowid);
         let mut nominated = HashSet::new();
         let mut id = Vec::new();
         let mut bytes = 0;
         let mut events = 0;
-        while let Some(found) = rows.next()? {
+        ranges.find_map(output, Some(self.limit), |found| {
             let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
             row::write_id(values(layout.key_len()), &mut id);
             let measured = values(layout.width()).inspect(|value| bytes += row::length(*value));
@@ -287,8 +287,8 @@ impl ChunkReader<'_> {
                 let cursor = layout.width()..found.as_ref().column_count();
                 return Ok(Some(cursor.map(|index| found.get_ref_unwrap(index).into()).collect()));
             }
-        }
-        Ok(None)
+            Ok(None)
+        })
     }
 
     /// Returns whether the hash of this id belongs to another row of the table, as for the keys `1` and `'1'`.

@@ -546,7 +546,7 @@ impl Report {
             });
         }
         let plan = self.read_application(|application| table::trigger_plan(application, table, spec))?;
-        let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED {}", quote(table), cursor::where_after(&plan, &[]));
+        let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED WHERE {}", quote(table), cursor::has_key(&plan));
         let counted = self.read_application(|application| {
             cursor::substitute_collations(application).step(STEP)?;
             application.query_row(&sql, [], |row| row.get(0)).step(STEP)

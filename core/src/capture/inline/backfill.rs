@@ -8,15 +8,16 @@
 
 pub mod missed;
 pub(super) mod position;
+mod rows;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rusqlite::{CachedStatement, Connection, Transaction, params_from_iter};
+use rusqlite::{Connection, Transaction};
 
 use super::drift::{Drift, Initiator};
 use super::record;
 use crate::capture::backfill::{BackfillKind, BackfillProgress};
-use crate::capture::cursor::{cursor_columns, missing_definition, order_by, where_after};
+use crate::capture::cursor::count_after;
 use crate::capture::inline::record::{find, not_captured};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::CaptureSpec;
@@ -24,16 +25,13 @@ use crate::capture::{CaptureFault, table};
 use crate::event::headers::AFTER_GAP;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::{schema, suggest};
 
-const STEP: &str = "backfill a captured table";
+pub(crate) use rows::{WrittenRows, write_rows};
 
-/// The maximum number of rows per statement, and per [`TIME_BUDGET`] of a transaction's duration.
-const BATCH: i64 = 256;
+const STEP: &str = "backfill a captured table";
 
 /// Counts the rows that a backfill still has to write. Scans the whole table.
 ///
@@ -52,9 +50,8 @@ pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<B
     let plan = installed_plan(conn, &table, spec)?;
     table::check_rows(conn, &plan)?;
     let cursor = load_cursor(conn, &table, kind)?;
-    BatchWriter::prepare(conn, &plan, &kind.event_type(&plan), None, &cursor)?;
-    let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), where_after(&plan, &cursor));
-    let rows = conn.query_row(&sql, params_from_iter(cursor), |r| r.get(0)).step(STEP)?;
+    rows::check_readable(conn, &plan, &kind.event_type(&plan))?;
+    let rows = count_after(conn, &plan, &cursor).step(STEP)?;
     Ok(BackfillProgress { event_type: kind.event_type(&plan), table, rows, finished: false })
 }
 
@@ -91,54 +88,6 @@ pub fn write_chunk(
     }
     save_cursor(tx, &table, kind, &cursor)?;
     Ok(BackfillProgress { table, event_type, rows, finished })
-}
-
-/// What one transaction has written.
-pub(crate) struct WrittenRows {
-    rows: i64,
-    pub(crate) events: u64,
-    pub(crate) is_finished: bool,
-}
-
-/// Writes events with these `headers` for the rows after `cursor` until `budget` is used up, and advances the cursor.
-pub(crate) fn write_rows(
-    tx: &Transaction<'_>,
-    plan: &TriggerPlan,
-    event_type: &str,
-    headers: Option<&str>,
-    cursor: &mut Vec<OwnedValue>,
-    budget: Duration,
-) -> Result<WrittenRows> {
-    let max_rows = BATCH.saturating_mul((budget.as_millis() / TIME_BUDGET.as_millis()).clamp(1, 1 << 32) as i64);
-    let mut writer = BatchWriter::prepare(tx, plan, event_type, headers, cursor)?;
-    let mut written = WrittenRows { rows: 0, events: 0, is_finished: false };
-    // The size of the rows is unknown, so the first batch is one row.
-    let mut elapsed = Duration::ZERO;
-    let mut size = 1;
-    loop {
-        // Compiling the statements does not count: for a wide table it alone would use up the time.
-        let started = Instant::now();
-        let batch = writer.write(cursor, size).step(STEP)?;
-        elapsed += started.elapsed();
-        written.rows += batch.rows;
-        written.events += batch.events as u64;
-        let Some(last) = batch.last else { return Ok(WrittenRows { is_finished: true, ..written }) };
-        let had_cursor = !std::mem::replace(cursor, last).is_empty();
-        size = next_size(size, written.rows, elapsed, budget).min(max_rows - written.rows);
-        if size == 0 {
-            return Ok(written);
-        }
-        if !had_cursor {
-            writer = BatchWriter::prepare(tx, plan, event_type, headers, cursor)?;
-        }
-    }
-}
-
-/// Returns how many rows fit into the rest of `hold`, at the rate so far.
-fn next_size(size: i64, rows: i64, elapsed: Duration, budget: Duration) -> i64 {
-    let fitting = budget.saturating_sub(elapsed).as_secs_f64() / elapsed.as_secs_f64() * rows as f64;
-    // A few rows say little about the following ones, so batches grow gradually.
-    (fitting.ceil() as i64).min(size * 8).min(BATCH)
 }
 
 /// Returns the captured tables that have been completely backfilled since their triggers were created.
@@ -186,7 +135,7 @@ fn cursor_key(table: &str, kind: BackfillKind) -> String {
     }
 }
 
-/// Loads the cursor: the values of the [`cursor_columns`] in the last row written. Empty if no backfill is in progress.
+/// Loads the cursor: the key of the last row written. Empty if no backfill is in progress.
 fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<OwnedValue>> {
     let text = schema::meta_get(conn, &cursor_key(table, kind))?;
     // An unreadable cursor restarts the backfill. That may repeat rows but never skips any.
@@ -211,73 +160,6 @@ pub(crate) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) 
         )));
     }
     Ok(plan)
-}
-
-/// The rows whose events were written together.
-struct WrittenBatch {
-    rows: i64,
-    /// Two rows with one aggregate id have only one.
-    events: usize,
-    /// The cursor after them; `None` if they are the last of the table.
-    last: Option<Vec<OwnedValue>>,
-}
-
-/// The statements of a batch. Their parameters are the cursor and the number of rows.
-struct BatchWriter<'a> {
-    /// Selects the last row of the batch and the one after it.
-    seek: CachedStatement<'a>,
-    count: CachedStatement<'a>,
-    snapshots: [CachedStatement<'a>; 2],
-}
-
-impl<'a> BatchWriter<'a> {
-    /// Prepares the statements for the start of the table if `cursor` is empty, and otherwise for any cursor.
-    fn prepare(
-        conn: &'a Connection,
-        plan: &TriggerPlan,
-        event_type: &str,
-        headers: Option<&str>,
-        cursor: &[OwnedValue],
-    ) -> Result<Self> {
-        let prepare = |sql: &str| match conn.prepare_cached(sql) {
-            Ok(statement) => Ok(statement),
-            Err(error) => refuse_if_unreadable(&plan.table, &error).and(Err(error).step(STEP)),
-        };
-        let table = quote(&plan.table);
-        let size = format!("?{}", cursor.len() + 1);
-        let columns = cursor_columns(plan).into_iter().map(|(column, _)| column).collect::<Vec<_>>().join(", ");
-        let rows = format!("{} {}", where_after(plan, cursor), order_by(plan));
-        let [versions, events] = plan.snapshots(event_type, headers, &format!("{rows} LIMIT {size}"));
-        Ok(Self {
-            seek: prepare(&format!("SELECT {columns} FROM {table} AS x {rows} LIMIT 2 OFFSET {size} - 1"))?,
-            count: prepare(&format!("SELECT count(*) FROM (SELECT 1 FROM {table} AS x {rows} LIMIT {size})"))?,
-            snapshots: [prepare(&versions)?, prepare(&events)?],
-        })
-    }
-
-    /// Writes the events of the next `size` rows after `cursor`.
-    fn write(&mut self, cursor: &[OwnedValue], size: i64) -> rusqlite::Result<WrittenBatch> {
-        let limit = OwnedValue::Integer(size);
-        let params = || params_from_iter(cursor.iter().chain([&limit]));
-        self.snapshots[0].execute(params())?;
-        let events = self.snapshots[1].execute(params())?;
-        let columns = self.seek.column_count();
-        let read = |row: &rusqlite::Row<'_>| (0..columns).map(|i| row.get(i)).collect();
-        let mut found: Vec<Vec<OwnedValue>> = self.seek.query_map(params(), read)?.collect::<rusqlite::Result<_>>()?;
-        if found.len() == 2 {
-            return Ok(WrittenBatch { rows: size, events, last: Some(found.swap_remove(0)) });
-        }
-        Ok(WrittenBatch { rows: self.count.query_row(params(), |r| r.get(0))?, events, last: None })
-    }
-}
-
-/// Explains an error that is caused by a collation or function which only the application defines.
-fn refuse_if_unreadable(table: &str, error: &rusqlite::Error) -> Result<()> {
-    let Some(reason) = missing_definition(error) else { return Ok(()) };
-    let remedy = if reason.contains("collation") { "" } else { "exclude the generated column that calls it, or " };
-    Err(StoreError::Refused(format!(
-        "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row"
-    )))
 }
 
 /// Returns the options and the [installed plan](installed_plan) of a captured table.

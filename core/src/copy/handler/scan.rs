@@ -1,6 +1,6 @@
 //! Reads the keys of the rows that one source has in a copied table, a page at a time.
 
-use rusqlite::{Connection, Transaction, params_from_iter};
+use rusqlite::{Connection, Transaction};
 
 use super::change::Row;
 use super::displaced;
@@ -8,6 +8,7 @@ use super::plan::WritePlan;
 use super::target::TargetTable;
 use super::versions::RowKey;
 use crate::inbox::handlers::HandlerError;
+use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 
@@ -67,30 +68,21 @@ impl KeyScan {
         conn: &Connection,
         cursor: &mut Vec<OwnedValue>,
     ) -> Result<Vec<(Row<'_>, RowKey)>, HandlerError> {
-        let (order, collations): (Vec<String>, Vec<String>) = self.plan.index_order().into_iter().unzip();
-        // SQLite does not search an index for a row value whose columns have a COLLATE.
-        let after = Vec::from_iter(collations.iter().zip(2..).map(|(collate, number)| format!("?{number}{collate}")));
-        let later =
-            if cursor.is_empty() { "1".into() } else { format!("({}) > ({})", order.join(", "), after.join(", ")) };
-        let sql = format!(
-            "SELECT {}, {} {} AND NOT ({}) AND {later} ORDER BY {} LIMIT {PAGE_ROWS}",
-            Vec::from_iter(self.names.iter().map(|name| quote(name))).join(", "),
-            order.join(", "),
-            self.source(),
-            self.has_null_key(),
-            Vec::from_iter(order.iter().zip(&collations).map(|(column, collate)| format!("{column}{collate}")))
-                .join(", ")
-        );
-        let label = self.label().map(|label| SqlValue::Text(label.into()));
-        let values = Vec::from_iter([label].into_iter().chain(cursor.iter().cloned().map(Some)));
-        let mut statement = conn.prepare_cached(&sql)?;
-        let mut found = statement.query(params_from_iter(values))?;
-        let mut page = Vec::new();
-        while let Some(stored) = found.next()? {
+        let order = KeyOrder::of_index(self.plan.index_order());
+        let names = Vec::from_iter(self.names.iter().map(|name| quote(name)));
+        let output = format!("{}, {}", names.join(", "), order.column_list());
+        let label = self.label().map_or(SqlValue::Null, |label| SqlValue::text(label.as_bytes()));
+        let with_key = RowSelection::new(format!("{} AND NOT ({})", self.source(), self.has_null_key()), vec![label]);
+        let mut rows = Vec::new();
+        order.ranges(conn, with_key, cursor).find_map(&output, Some(PAGE_ROWS), |stored| {
             let columns =
                 self.names.iter().enumerate().map(|(at, name)| (name.into(), stored.get_ref_unwrap(at).into()));
-            let row = Row { table: "".into(), fallback: None, key: Vec::new(), columns: columns.collect() };
-            *cursor = (0..order.len()).map(|at| stored.get(self.names.len() + at)).collect::<rusqlite::Result<_>>()?;
+            rows.push(Row { table: "".into(), fallback: None, key: Vec::new(), columns: columns.collect() });
+            *cursor = (0..order.columns.len()).map(|at| stored.get_ref_unwrap(names.len() + at).into()).collect();
+            Ok((rows.len() == PAGE_ROWS).then_some(()))
+        })?;
+        let mut page = Vec::new();
+        for row in rows {
             let key = RowKey::new(conn, &self.plan, &row)?;
             page.push((row, key));
         }

@@ -310,3 +310,25 @@ proptest! {
         prop_assert_eq!(texts(&file.conn, "PRAGMA integrity_check"), ["ok"]);
     }
 }
+
+#[test]
+fn descending_key_costs_no_more_than_an_ascending_one_and_keeps_the_order() {
+    let run = |key: &str| {
+        let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, PRIMARY KEY ({key}))");
+        let mut file = with_existing_rows(7_000, &table, &of("t"));
+        let steps = Arc::new(AtomicU32::new(0));
+        let counter = steps.clone();
+        file.conn.progress_handler(10, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
+        // Without a budget, each transaction writes one row.
+        for _ in 0..20 {
+            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
+        }
+        (steps.load(Ordering::Relaxed), file.history())
+    };
+    let (ascending, expected) = run("area, id");
+    for key in ["area DESC, id", "area, id DESC"] {
+        let (steps, history) = run(key);
+        assert_eq!(history, expected, "{key}");
+        assert!(steps < ascending * 3 / 2, "{key}: {steps} steps against {ascending}");
+    }
+}

@@ -10,15 +10,19 @@ use super::compile::CompiledQuery;
 use super::lookup::{Lookup, Term};
 use super::read_set::{DocumentKey, fingerprint};
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
-/// Each statement selects the parts of a key. The last two take a key as their parameters.
 #[derive(Debug)]
 pub(super) struct KeyScanner {
-    parts: usize,
-    from_start: String,
-    after: String,
+    /// For each column of `order`, its position in the key.
+    parts: Vec<usize>,
+    order: KeyOrder,
+    rows: RowSelection,
+    /// The result columns for the parts of a key.
+    output: String,
+    /// Selects the parts of the key that its parameters give.
     find: String,
 }
 
@@ -48,13 +52,14 @@ impl KeyScanner {
         let indexed = prefixes.max_by_key(Vec::len).unwrap_or_default();
         let mut parts = Vec::from_iter(0..key.len());
         parts.sort_by_key(|part| indexed.iter().position(|column| **column == key[*part]).unwrap_or(usize::MAX));
-        let order = Vec::from_iter(parts.iter().map(|part| table.reference(key[*part]))).join(", ");
-        let cursor = Vec::from_iter(parts.iter().map(|part| format!("?{}", part + 1))).join(", ");
-        let select = format!("SELECT {} FROM {} AS x", table.references(key), quote(&table.name));
+        let columns = Vec::from_iter(parts.iter().map(|part| (table.reference(key[*part]), String::new())));
+        let indexed_columns = key.iter().filter(|column| indexed.contains(column)).count();
+        let rows = format!("FROM {} AS x WHERE {} IS NOT NULL", quote(&table.name), table.reference(key[parts[0]]));
         Self {
-            parts: key.len(),
-            from_start: format!("{select} WHERE {} IS NOT NULL ORDER BY {order}", table.reference(key[parts[0]])),
-            after: format!("{select} WHERE ({order}) > ({cursor}) ORDER BY {order}"),
+            parts,
+            order: KeyOrder { columns, indexed_columns },
+            rows: RowSelection::new(rows, Vec::new()),
+            output: table.references(key),
             find: Self::lookup(query).sql(table, key, false),
         }
     }
@@ -68,18 +73,22 @@ impl KeyScanner {
         cursor: &[OwnedValue],
         mut visit: impl FnMut(&DocumentKey) -> Result<ControlFlow<()>>,
     ) -> Result<Option<Vec<OwnedValue>>> {
-        let sql = if cursor.is_empty() { &self.from_start } else { &self.after };
-        let mut statement = application.prepare_cached(sql).step(STEP)?;
-        let mut rows = statement.query(params_from_iter(cursor)).step(STEP)?;
+        let cursor = Vec::from_iter(self.parts.iter().filter_map(|part| cursor.get(*part).cloned()));
+        let mut ranges = self.order.ranges(application, self.rows.clone(), &cursor);
         let mut visited = HashSet::new();
         let mut last: Option<DocumentKey> = None;
-        while let Some(row) = rows.next().step(STEP)? {
-            let Some(key) = self.read_key(row) else { continue };
-            if let Some(last) = last.take_if(|last| fingerprint(last.parts()) != fingerprint(key.parts())) {
-                return Ok(Some(last.0));
-            }
-            if visited.insert(key.identity()) && visit(&key)?.is_break() {
-                last = Some(key);
+        while let Some(range) = ranges.next().step(STEP)? {
+            let sql = format!("SELECT {} {}", self.output, range.sql());
+            let mut statement = application.prepare_cached(&sql).step(STEP)?;
+            let mut rows = statement.query(params_from_iter(range.values)).step(STEP)?;
+            while let Some(row) = rows.next().step(STEP)? {
+                let Some(key) = self.read_key(row) else { continue };
+                if let Some(last) = last.take_if(|last| fingerprint(last.parts()) != fingerprint(key.parts())) {
+                    return Ok(Some(last.0));
+                }
+                if visited.insert(key.identity()) && visit(&key)?.is_break() {
+                    last = Some(key);
+                }
             }
         }
         Ok(None)
@@ -87,7 +96,7 @@ impl KeyScanner {
 
     /// Returns whether the table has a key with the id of this one.
     pub(super) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
-        if key.0.len() != self.parts {
+        if key.0.len() != self.parts.len() {
             return Ok(false);
         }
         let mut statement = application.prepare_cached(&self.find).step(STEP)?;
@@ -101,6 +110,6 @@ impl KeyScanner {
     }
 
     fn read_key(&self, row: &rusqlite::Row<'_>) -> Option<DocumentKey> {
-        DocumentKey::new((0..self.parts).map(|part| row.get_ref_unwrap(part)))
+        DocumentKey::new((0..self.parts.len()).map(|part| row.get_ref_unwrap(part)))
     }
 }

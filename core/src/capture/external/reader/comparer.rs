@@ -185,6 +185,7 @@ impl Comparer {
         let needs_lock = !settings.read_only && self.progress.needs_lock(now);
         let size = ChunkSize {
             rows: self.progress.limit(settings.chunk_rows, needs_lock),
+            rows_of_table_scan: settings.chunk_rows,
             may_count: self.progress.has_time(),
         };
         let may_be_overwritten = file.restore_ends_at(now).is_some();

@@ -185,7 +185,7 @@ impl Round {
             self.scanners.insert(capture, (version, Arc::new(ChunkSource::of(snapshot, record)?)));
         }
         let (_, scanner) = &self.scanners[&capture];
-        let size = ChunkSize { rows, may_count: false };
+        let size = ChunkSize { rows, rows_of_table_scan: context.settings.chunk_rows, may_count: false };
         let chunk = scanner.read(snapshot, context, (capture, &position.comparison), &Changes::default(), size)?;
         match position.next_pass(&chunk, store::known_rows(context.own, capture)?.unsigned_abs()) {
             Some(pass) => {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use rusqlite::{Connection, params_from_iter};
+use rusqlite::Connection;
 
 use super::{finished, installed_plan, load_cursor};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillRows};
-use crate::capture::cursor::{cursor_columns, where_after};
+use crate::capture::cursor::{count_after, key_order};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::CaptureSpec;
 use crate::capture::split_rejection;
@@ -47,16 +47,13 @@ pub(in crate::capture::inline) fn read(
 }
 
 fn count_rows(conn: &Connection, plan: &TriggerPlan, cursor: &[OwnedValue]) -> Result<BackfillRows> {
-    let count_after = |cursor: &[OwnedValue]| -> Result<i64> {
-        let sql = format!("SELECT count(*) FROM {} AS x {}", quote(&plan.table), where_after(plan, cursor));
-        conn.query_row(&sql, params_from_iter(cursor), |row| row.get(0)).step(STEP)
-    };
-    let total = count_after(&[])?;
-    Ok(BackfillRows { done: total - count_after(cursor)?, total })
+    let total = count_after(conn, plan, &[]).step(STEP)?;
+    let remaining = count_after(conn, plan, cursor).step(STEP)?;
+    Ok(BackfillRows { done: total - remaining, total })
 }
 
 fn estimate_percent(conn: &Connection, plan: &TriggerPlan, cursor: &[OwnedValue]) -> Result<Option<u8>> {
-    let columns = cursor_columns(plan);
+    let columns = key_order(plan).columns;
     let (Some(OwnedValue::Integer(at)), Some((column, collate))) = (cursor.first(), columns.first()) else {
         return Ok(None);
     };
