@@ -90,6 +90,10 @@ pub(crate) const STREAM_READ_BYTES: usize = 32 * 1_024 * 1_024;
 /// that are larger.
 pub(crate) const INBOX_BATCH_BYTES: usize = 8 * 1_024 * 1_024;
 
+/// How many connections to tenants' files may wait for the next step of their wake, and for how long.
+pub(crate) const HELD_FILES: usize = 8;
+pub(crate) const HELD_FILE_TIME: Duration = Duration::from_millis(200);
+
 /// How long a tenant's file may be open with one connection and no commit watcher. Most openings are shorter, and
 /// inspections notice new events meanwhile.
 pub(crate) const BRIEF_OPENING: Duration = Duration::from_millis(150);

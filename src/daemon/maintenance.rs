@@ -40,7 +40,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// [`StoreError::Maintenance`] during maintenance, and those of [`Store::open`].
-pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<SharedLock>), StoreError> {
+pub(super) async fn open(
+    path: &Path,
+    config: &Config,
+    existing: Option<rusqlite::Connection>,
+) -> Result<(Store, Option<SharedLock>), StoreError> {
     // Beside an application's file, "off" is usually meant for a replicator of that file. No application checkpoints ours.
     let yields_to_replicator = config.database.checkpoint == Checkpoint::Off && config.capture.database.is_some();
     let options = StoreOptions {
@@ -75,7 +79,7 @@ pub(super) async fn open(path: &Path, config: &Config) -> Result<(Store, Option<
         .await?;
         tracing::info!(tenant = config.tenant.as_deref(), "finished an interrupted maintenance");
     }
-    let store = Store::open(&options).await?;
+    let store = Store::open_with(&options, existing).await?;
     let tenant = config.tenant.as_deref();
     for note in store.notes() {
         match tenant {
@@ -133,7 +137,7 @@ async fn reopen(
     shared_status: &SharedDatabaseStatus,
 ) -> Result<(Store, Option<SharedLock>), StartError> {
     loop {
-        let delay = match open(path, config).await {
+        let delay = match open(path, config, None).await {
             Ok(opened) => return Ok(opened),
             Err(StoreError::Maintenance { .. }) => limits::PROBE_INTERVAL,
             Err(error) if error.is_corruption() => return Err(store_failure(error)),

@@ -249,7 +249,7 @@ async fn open(
         let mut reported = "";
         let mut may_create = config.capture.database.is_some();
         loop {
-            let error = match maintenance::open(path, config).await {
+            let error = match maintenance::open(path, config, None).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => error,
             };

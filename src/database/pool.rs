@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
 use idle::EmptyWal;
+use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::maintenance::upgrade;
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
@@ -32,6 +33,7 @@ use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 use outboxd_core::suggestion::Target;
+use outboxd_core::tenants::held::{ClaimedConnection, HeldFile};
 use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.
@@ -123,13 +125,18 @@ impl Store {
     /// Returns [`StoreError::NoFile`], [`StoreError::NoTables`], [`StoreError::Classic`], [`StoreError::Newer`], or any
     /// error of [`connection::open`].
     pub async fn open(options: &StoreOptions) -> Result<Self> {
+        Self::open_with(options, None).await
+    }
+
+    /// Like [`open`](Self::open). An `existing` writable connection to the database becomes the write connection.
+    pub(crate) async fn open_with(options: &StoreOptions, existing: Option<Connection>) -> Result<Self> {
         let options = options.clone();
-        tokio::task::spawn_blocking(move || Self::open_blocking(&options))
+        tokio::task::spawn_blocking(move || Self::open_blocking(&options, existing))
             .await
             .map_err(|e| StoreError::Crashed(format!("while opening the database: {e}")))?
     }
 
-    fn open_blocking(options: &StoreOptions) -> Result<Self> {
+    fn open_blocking(options: &StoreOptions, existing: Option<Connection>) -> Result<Self> {
         let settings = ConnectionSettings {
             busy_timeout: options.busy_timeout,
             autocheckpoint: options.truncate_timeout.is_some() && !options.yields_to_replicator,
@@ -137,7 +144,10 @@ impl Store {
         // The canonical path names the same file even if the working directory or a symbolic link changes.
         let path =
             std::fs::canonicalize(&options.path).map_err(|_| StoreError::missing_or_inaccessible(&options.path))?;
-        let mut opened = connection::open(&path, Access::Write, &settings)?;
+        let mut opened = match existing {
+            Some(conn) => connection::reopen(conn, &path, &settings)?,
+            None => connection::open(&path, Access::Write, &settings)?,
+        };
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
         let database_identity =
@@ -175,15 +185,26 @@ impl Store {
 
     /// Closes the file of a tenant and ends its claim. The WAL is left empty if `may_checkpoint` is set, the file is
     /// intact and no other process has it open.
-    pub(crate) async fn close_cleanly(&self, claim: FileClaim, may_checkpoint: bool) {
+    ///
+    /// `hold` gets the last connection of such a file, on a blocking thread.
+    pub(crate) async fn close_cleanly(
+        &self,
+        claim: FileClaim,
+        maintenance_lock: Option<SharedLock>,
+        may_checkpoint: bool,
+        hold: Option<impl FnOnce(HeldFile) + Send + 'static>,
+    ) {
         self.close_with(move |store, last| {
             let inner = &*store.0;
             let is_intact = inner.corruption_error.get().is_none() && inner.loss_error.get().is_none();
             let may_checkpoint = may_checkpoint && is_intact;
             let wal = *inner.wal_identity.lock();
-            match last {
-                Some(conn) => _ = claim.close(conn, wal, may_checkpoint),
-                None => claim.release(may_checkpoint),
+            match (last, hold) {
+                (Some(conn), Some(hold)) if may_checkpoint => {
+                    hold(HeldFile::after_store(ClaimedConnection { conn, claim, maintenance_lock }, wal));
+                }
+                (Some(conn), _) => _ = claim.close(conn, wal, may_checkpoint),
+                (None, _) => claim.release(may_checkpoint),
             }
         })
         .await;

@@ -83,9 +83,8 @@ impl FileClaim {
     /// `wal` is the [identity](Self::wal_identity) of the WAL that the connection has opened. Pass false for
     /// `may_checkpoint` if the file is damaged. A replicator keeps its file open, so its WAL is left alone.
     pub fn close(self, conn: Connection, wal: Option<FileIdentity>, may_checkpoint: bool) -> WalState {
-        // This saves opening another connection.
-        if may_checkpoint && conn.is_readonly("main") == Ok(false) && self.has_abandoned_wal() {
-            truncate(&conn);
+        if may_checkpoint {
+            self.truncate_abandoned_wal(&conn);
         }
         if !self.is_in_place() && wal.is_some() && wal == self.wal_identity() {
             self.detach_wal();
@@ -95,33 +94,45 @@ impl FileClaim {
         self.wal_state()
     }
 
+    /// Empties the WAL if `conn` can write and no other process has the file open. This saves opening another connection.
+    pub(crate) fn truncate_abandoned_wal(&self, conn: &Connection) {
+        if is_writable(conn) && self.has_abandoned_wal() {
+            truncate(conn);
+        }
+    }
+
     /// Ends the claim after all connections were closed, and empties the WAL unless another process has the file open.
     pub fn release(self, may_checkpoint: bool) {
         self.empty_abandoned_wal(may_checkpoint);
     }
 
     /// Empties the WAL although another process may have the file open. If that process has a transaction open, the WAL
-    /// is only checkpointed.
-    pub(crate) fn empty_wal(&self) {
+    /// is only checkpointed. An `existing` connection is used if it can write.
+    pub(crate) fn empty_wal(&self, existing: Option<&Connection>) {
         let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
         let ensure_in_place =
             || if self.is_in_place() { Ok(()) } else { Err(StoreError::Replaced { path: self.path().into() }) };
-        let truncated = connection::connect(self.path(), Access::Write, &settings).and_then(|conn| {
+        let truncate = |conn: &Connection| {
             ensure_in_place()?;
-            wal::truncate_if_unused(&conn, &self.wal_index(), ensure_in_place)
-        });
+            connection::set_busy_timeout(settings.busy_timeout);
+            wal::truncate_if_unused(conn, &self.wal_index(), ensure_in_place)
+        };
+        let truncated = match existing {
+            Some(conn) if is_writable(conn) => truncate(conn),
+            _ => connection::connect(self.path(), Access::Write, &settings).and_then(|conn| truncate(&conn)),
+        };
         if let Err(error) = truncated {
             tracing::debug!(path = %self.path().display(), error = %chain(&error), "cannot truncate the WAL");
         }
     }
 
-    fn wal_state(&self) -> WalState {
+    pub(crate) fn wal_state(&self) -> WalState {
         // The process that has the file open deletes the WAL when it closes it.
         let is_settled = !has_frames(self.path()) || self.is_shared() && self.wal_index().header().is_checkpointed();
         if is_settled { WalState::Checkpointed } else { WalState::NeedsCheckpoint }
     }
 
-    fn wal_index(&self) -> LockInspector {
+    pub(crate) fn wal_index(&self) -> LockInspector {
         LockInspector::new(&sidecar(self.path(), "-shm"))
     }
 
@@ -133,7 +144,7 @@ impl FileClaim {
             std::thread::sleep(CLOSE_TIME);
         }
         if self.has_abandoned_wal() {
-            self.empty_wal();
+            self.empty_wal(None);
         }
     }
 
@@ -161,6 +172,10 @@ impl FileClaim {
         let path = self.file.as_ref()?.with(platform::current_path)??;
         (FileIdentity::from_path(&path) == Some(self.reservation.identity)).then_some(path)
     }
+}
+
+fn is_writable(conn: &Connection) -> bool {
+    conn.is_readonly("main") == Ok(false)
 }
 
 /// Truncates the WAL unless that means waiting for another process, which then has the file open and takes care of it.

@@ -3,10 +3,8 @@
 //! An inspection lies between a commit and its publication, so its cost does not grow with the backlog or the history.
 //! It never misses work. It reports work that does not exist only while a long search is unfinished, which the next
 //! inspection continues from the [`InspectCache`].
-//!
-//! A file whose WAL is empty is read without locks or sidecar files. That leaves a file without our tables untouched,
-//! as well as one that is still being copied. A WAL that has not been written for a second is emptied.
 
+mod closed;
 mod deliveries;
 mod outbox;
 mod schema_check;
@@ -14,7 +12,7 @@ mod stats;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use rusqlite::Connection;
 
@@ -26,24 +24,19 @@ use crate::maintenance::retention::{RetentionClass, schedule};
 use crate::maintenance::{lock, session};
 use crate::outbox::{generation, pause, reconcile};
 use crate::reports::statistics::DatabaseStats;
-use crate::sqlite::claim::{FileClaim, WalState, has_frames};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use crate::sqlite::claim::{FileClaim, has_frames};
+use crate::sqlite::connection::{FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::{self, LockInspector};
-use crate::sqlite::orphaned_wal;
-use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
 use crate::suggestion::Target;
+use crate::tenants::held::HeldFile;
 use crate::tenants::identity;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::webhook::settings::WebhookSettings;
 use crate::{schema, suggest};
 pub use schema_check::SchemaWarning;
-
-/// How long to wait for a commit in progress, and then for a lock that keeps readers out.
-const COMMIT_WAIT: Duration = Duration::from_millis(10);
-const BUSY_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// A file that was written more recently than this many milliseconds may be an unfinished copy, and is not idle.
 pub(super) const COPY_PAUSE: Millis = 1_000;
@@ -113,8 +106,23 @@ pub fn inspect_file(
     with_stats: WithStats,
     now: Millis,
 ) -> Findings {
+    inspect_and_hold(path, name, settings, cache, with_stats, now, &mut None)
+}
+
+/// Like [`inspect_file`], on the `held` connection if there is one. Afterwards `held` has a connection if the file has
+/// captured tables and is about to be opened or inspected again.
+pub fn inspect_and_hold(
+    path: &Path,
+    name: &str,
+    settings: &InspectSettings,
+    cache: &mut InspectCache,
+    with_stats: WithStats,
+    now: Millis,
+    held: &mut Option<HeldFile>,
+) -> Findings {
     let mut inspector = Inspector { path, name, settings, cache, with_stats, now, is_open: false };
-    Target::for_tenant(name).enter(|| inspector.read_closed().unwrap_or_else(|error| inspector.explain(error).into()))
+    Target::for_tenant(name)
+        .enter(|| inspector.read_closed(held).unwrap_or_else(|error| inspector.explain(error).into()))
 }
 
 /// Inspects a file on a read connection of the store that has it open.
@@ -148,70 +156,6 @@ struct Inspector<'a> {
 }
 
 impl Inspector<'_> {
-    fn read_closed(&mut self) -> Result<Findings> {
-        const ATTEMPTS: usize = 3;
-        let claim = FileClaim::acquire(self.path)?;
-        let path = claim.path();
-        lock::check(path)?;
-        if let Some(wal) = orphaned_wal::missing_from(path) {
-            let why =
-                format!("it was renamed without its WAL, and waits until {} is put back or deleted", wal.display());
-            return Ok(Inspection::Unavailable(why).into());
-        }
-        for _ in 0..ATTEMPTS {
-            wait_for_commit(path);
-            let stamp = FileStamp::read(path);
-            // SQLite would delete the WAL of an empty file, although the database may be copied next.
-            if path.metadata().is_ok_and(|file| file.len() == 0) {
-                return self.without_tables(None);
-            }
-            if has_frames(path) {
-                return self.read_with_wal(claim);
-            }
-            // The wait for a repair must go on although the file is written all the time.
-            let earlier =
-                InspectCache { file: self.cache.file, schema: self.cache.schema.clone(), ..Default::default() };
-            let findings = connection::open_immutable(path).and_then(|conn| self.read(&conn, path));
-            if FileStamp::read(path) == stamp && claim.is_in_place() {
-                return findings;
-            }
-            *self.cache = earlier;
-        }
-        Ok(Inspection::Unavailable(format!("{} is being written or replaced", self.path.display())).into())
-    }
-
-    fn read_with_wal(&mut self, claim: FileClaim) -> Result<Findings> {
-        // This connection uses the WAL and may checkpoint it, so a maintenance must wait until it is closed.
-        let _maintenance_lock = lock::SharedLock::acquire_if_served(claim.path())?;
-        let was_shared = claim.is_shared();
-        let settings = ConnectionSettings { busy_timeout: BUSY_TIMEOUT, autocheckpoint: false };
-        let conn = connection::open_without_conversion(claim.path(), Access::Read, &settings)?;
-        let wal = claim.wal_identity();
-        let mut findings = self.read(&conn, claim.path());
-        let is_idle = !self.was_just_written();
-        // We may have kept another process from emptying the WAL. If not, it is from a crash or is being copied.
-        let is_ours_to_empty = match &findings {
-            Err(error) if error.is_corruption() => false,
-            Ok(Findings { inspection: Inspection::Ready(_), .. }) => was_shared || is_idle,
-            _ => was_shared,
-        };
-        let InspectSettings { checkpoints, empties_abandoned_wal, .. } = *self.settings;
-        let may_empty = |is_shared: bool| checkpoints || empties_abandoned_wal && !is_shared;
-        let state = match &mut findings {
-            Ok(Findings { inspection: Inspection::Ready(state), .. }) if may_empty(state.is_shared) => Some(state),
-            _ => None,
-        };
-        let is_shared_and_idle = |state: &FileState| state.is_shared && is_idle && state.locked_by.is_none();
-        if state.as_deref().is_some_and(is_shared_and_idle) {
-            claim.empty_wal();
-        }
-        let left = claim.close(conn, wal, (checkpoints || empties_abandoned_wal) && is_ours_to_empty);
-        if let Some(state) = state {
-            state.needs_checkpoint = left == WalState::NeedsCheckpoint;
-        }
-        findings
-    }
-
     fn read(&mut self, conn: &Connection, canonical: &Path) -> Result<Findings> {
         let metadata = canonical.metadata().map_err(|_| StoreError::missing_or_inaccessible(self.path))?;
         let file = Some((FileIdentity::of(&metadata), metadata.created().ok()));
@@ -383,22 +327,6 @@ fn before_recovery(path: &Path) -> FileState {
         locked_by: None,
         is_shared: false,
         needs_checkpoint: false,
-    }
-}
-
-/// Waits a moment for a commit to become visible, or for a closing connection to finish its checkpoint. A write is
-/// reported before either.
-fn wait_for_commit(path: &Path) {
-    let database = LockInspector::new(path);
-    let index = LockInspector::new(&sidecar(path, "-shm"));
-    let started = Instant::now();
-    let mut interval = Duration::from_micros(50);
-    while has_frames(path)
-        && (index.is_writing() || database.exclusive_holder().is_some())
-        && started.elapsed() < COMMIT_WAIT
-    {
-        std::thread::sleep(interval);
-        interval = (interval * 3 / 2).min(Duration::from_millis(1));
     }
 }
 

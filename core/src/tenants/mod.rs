@@ -5,6 +5,7 @@
 
 pub mod compared;
 pub mod departures;
+pub mod held;
 pub mod identity;
 pub mod inspect;
 pub mod pattern;

@@ -49,6 +49,12 @@ pub struct FileState {
     pub needs_checkpoint: bool,
 }
 
+impl FileState {
+    pub(crate) fn has_due_events(&self) -> bool {
+        self.tasks.iter().any(|(task, due_at)| *task != Task::Housekeeping && *due_at == 0)
+    }
+}
+
 /// The result of reading a tenant's file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Inspection {

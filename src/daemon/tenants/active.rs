@@ -1,12 +1,15 @@
 //! The task that runs one opening of a tenant's file: it starts the actors, answers the runner, and closes the file.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::destinations::TenantMemory;
+use super::handover::Handover;
 use super::inspector::Inspector;
 use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
@@ -28,7 +31,7 @@ use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::maintenance::lock;
+use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::wal;
@@ -75,6 +78,9 @@ pub(super) struct Opening {
     pub(super) is_nats_implicitly_disabled: bool,
     pub(super) destinations: Destinations,
     pub(super) history: TenantMemory,
+    pub(super) handover: Handover,
+    /// Each connection to a file with captured tables has many triggers to parse.
+    pub(super) has_captures: bool,
     pub(super) commits: CommitSignal,
     pub(super) status: SharedDatabaseStatus,
     pub(super) metrics: Metrics,
@@ -89,14 +95,29 @@ impl Opening {
     /// Runs until the file is closed. Returns the error that prevented or ended its use.
     pub(super) async fn run(self, commands: &mut mpsc::UnboundedReceiver<Command>) -> Result<(), StoreError> {
         let config = self.settings.config_of(&self.name);
-        let claim = FileClaim::acquire(&config.database.path)?;
-        let (store, _maintenance_lock) = tokio::select! {
-            opened = maintenance::open(&config.database.path, &config) => opened?,
+        let (claim, existing, _inspection_lock) = self.claim(&config.database.path).await?;
+        let (store, maintenance_lock) = tokio::select! {
+            opened = maintenance::open(&config.database.path, &config, existing) => opened?,
             () = self.shutdown.forced.cancelled() => return Ok(()),
         };
         let result = self.serve(&store, config, commands).await;
-        store.close_cleanly(claim, !result.as_ref().is_err_and(StoreError::is_fatal)).await;
+        let may_checkpoint = !result.as_ref().is_err_and(StoreError::is_fatal);
+        let holds_connection = self.has_captures && result.is_ok() && !self.shutdown.started.is_cancelled();
+        let handover = self.handover.clone();
+        let hold = holds_connection.then_some(move |file| handover.put(file));
+        store.close_cleanly(claim, maintenance_lock, may_checkpoint, hold).await;
         result
+    }
+
+    /// Claims the file. Also returns the connection and the maintenance lock that the inspection has left, if any.
+    async fn claim(&self, path: &Path) -> Result<(FileClaim, Option<Connection>, Option<SharedLock>), StoreError> {
+        if let Some(file) = self.handover.take().await {
+            let path = path.to_owned();
+            if let Ok(Some(held)) = tokio::task::spawn_blocking(move || file.into_connection(&path)).await {
+                return Ok((held.claim, Some(held.conn), held.maintenance_lock));
+            }
+        }
+        Ok((FileClaim::acquire(path)?, None, None))
     }
 
     async fn serve(
@@ -177,7 +198,8 @@ impl Opening {
         commands: &mut mpsc::UnboundedReceiver<Command>,
     ) -> Result<(), StoreError> {
         let opened_at = Instant::now();
-        let mut needs_watcher = self.state.is_shared;
+        // The watcher has a connection of its own. If that is costly, it waits until an inspection finds a further event.
+        let mut needs_watcher = self.state.is_shared && !self.has_captures;
         loop {
             if needs_watcher {
                 let commits = CommitSource::Signal(self.commits.clone());

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::Connection;
 
+use super::handover::Handover;
 use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
 use crate::database::pool::Store;
@@ -46,6 +47,11 @@ impl InspectionMemory {
         self.lock().cache.due_repair(now)
     }
 
+    /// See [`InspectCache::has_captures`].
+    pub(super) fn has_captures(&self) -> bool {
+        self.lock().cache.has_captures()
+    }
+
     pub(super) fn forget_failure(&self) {
         self.lock().failure = None;
     }
@@ -57,13 +63,15 @@ pub(super) struct Inspector {
     pub(super) with_stats: WithStats,
     pub(super) settings: Arc<TenantSettings>,
     pub(super) memory: InspectionMemory,
+    pub(super) handover: Handover,
     pub(super) now: Millis,
 }
 
 impl Inspector {
     /// Inspects a closed file. This blocks.
     pub(super) fn inspect_closed(self) -> RunnerMsg {
-        let Self { name, with_stats, settings, memory, now } = self;
+        let Self { name, with_stats, settings, memory, handover, now } = self;
+        let mut held = handover.blocking_take();
         // The scheduler is suspended a moment after the request.
         if let Err(maintenance) = lock::check_directory(settings.pattern.root()) {
             return RunnerMsg::Inspected(name, Box::new(Inspection::Unavailable(chain(&maintenance)).into()));
@@ -73,7 +81,8 @@ impl Inspector {
         let Remembered { mut cache, failure, mut uninitialized_since } = std::mem::take(&mut *memory.lock());
         let failure = failure.filter(|(_, stamp)| stamp.is_some() && *stamp == FileStamp::read(&path));
         let inspect = || {
-            let mut inspect = || inspect::inspect_file(&path, &name, &settings.inspect, &mut cache, with_stats, now);
+            let mut inspect =
+                || inspect::inspect_and_hold(&path, &name, &settings.inspect, &mut cache, with_stats, now, &mut held);
             let findings = inspect();
             let since = uninitialized_since.take().unwrap_or(now);
             if findings.inspection != Inspection::Uninitialized {
@@ -102,6 +111,8 @@ impl Inspector {
         });
         if let (Some((reason, _)), Inspection::Ready(_)) = (&failure, &findings.inspection) {
             findings.inspection = Inspection::Unusable(reason.clone());
+        } else if let Some(file) = held {
+            handover.put(file);
         }
         *memory.lock() = Remembered { cache, failure, uninitialized_since };
         RunnerMsg::Inspected(name, Box::new(findings))
@@ -109,7 +120,7 @@ impl Inspector {
 
     /// Inspects an open file. Statistics can be slow, so they are not read on the relay's connection.
     pub(super) async fn inspect_open(self, store: &Store) -> Result<Findings, StoreError> {
-        let Self { name, with_stats, settings, memory, now } = self;
+        let Self { name, with_stats, settings, memory, now, .. } = self;
         let inspect = move |conn: &Connection| {
             let path = settings.pattern.path(&name);
             let mut cache = std::mem::take(&mut memory.lock().cache);

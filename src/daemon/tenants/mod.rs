@@ -11,6 +11,7 @@
 
 mod active;
 mod destinations;
+mod handover;
 mod inspector;
 mod problem_log;
 mod requests;

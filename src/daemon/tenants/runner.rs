@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::active::{Command, HandleReply, Opening, Shutdown};
 use super::destinations::{SharedDestinations, TenantMemory};
+use super::handover::Handover;
 use super::inspector::{InspectionMemory, Inspector};
 use super::problem_log::ProblemLog;
 use super::requests::Requests;
@@ -84,6 +85,7 @@ pub(super) struct RunnerArgs {
 #[derive(Default)]
 struct KnownFile {
     memory: InspectionMemory,
+    handover: Handover,
     history: TenantMemory,
     problems: ProblemLog,
 }
@@ -322,11 +324,13 @@ impl Runner {
     fn perform(&mut self, effect: SchedulerEffect) {
         match effect {
             SchedulerEffect::Inspect(name, with_stats) => {
-                let memory = self.files.entry(name.clone()).or_default().memory.clone();
+                let file = self.files.entry(name.clone()).or_default();
+                let memory = file.memory.clone();
+                let handover = file.handover.clone();
                 let settings = self.args.settings.clone();
                 let now = self.args.clock.now();
                 self.args.metrics.tenant_inspections(1);
-                let inspector = Inspector { name, with_stats, settings, memory, now };
+                let inspector = Inspector { name, with_stats, settings, memory, handover, now };
                 match self.open.get(&inspector.name) {
                     // If the opening has just failed, its `Closed` is the reply.
                     Some(file) => drop(file.commands.send(Command::Inspect(inspector))),
@@ -356,7 +360,8 @@ impl Runner {
 
     fn open_file(&mut self, name: &TenantName, state: FileState) {
         let RunnerArgs { settings, destinations, table, metrics, ingest, clock, shutdown, myself, .. } = &self.args;
-        let history = self.files.entry(name.clone()).or_default().history.clone();
+        let file = self.files.entry(name.clone()).or_default();
+        let history = file.history.clone();
         let commits = CommitSignal::default();
         let status = SharedDatabaseStatus::for_tenant(name.clone());
         let has_backlog = state.has_backlog;
@@ -370,6 +375,8 @@ impl Runner {
             settings: settings.clone(),
             destinations: destinations.for_tenant(name, &history),
             history,
+            handover: file.handover.clone(),
+            has_captures: file.memory.has_captures(),
             commits: commits.clone(),
             status: status.clone(),
             metrics: metrics.clone(),

@@ -1,5 +1,7 @@
 //! Files that come and go while the daemon runs.
 
+#[cfg(target_os = "linux")]
+mod captured;
 mod housekeeping;
 mod idle;
 mod lifecycle;

@@ -6,7 +6,7 @@
 use crate::capture::plan::{Image, TriggerPlan};
 use crate::capture::row_json::OBJECT_END;
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
-use crate::sqlite::sql_text::{literal, quote};
+use crate::sqlite::sql_text::literal;
 
 /// A query that yields one event per row, for different aggregates.
 pub(crate) struct EventQuery {

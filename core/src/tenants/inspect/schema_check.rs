@@ -78,6 +78,11 @@ impl SchemaCheck {
 }
 
 impl InspectCache {
+    /// Returns whether the last inspection has found captured tables.
+    pub fn has_captures(&self) -> bool {
+        self.schema.as_ref().is_some_and(|check| check.stamp.records > Some(0))
+    }
+
     /// Returns the schema of the last inspection, if it is time to restore objects or update captures in it.
     pub fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
         let check = self.schema.as_ref().filter(|check| check.repair_at().is_some_and(|at| at <= now))?;

@@ -8,7 +8,7 @@ use super::Inspector;
 use crate::reports::statistics::DatabaseStats;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::tenants::types::{FileState, Task, WithStats};
+use crate::tenants::types::{FileState, WithStats};
 
 /// Counting a backlog takes time in proportion to its length. If it takes longer than this, it is not repeated for
 /// [`COST_FACTOR`] times as long.
@@ -36,7 +36,7 @@ impl Inspector<'_> {
             // The inspection that follows the close makes up for any that is skipped.
             WithStats::Always => !self.is_open || is_allowed,
             WithStats::UnlessDue if state.has_backlog => is_allowed,
-            WithStats::UnlessDue => !state.tasks.iter().any(|(task, at)| *task != Task::Housekeeping && *at == 0),
+            WithStats::UnlessDue => !state.has_due_events(),
             WithStats::Never => false,
         };
         if !is_wanted {

@@ -2,6 +2,7 @@
 
 mod batches;
 mod claim;
+mod held;
 mod identity;
 mod inspect;
 mod model;

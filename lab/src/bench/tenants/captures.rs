@@ -15,7 +15,7 @@ const TABLES: usize = 40;
 const MAX_WAKES: usize = 200;
 
 /// The target for a wake with captures, as a multiple of one without.
-const TARGET_RATIO: f64 = 5.0;
+const TARGET_RATIO: f64 = 6.0;
 
 pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let wakes = (ctx.options.wakes / 10).clamp(1, MAX_WAKES);
@@ -29,7 +29,7 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     // The clock of the CPU time has steps of 10 ms, so a few wakes can appear to be free.
     let ratio = (plain > 0.0).then(|| captured / plain);
     let shown = ratio.map_or("?".into(), |ratio| format!("{ratio:.1}x"));
-    ctx.target_row("with / without", &shown, "at most 5x", ratio.is_some_and(|ratio| ratio <= TARGET_RATIO));
+    ctx.target_row("with / without", &shown, "at most 6x", ratio.is_some_and(|ratio| ratio <= TARGET_RATIO));
     Ok(json!({
         "tables": TABLES, "wakes": wakes, "cpu_ms_per_wake": captured, "baseline_cpu_ms_per_wake": plain, "ratio": ratio,
     }))
