@@ -43,6 +43,23 @@ fn descriptors_threads_and_memory_stay_flat_over_many_wakes() {
     assert!(databases.is_empty(), "idle files are open: {databases:?}");
 }
 
+/// The allocators keep the memory of a thread until it exits.
+#[test]
+fn threads_of_a_burst_exit_although_the_daemon_keeps_polling() {
+    const FILES: usize = 64;
+    const IDLE_THREADS: usize = 8;
+    let world = World::new();
+    let mut node = world.node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure tenants");
+    let names = tenants.create_many(FILES).expect("create tenants");
+    node.start().expect("daemon starts");
+    Waker::new(&tenants, &names, &world.client()).expect("subscribe").wake(FILES).expect("every event is published");
+    eventually("the threads to exit", s(60), || match node.resource_usage().expect("read usage").threads {
+        ..=IDLE_THREADS => Ok(()),
+        threads => Err(format!("{threads} threads")),
+    });
+}
+
 #[test]
 fn files_beyond_the_kernels_watch_limit_are_polled() {
     const FILES: usize = 8;
