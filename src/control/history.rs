@@ -207,7 +207,7 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             if services.tenants.is_some() {
                 return Ok((services.database.stats)().await?.counts);
             }
-            store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await
+            store.get()?.read_for_monitoring(move |conn| statistics::counts_without_retries(conn, at)).await
         };
         let counts = counts.await.ok();
         let outbox = counts.as_ref().map(|counts| counts.outbox);

@@ -164,31 +164,46 @@ impl DatabaseStats {
     }
 }
 
+const COUNT: &str = "count the events";
+
 /// Returns the counts for `status`. Scans the partial indexes of pending and failed rows, not the table.
 pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
+    let tx = conn.unchecked_transaction().step(COUNT)?;
+    let mut counts = read_counts(&tx, now)?;
+    if !counts.is_summarizing {
+        counts.retries = Retries::of_stream(&tx, now).step(COUNT)?;
+    }
+    Ok(counts)
+}
+
+/// Like [`counts`], without the stream's retries, for which thousands of pending rows are read from the table.
+pub fn counts_without_retries(conn: &Connection, now: Millis) -> Result<Counts> {
+    let tx = conn.unchecked_transaction().step(COUNT)?;
+    read_counts(&tx, now)
+}
+
+fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
-    const STEP: &str = "count the events";
-    let tx = conn.unchecked_transaction().step(STEP)?;
-    let letters = dead_letters(&tx).step(STEP)?;
-    let mut durables = durables(&tx, &letters).step(STEP)?;
+    let letters = dead_letters(tx).step(COUNT)?;
+    let mut durables = durables(tx, &letters).step(COUNT)?;
     for durable in &mut durables {
-        durable.inbox.skipped = skipped::read(&tx, &durable.durable)?;
+        durable.inbox.skipped = skipped::read(tx, &durable.durable)?;
     }
     let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
-    let webhooks = WebhookCounts::read_all(&tx, now)?;
-    let is_summarizing = webhook::store::is_summarizing(&tx)?;
+    let webhooks = WebhookCounts::read_all(tx, now)?;
+    let is_summarizing = webhook::store::is_summarizing(tx)?;
     let oldest_age = if is_summarizing {
         // Only the delivery rows tell which pending events are blocked or wait for a retry.
         let configured = webhooks.iter().filter(|webhook| webhook.is_configured);
         configured.map(|webhook| webhook.backlog.oldest_pending_age_seconds).fold(0.0, f64::max)
     } else {
-        oldest_due(&tx, now).step(STEP)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
+        oldest_due(tx, now).step(COUNT)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
     };
     Ok(Counts {
-        source: schema::meta_get(&tx, "source")?.unwrap_or_default(),
-        outbox: outbox(&tx, oldest_age).step(STEP)?,
-        retries: if is_summarizing { None } else { Retries::of_stream(&tx, now).step(STEP)? },
-        leased: lease::leased_rows(&tx, now)?.len() as u64,
+        source: schema::meta_get(tx, "source")?.unwrap_or_default(),
+        outbox: outbox(tx, oldest_age).step(COUNT)?,
+        retries: None,
+        leased: lease::leased_rows(tx, now)?.len() as u64,
         inbox: InboxCounts {
             processed: sum(|inbox| inbox.processed),
             duplicates: sum(|inbox| inbox.duplicates),
@@ -202,10 +217,10 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
                 unmatched: sum(|inbox| inbox.skipped.unmatched),
             },
         },
-        inbox_stored: count(&tx, STORED).step(STEP)?,
-        waiting: waiting::totals(&tx, now)?,
+        inbox_stored: count(tx, STORED).step(COUNT)?,
+        waiting: waiting::totals(tx, now)?,
         durables,
-        paused_until: pause::read(&tx)?.and_then(|pause| pause.ends_at(now)),
+        paused_until: pause::read(tx)?.and_then(|pause| pause.ends_at(now)),
         webhooks,
         is_summarizing,
     })
