@@ -147,8 +147,10 @@ fn date(b: &[u8]) -> Option<i64> {
     let month = two_digits(b, 5)?;
     let day = two_digits(b, 8)?;
     let days = days_from_civil(year, month, day);
+    let is_in_every_year =
+        matches!((month, day), (2, 1..=28) | (1 | 3..=12, 1..=30) | (1 | 3 | 5 | 7 | 8 | 10 | 12, 31));
     // A date that does not exist converts back to a different one.
-    let exists = matches!((month, day), (1..=12, 1..=28)) || civil_from_days(days) == (year, month, day);
+    let exists = is_in_every_year || civil_from_days(days) == (year, month, day);
     (b[4] == b'-' && b[7] == b'-' && exists).then_some(days)
 }
 
@@ -182,7 +184,24 @@ fn render(millis: Millis, separator: char, zone: &str) -> String {
     let minute = rest / 60_000 % 60;
     let second = rest / 1_000 % 60;
     let milli = rest % 1_000;
-    format!("{year:04}-{month:02}-{day:02}{separator}{hour:02}:{minute:02}:{second:02}.{milli:03}{zone}")
+    // A capture renders two times per event, and `format!` is slow at padding numbers.
+    let mut text = String::with_capacity(SECOND_LEN + ".000".len() + zone.len());
+    push_digits::<4>(year, &mut text);
+    for (before, number) in [('-', month), ('-', day), (separator, hour), (':', minute), (':', second)] {
+        text.push(before);
+        push_digits::<2>(number, &mut text);
+    }
+    text.push('.');
+    push_digits::<3>(milli, &mut text);
+    text + zone
+}
+
+/// Appends the last `WIDTH` digits of a number that is not negative.
+fn push_digits<const WIDTH: u32>(number: i64, text: &mut String) {
+    for place in (0..WIDTH).rev() {
+        let digit = number.unsigned_abs() / 10_u64.pow(place) % 10;
+        text.push(char::from(b'0' + digit as u8));
+    }
 }
 
 /// Parses a zone to minutes east of UTC. A name after a numeric offset is ignored.
