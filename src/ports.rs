@@ -145,7 +145,7 @@ pub(crate) struct DeletedMessages {
 /// The HTTP endpoint of a webhook.
 pub trait WebhookEndpoint: Send + Sync + 'static {
     /// Signs and posts a request at the system time `now`. Always completes, at the latest when it times out.
-    fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult>;
+    fn post(&self, request: Arc<WebhookRequest>, now: Millis) -> BoxFuture<'static, PostResult>;
 
     /// Returns the caller's share of the endpoint if other databases post to it too.
     fn share(&self) -> Option<&dyn EndpointShare> {

@@ -131,7 +131,7 @@ impl WebhookTester {
         let webhook_id = request.id.clone();
         let method = request.route.method;
         let started = Instant::now();
-        let posted = self.endpoint.post(request, now).await;
+        let posted = self.endpoint.post(request.into(), now).await;
         let (status, retry_after, response) = match &posted {
             PostResult::Response { status, retry_after, detail } if !detail.is_empty() => {
                 (Some(*status), *retry_after, format!("HTTP {status}: {detail}"))
@@ -165,7 +165,8 @@ impl WebhookTester {
         let path = if *has_path { "/***" } else { "" };
         let query = if *has_query { "?***" } else { "" };
         let added = [("webhook-id", request.id), ("webhook-timestamp", (now / 1_000).to_string())];
-        let shown = request.headers.into_iter().chain(added).map(|(name, value)| (name.to_ascii_lowercase(), value));
+        let own = request.headers.iter().map(|(name, value)| (name, value.to_owned()));
+        let shown = own.chain(added).map(|(name, value)| (name.to_ascii_lowercase(), value));
         RequestPreview {
             name: self.webhook.name.clone(),
             method: request.route.method.to_string(),

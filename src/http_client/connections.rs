@@ -13,7 +13,7 @@ use hyper::body::Incoming;
 use hyper::http::Extensions;
 use hyper::{Request, Response};
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpInfo};
-use hyper_util::client::legacy::{self, Error};
+use hyper_util::client::legacy::{self, Error, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use tower::util::MapResponse;
@@ -51,28 +51,32 @@ impl Connections {
         Self { connector, max_idle, idle_timeout, pool: Mutex::default() }
     }
 
-    /// Sends a request at the system time `now`, and once more if a reused connection closes without a response.
-    pub(super) async fn execute(
+    /// Sends a request at the system time `now`. If a reused connection closes without a response, sends the result of
+    /// `rebuild`, which saves copying every request for that case.
+    pub(super) fn execute(
         &self,
         request: Request<Full<Bytes>>,
+        rebuild: impl FnOnce() -> Option<Request<Full<Bytes>>>,
         now: Millis,
-    ) -> Result<Response<Incoming>, Error> {
-        let client = self.pooled_client(now);
-        let first_try = async { (client.request(request.clone()).await, OPENED.with(Cell::get)) };
-        match OPENED.scope(Cell::new(None), first_try).await {
-            (Err(closed), opened) if is_stale_connection(&closed, opened) => {
-                let second_try = self.client(0).request(request).await;
-                // A failure to connect would claim that the request was not seen, but it may have crashed the receiver.
-                second_try.map_err(|error| if error.is_connect() { closed } else { error })
-            }
-            (result, _) => result,
+    ) -> impl Future<Output = Result<Response<Incoming>, Error>> {
+        let response = self.send_pooled(request, now);
+        async move {
+            let first_try = async { (response.await, OPENED.with(Cell::get)) };
+            let closed = match OPENED.scope(Cell::new(None), first_try).await {
+                (Err(closed), opened) if is_stale_connection(&closed, opened) => closed,
+                (result, _) => return result,
+            };
+            let Some(second_try) = rebuild().map(|request| self.client(0).request(request)) else { return Err(closed) };
+            // A failure to connect would claim that the request was not seen, but it may have crashed the receiver.
+            second_try.await.map_err(|error| if error.is_connect() { closed } else { error })
         }
     }
 
-    fn pooled_client(&self, now: Millis) -> Client {
+    /// Nothing happens until the result is polled.
+    fn send_pooled(&self, request: Request<Full<Bytes>>, now: Millis) -> ResponseFuture {
         let mut pool = self.pool.lock();
         pool.take_if(|pool| now.abs_diff(pool.first_used) >= MAX_POOL_AGE);
-        pool.get_or_insert_with(|| Pool { client: self.client(self.max_idle), first_used: now }).client.clone()
+        pool.get_or_insert_with(|| Pool { client: self.client(self.max_idle), first_used: now }).client.request(request)
     }
 
     /// Returns a client that keeps up to `max_idle` connections.

@@ -31,8 +31,12 @@ pub(super) struct Proxy {
     pub(super) credentials: Option<HeaderValue>,
 }
 
+/// The client clones its connector for every request, even if it has an idle connection.
 #[derive(Clone)]
-pub(super) struct Connector {
+pub(super) struct Connector(Arc<Dialer>);
+
+#[derive(Clone)]
+struct Dialer {
     /// Connects to the endpoint or to the proxy.
     first_hop: HttpsConnector<HttpConnector<FilteringResolver>>,
     tls: Arc<ClientConfig>,
@@ -52,9 +56,11 @@ impl Connector {
         tcp.set_keepalive_interval(Some(KEEPALIVE));
         tcp.set_keepalive_retries(Some(KEEPALIVE_PROBES));
         let tls = Arc::new(tls);
-        Self { first_hop: HttpsConnector::from((tcp, tls.clone())), tls, proxy, timeout }
+        Self(Arc::new(Dialer { first_hop: HttpsConnector::from((tcp, tls.clone())), tls, proxy, timeout }))
     }
+}
 
+impl Dialer {
     async fn connect(self, endpoint: Uri) -> Result<Stream, BoxError> {
         let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
         tokio::time::timeout(self.timeout, self.open(endpoint)).await.map_err(timed_out)?
@@ -87,7 +93,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, endpoint: Uri) -> Self::Future {
-        Box::pin(self.clone().connect(endpoint))
+        Box::pin(Dialer::clone(&self.0).connect(endpoint))
     }
 }
 

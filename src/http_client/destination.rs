@@ -1,5 +1,6 @@
 //! An endpoint as one version of its files describes it: the URL, the credentials and the connection pool.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue, PROXY_AUTHORIZATION, USER_AGENT,
+};
 use hyper::{Method, Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
@@ -34,6 +37,8 @@ pub(super) struct Destination {
     pub(super) files: Files,
     /// Without user info, which is in `headers`.
     pub(super) url: Url,
+    /// `url` as hyper needs it, or why it cannot be sent.
+    uri: Result<Uri, String>,
     /// From `headers_file` and the URL.
     headers: HeaderMap,
     /// For a proxy that reads the requests. A tunnel has its own.
@@ -78,7 +83,8 @@ impl Destination {
         let connections = Connections::new(connector, options.concurrency, options.idle_timeout);
         let responses = ResponseReader::new(Arc::clone(&peer), redactor, options.concurrency);
         let timeout = options.timeout;
-        Ok(Self { files, url, headers, proxy_credentials, signer, connections, timeout, peer, responses })
+        let uri = to_uri(&url);
+        Ok(Self { files, url, uri, headers, proxy_credentials, signer, connections, timeout, peer, responses })
     }
 
     pub(super) fn outline(&self) -> EndpointOutline {
@@ -95,20 +101,49 @@ impl Destination {
         }
     }
 
+    /// `headers` is called a second time if the request meets a closed connection.
     pub(super) async fn send(
         &self,
         target: &route::Route,
         id: &str,
-        mut headers: HeaderMap,
-        body: Bytes,
+        headers: impl Fn() -> HeaderMap,
+        body: &Bytes,
         now: Millis,
     ) -> Result<Response, Failure> {
-        let value = |text: &str| HeaderValue::try_from(text).map_err(|error| Failure::NotSent(error.to_string()));
+        let url = with_path(&self.url, &target.path);
+        let build = || {
+            let uri = match &url {
+                Cow::Borrowed(_) => self.uri.clone(),
+                Cow::Owned(url) => to_uri(url),
+            };
+            let mut request = Request::new(Full::new(body.clone()));
+            *request.method_mut() = to_method(target.method);
+            *request.uri_mut() = uri?;
+            *request.headers_mut() =
+                self.complete_headers(headers(), id, body, now).map_err(|error| error.to_string())?;
+            Ok(request)
+        };
+        let response = self.connections.execute(build().map_err(Failure::NotSent)?, || build().ok(), now);
+        match tokio::time::timeout(self.timeout, response).await {
+            Ok(Ok(response)) => self.responses.read(response, &url, now).await,
+            Ok(Err(error)) => Err(self.peer.diagnose(&error)),
+            Err(_) => Err(self.peer.timed_out(self.timeout)),
+        }
+    }
+
+    /// Adds the signature, the client's own headers and the configured ones.
+    fn complete_headers(
+        &self,
+        mut headers: HeaderMap,
+        id: &str,
+        body: &[u8],
+        now: Millis,
+    ) -> Result<HeaderMap, InvalidHeaderValue> {
         let seconds = now / 1_000;
-        headers.insert(const { HeaderName::from_static("webhook-id") }, value(id)?);
+        headers.insert(const { HeaderName::from_static("webhook-id") }, id.try_into()?);
         headers.insert(const { HeaderName::from_static("webhook-timestamp") }, seconds.into());
         if let Some(signer) = &self.signer {
-            let signature = value(&signer.sign(id, seconds, &body))?;
+            let signature = signer.sign(id, seconds, body).try_into()?;
             headers.insert(const { HeaderName::from_static("webhook-signature") }, signature);
         }
         if body.is_empty() {
@@ -123,30 +158,24 @@ impl Destination {
         for (name, value) in &self.headers {
             headers.insert(name, value.clone());
         }
-        let method = match target.method {
-            route::Method::Post => Method::POST,
-            route::Method::Put => Method::PUT,
-            route::Method::Patch => Method::PATCH,
-            route::Method::Delete => Method::DELETE,
-        };
-        let url = with_path(&self.url, &target.path);
-        let mut request = Request::new(Full::new(body));
-        *request.method_mut() = method;
-        *request.uri_mut() = to_uri(&url).map_err(Failure::NotSent)?;
-        *request.headers_mut() = headers;
-        match tokio::time::timeout(self.timeout, self.connections.execute(request, now)).await {
-            Ok(Ok(response)) => self.responses.read(response, &url, now).await,
-            Ok(Err(error)) => Err(self.peer.diagnose(&error)),
-            Err(_) => Err(self.peer.timed_out(self.timeout)),
-        }
+        Ok(headers)
+    }
+}
+
+fn to_method(method: route::Method) -> Method {
+    match method {
+        route::Method::Post => Method::POST,
+        route::Method::Put => Method::PUT,
+        route::Method::Patch => Method::PATCH,
+        route::Method::Delete => Method::DELETE,
     }
 }
 
 /// Appends segments to the path of a URL, and changes nothing else.
-fn with_path(base: &Url, suffix: &PathSuffix) -> Url {
-    let mut url = base.clone();
+fn with_path<'a>(base: &'a Url, suffix: &PathSuffix) -> Cow<'a, Url> {
+    let mut url = Cow::Borrowed(base);
     if !suffix.as_str().is_empty() {
-        url.set_path(&[base.path().strip_suffix('/').unwrap_or(base.path()), suffix.as_str()].concat());
+        url.to_mut().set_path(&[base.path().strip_suffix('/').unwrap_or(base.path()), suffix.as_str()].concat());
     }
     url
 }

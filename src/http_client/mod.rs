@@ -8,6 +8,7 @@
 mod connections;
 mod connector;
 mod destination;
+mod event_headers;
 mod failure;
 mod files;
 mod headers_file;
@@ -24,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::HeaderMap;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::config::endpoint_url;
@@ -103,15 +104,15 @@ impl HttpClient {
     /// # Errors
     /// There is no response.
     pub async fn send(&self, id: &str, headers: HeaderMap, body: Bytes, now: Millis) -> Result<Response, Failure> {
-        self.send_to(&Route::default(), id, headers, body, now).await
+        self.send_to(&Route::default(), id, || headers.clone(), &body, now).await
     }
 
     async fn send_to(
         &self,
         route: &Route,
         id: &str,
-        headers: HeaderMap,
-        body: Bytes,
+        headers: impl Fn() -> HeaderMap,
+        body: &Bytes,
         now: Millis,
     ) -> Result<Response, Failure> {
         self.destination().await.map_err(Failure::NotSent)?.send(route, id, headers, body, now).await
@@ -176,18 +177,11 @@ impl fmt::Debug for HttpClient {
 }
 
 impl WebhookEndpoint for HttpClient {
-    fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
-        /// Room for the signature, the client's own headers and a few configured ones.
-        const ADDED_HEADERS: usize = 10;
+    fn post(&self, request: Arc<WebhookRequest>, now: Millis) -> BoxFuture<'static, PostResult> {
         let client = self.clone();
         Box::pin(async move {
-            let mut headers = HeaderMap::with_capacity(request.headers.len() + ADDED_HEADERS);
-            for (name, value) in request.headers {
-                if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
-                    headers.insert(name, value);
-                }
-            }
-            match client.send_to(&request.route, &request.id, headers, request.body, now).await {
+            let headers = || event_headers::to_map(&request.headers);
+            match client.send_to(&request.route, &request.id, headers, &request.body, now).await {
                 Ok(Response { status, retry_after, detail }) => PostResult::Response { status, retry_after, detail },
                 Err(Failure::NotSent(reason)) => PostResult::NotSent(reason),
                 Err(Failure::TimedOut(reason) | Failure::Closed(reason)) => PostResult::NoResponse(reason),

@@ -121,7 +121,8 @@ impl Redactor {
         let start = String::from_iter(text.chars().take(max_chars + margin));
         let text = Vec::from_iter(start.chars());
         let mut is_secret = vec![false; text.len()];
-        for (offset, whole) in self.wholes.iter().flat_map(|whole| start.match_indices(whole)) {
+        let fitting = self.wholes.iter().filter(|whole| whole.len() <= start.len());
+        for (offset, whole) in fitting.flat_map(|whole| start.match_indices(whole)) {
             let first = start[..offset].chars().count();
             is_secret[first..first + whole.chars().count()].fill(true);
         }

@@ -151,7 +151,7 @@ fn redirect_hint(headers: &HeaderMap, url: &Url) -> String {
 /// Returns the start of a body on one line. HTML and binary data are omitted because they would obscure the status.
 fn excerpt(body: &str, redactor: &Redactor) -> String {
     let body = body.trim_start_matches('\u{feff}').trim();
-    if body.starts_with('<') || body.contains('\0') {
+    if body.is_empty() || body.starts_with('<') || body.contains('\0') {
         return String::new();
     }
     redactor.excerpt(body, MAX_DETAIL_CHARS).replace(char::is_control, " ")

@@ -179,7 +179,7 @@ impl WebhookState {
                     WebhookInput::Written(writer.write(JobKind::Webhook, move |tx| job.run(tx)).await)
                 });
             }
-            WebhookEffect::Post(seq, request) => self.post(seq, Arc::unwrap_or_clone(request), env.now),
+            WebhookEffect::Post(seq, request) => self.post(seq, request, env.now),
             WebhookEffect::WakeAt(at) => self.wake_at(at, env.monotonic),
             WebhookEffect::Report(report) => reporter::report(context, name, report, env.now),
             WebhookEffect::Drained => {
@@ -201,7 +201,7 @@ impl WebhookState {
     }
 
     /// Sends a request. At a shared endpoint, it first waits for its turn.
-    fn post(&mut self, seq: Seq, request: WebhookRequest, now: Millis) {
+    fn post(&mut self, seq: Seq, request: Arc<WebhookRequest>, now: Millis) {
         let Some(endpoint) = self.args.endpoint() else {
             let result = PostResult::NotSent("the webhook was removed from the configuration".into());
             return self.spawn_input(async move { WebhookInput::Posted(seq, result) });
@@ -267,15 +267,16 @@ fn request_builder(settings: &Arc<WebhookSettings>, relay: &RelayArgs) -> Arc<Re
 async fn send(
     endpoint: Arc<dyn WebhookEndpoint>,
     builder: Arc<RequestBuilder>,
-    mut request: WebhookRequest,
+    mut request: Arc<WebhookRequest>,
     now: Millis,
 ) -> PostResult {
     if builder.has_batch_body_for(&request) {
-        request = match tokio::task::spawn_blocking(move || builder.apply_batch_body(request)).await {
-            Ok(Ok(request)) => request,
-            Ok(Err(reason)) => return PostResult::Invalid(reason),
-            Err(error) => return PostResult::NotSent(error.to_string()),
-        };
+        request =
+            match tokio::task::spawn_blocking(move || builder.apply_batch_body(Arc::unwrap_or_clone(request))).await {
+                Ok(Ok(request)) => Arc::new(request),
+                Ok(Err(reason)) => return PostResult::Invalid(reason),
+                Err(error) => return PostResult::NotSent(error.to_string()),
+            };
     }
     endpoint.post(request, now).await
 }

@@ -109,7 +109,7 @@ pub(crate) fn build_message(
         &msg_id,
         FIXED_HEADER_BYTES + variable_len + event.headers_json.as_ref().map_or(0, String::len),
     );
-    describe(event, source, time.as_deref(), content_type, &mut head);
+    describe(event, source, time.as_deref(), Some(content_type), &mut head);
     for (name, value) in &extra {
         head.push(name, value)?;
     }
@@ -138,7 +138,8 @@ pub(crate) fn encode_body<'a>(
     data_type: &'a str,
 ) -> Result<(&'a str, Bytes), InvalidEvent> {
     // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
-    if let Err(error) = std::str::from_utf8(&event.payload)
+    if !event.payload.is_ascii()
+        && let Err(error) = std::str::from_utf8(&event.payload)
         && (format == BodyFormat::CloudEvents || data_type.to_ascii_lowercase().contains("json"))
     {
         return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
@@ -170,7 +171,7 @@ pub(crate) fn describe(
     event: &PendingEvent,
     source: &str,
     time: Option<&str>,
-    content_type: &str,
+    content_type: Option<&str>,
     headers: &mut impl HeaderSink,
 ) {
     headers.push_plain("ce-specversion", SPEC_VERSION);
@@ -181,7 +182,9 @@ pub(crate) fn describe(
     if let Some(time) = time {
         headers.push_plain("ce-time", time);
     }
-    headers.push_plain(CONTENT_TYPE, content_type);
+    if let Some(content_type) = content_type {
+        headers.push_plain(CONTENT_TYPE, content_type);
+    }
     headers.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
     headers.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
     headers.push_number("Outboxd-Aggregate-Version", event.aggregate_version);

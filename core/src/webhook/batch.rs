@@ -8,6 +8,7 @@ use twox_hash::XxHash64;
 
 use crate::event::envelope::json;
 use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
+use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{RequestKind, WebhookRequest};
 
@@ -32,15 +33,6 @@ pub(super) fn body_size(items: usize, bytes: usize) -> usize {
 /// # Panics
 /// Panics if there are none.
 pub fn join(items: &[&WebhookRequest], settings: &WebhookSettings) -> WebhookRequest {
-    let mut request = WebhookRequest {
-        id: batch_id(items),
-        route: items[0].route.clone(),
-        headers: Vec::new(),
-        body: join_bodies(items, settings.batch_format),
-        kind: RequestKind::Batch,
-        events: items.iter().flat_map(|item| &item.events).cloned().collect(),
-        tenant: items[0].tenant.clone(),
-    };
     let content_type = match (settings.batch_format, settings.format) {
         (BatchFormat::Ndjson, _) => NDJSON,
         (BatchFormat::Array, BodyFormat::CloudEvents) if settings.body.is_none() => {
@@ -48,9 +40,22 @@ pub fn join(items: &[&WebhookRequest], settings: &WebhookSettings) -> WebhookReq
         }
         (BatchFormat::Array, _) => JSON,
     };
-    request.push_plain("Content-Type", content_type);
-    message::describe_tenant(items[0].tenant.as_deref(), &mut request);
-    request
+    WebhookRequest {
+        id: batch_id(items),
+        route: items[0].route.clone(),
+        headers: headers(content_type, items[0].tenant.as_deref()),
+        body: join_bodies(items, settings.batch_format),
+        kind: RequestKind::Batch,
+        events: Vec::from_iter(items.iter().map(|item| &*item.events)).concat().into(),
+        tenant: items[0].tenant.clone(),
+    }
+}
+
+pub(super) fn headers(content_type: &str, tenant: Option<&str>) -> RequestHeaders {
+    let mut headers = HeadersBuilder::new();
+    headers.push_plain("Content-Type", content_type);
+    message::describe_tenant(tenant, &mut headers);
+    headers.finish()
 }
 
 /// Returns an ID that two batches share only if they have the same events. An item's ID contains no space.
@@ -95,7 +100,7 @@ mod tests {
     use crate::webhook::types::EventLabel;
 
     fn item(id: &str, body: &'static str) -> WebhookRequest {
-        let events = vec![EventLabel::new(id, "order.paid", AggregateKey::new("order", id))];
+        let events = [EventLabel::new(id, "order.paid", AggregateKey::new("order", id))].into();
         WebhookRequest { id: id.into(), body: body.into(), events, ..WebhookRequest::default() }
     }
 
@@ -105,6 +110,21 @@ mod tests {
         assert_eq!(compact(body.into()).unwrap(), r#"{"b":1.50,"a":["x \" y\\",123456789012345678901234567890]}"#);
         for bad in [&b""[..], b"text", b"1,2", b"{}\n{}", b"\"a\nb\"", b"\"\xff\""] {
             assert!(compact(bad.into()).is_err(), "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn white_space_is_found_in_every_gap_and_a_compact_body_is_not_copied() {
+        let tokens = ["{", r#""a b""#, ":", "[", "1", ",", r#""é\\""#, ",", "null", "]", "}"];
+        for gap in 0..=tokens.len() {
+            for space in [" ", "   ", "\t", "\n", "\r"] {
+                let body = [&tokens[..gap], &[space], &tokens[gap..]].concat().concat();
+                assert_eq!(compact(body.into()).unwrap(), tokens.concat());
+            }
+        }
+        assert_eq!([" 1", "1 "].map(|body| compact(body.into()).unwrap()), ["1", "1"]);
+        for body in [r#"{"a":"b c"}"#, r#"{"a":"b, \" : c"}"#] {
+            assert_eq!(compact(body.into()).unwrap().as_ptr(), body.as_ptr());
         }
     }
 
@@ -120,8 +140,8 @@ mod tests {
             let settings = WebhookSettings { batch_format, format, ..WebhookSettings::new("bulk") };
             let request = join(&[&a, &b], &settings);
             assert_eq!([join(&[&a], &settings).body, request.body], [one, two]);
-            assert_eq!(request.headers, [("Content-Type", content_type.to_owned())]);
-            assert_eq!(request.events, [&a.events[..], &b.events].concat());
+            assert_eq!(Vec::from_iter(request.headers.iter()), [("Content-Type", content_type)]);
+            assert_eq!(*request.events, [&a.events[..], &b.events].concat());
         }
     }
 

@@ -9,9 +9,11 @@
 //!
 //! The head of a queue is its first row with `blocks = 1`. Whoever changes a queue must call [`promote`] afterwards.
 
+use foldhash::HashSet;
 use rusqlite::{Connection, Transaction};
 
 use crate::event::{AggregateKey, Millis, Seq};
+use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -30,6 +32,19 @@ pub(crate) fn head(conn: &Connection, queue: Queue<'_>) -> Result<Option<Seq>> {
         WHERE webhook = ?1 AND aggregate_type = ?2 AND aggregate_id = ?3 AND blocks = 1";
     conn.fetch_one(SQL, (queue.webhook, &*queue.key.kind, &*queue.key.id), |row| row.get(0))
         .step("read the deliveries of a webhook")
+}
+
+/// Returns the aggregates whose queue has a head, or `None` if the queues have at least `limit` rows.
+pub(super) fn queued_aggregates(
+    conn: &Connection,
+    webhook: &str,
+    limit: usize,
+) -> Result<Option<HashSet<AggregateKey>>> {
+    const SQL: &str = "SELECT aggregate_type, aggregate_id
+        FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue WHERE webhook = ?1 AND blocks = 1 LIMIT ?2";
+    let keys = conn.fetch_all(SQL, (webhook, limit as i64), |row| rows::key(row, 0));
+    let keys = keys.step("read the deliveries of a webhook")?;
+    Ok((keys.len() < limit).then(|| keys.into_iter().collect()))
 }
 
 /// Makes the head of the queue due, unless it has failed or already has a time. Its time is 0, so that no

@@ -31,6 +31,7 @@ pub mod deliveries;
 pub(crate) mod event_state;
 pub mod expression;
 pub mod fence;
+pub mod headers;
 mod health;
 pub mod members;
 pub mod operations;

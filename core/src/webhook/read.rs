@@ -211,21 +211,23 @@ impl ReadJob {
     }
 
     fn read_new(&self, conn: &Connection, after: Seq, output: &mut ReadOutput<Box<PendingEvent>>) -> Result<()> {
-        const ANY_QUEUE: &str = "SELECT 1 FROM outboxd_webhook_deliveries INDEXED BY outboxd_webhook_queue WHERE webhook = ?1 AND blocks = 1";
         const DISCARDED: &str = "SELECT seq FROM outboxd_webhook_deliveries
             WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded' ORDER BY seq";
         let webhook = &*self.fence.webhook;
         let (events, has_more) = rows::read_after(conn, after, self.limit, limits::WEBHOOK_READ_BYTES)?;
         let Some(last) = events.last() else { return Ok(()) };
         let discarded: Vec<Seq> = conn.fetch_all(DISCARDED, (webhook, after, last.seq), |row| row.get(0)).step(STEP)?;
-        let has_queues = conn.exists(ANY_QUEUE, [webhook]).step(STEP)?;
+        // Listing a few queues is cheaper than looking up each event's.
+        let queued = deliveries::queued_aggregates(conn, webhook, events.len().div_ceil(4))?;
+        let may_be_queued = |key: &AggregateKey| queued.as_ref().is_none_or(|keys| keys.contains(key));
         output.has_more_new = has_more;
         for event in events {
             let eligibility = if discarded.binary_search(&event.seq).is_ok() {
                 Eligibility::Discarded
             } else if is_scheduled(conn, &event, self.now)? {
                 Eligibility::Scheduled
-            } else if has_queues && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some() {
+            } else if may_be_queued(&event.key) && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some()
+            {
                 Eligibility::Queued
             } else {
                 Eligibility::Ready

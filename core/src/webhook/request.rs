@@ -13,12 +13,13 @@ use crate::event::time::to_rfc3339;
 use crate::event::{PendingEvent, headers};
 use crate::inbound::identity::{InboundEvent, read_body, webhook_id};
 use crate::jetstream::head::all_bytes;
-use crate::jetstream::message::{self, HeaderSink, JSON, percent_encode_into};
+use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
 use crate::limits;
 use crate::webhook::batch::{self, BatchFormat};
 use crate::webhook::expression::{
     BatchParameters, BatchTemplate, BodyTemplate, Filter, MethodTemplate, Parameters, PathTemplate,
 };
+use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
 use crate::webhook::types::{EventLabel, Prepared, RequestKind, WebhookRequest};
@@ -94,13 +95,14 @@ impl RequestBuilder {
             path = path.with_trailing_slash();
         }
         let [data_type, traceparent, tracestate] = forwarded_headers(event);
-        let time = to_rfc3339(&event.created_at);
+        let time = LazyCell::new(|| to_rfc3339(&event.created_at));
         let content = match &self.body {
             Some(template) => template.render(&parameters, method)?,
             None => {
                 let data_type = data_type.as_deref().unwrap_or(JSON);
-                let encoded =
-                    message::encode_body(event, &self.source, self.settings.format, time.as_deref(), data_type);
+                let format = self.settings.format;
+                let time = if format == BodyFormat::CloudEvents { time.as_deref() } else { None };
+                let encoded = message::encode_body(event, &self.source, format, time, data_type);
                 Some(encoded.map_err(|error| error.to_string())?)
             }
         };
@@ -109,24 +111,25 @@ impl RequestBuilder {
         let mut request = WebhookRequest {
             id: webhook_id(&self.source, &event.event_id),
             route: Route { method, path },
-            headers: Vec::new(),
+            headers: RequestHeaders::default(),
             kind: if is_batch_item { RequestKind::BatchItem } else { RequestKind::Single },
             body: body.unwrap_or_default(),
-            events: vec![EventLabel::new(&event.event_id, &event.event_type, event.key.clone())],
+            events: [EventLabel::new(&event.event_id, &event.event_type, event.key.clone())].into(),
             tenant: self.tenant.clone(),
         };
         if is_batch_item {
             request.body = batch::compact(request.body)?;
             return Ok(Prepared::Send(request));
         }
-        request.headers.reserve(14);
-        message::describe(event, &self.source, time.as_deref(), content_type.unwrap_or_default(), &mut request);
-        if content_type.is_none() {
-            request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        let mut headers = HeadersBuilder::new();
+        message::describe(event, &self.source, time.as_deref(), content_type, &mut headers);
+        message::describe_tenant(self.tenant.as_deref(), &mut headers);
+        for (name, value) in [("traceparent", traceparent), ("tracestate", tracestate)] {
+            if let Some(value) = value {
+                headers.push_plain(name, &value);
+            }
         }
-        message::describe_tenant(self.tenant.as_deref(), &mut request);
-        request.headers.extend(traceparent.map(|value| ("traceparent", value)));
-        request.headers.extend(tracestate.map(|value| ("tracestate", value)));
+        request.headers = headers.finish();
         Ok(Prepared::Send(request))
     }
 
@@ -151,8 +154,7 @@ impl RequestBuilder {
             content_type = batch::NDJSON;
         }
         request.body = body;
-        request.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
-        request.push_plain("Content-Type", content_type);
+        request.headers = batch::headers(content_type, request.tenant.as_deref());
         Ok(request)
     }
 
@@ -186,18 +188,6 @@ fn forwarded_headers(event: &PendingEvent) -> [Option<String>; 3] {
         let value = given.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?.1.trim();
         (!value.is_empty() && all_bytes(value, |byte| matches!(byte, b' '..=b'~'))).then(|| value.to_owned())
     })
-}
-
-impl HeaderSink for WebhookRequest {
-    fn push_plain(&mut self, name: &'static str, value: &str) {
-        self.headers.push((name, value.to_owned()));
-    }
-
-    fn push_encoded(&mut self, name: &'static str, value: &str) {
-        let mut encoded = String::with_capacity(value.len());
-        percent_encode_into(value, &mut encoded);
-        self.headers.push((name, encoded));
-    }
 }
 
 #[cfg(test)]

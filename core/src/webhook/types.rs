@@ -7,6 +7,7 @@ use bytes::Bytes;
 use smol_str::SmolStr;
 
 use crate::event::AggregateKey;
+use crate::webhook::headers::RequestHeaders;
 use crate::webhook::route::Route;
 
 /// An unsigned request for one event or for a batch.
@@ -15,12 +16,11 @@ pub struct WebhookRequest {
     /// The value of `webhook-id`, which is the same for every delivery of the event.
     pub id: String,
     pub route: Route,
-    /// Headers that describe the event, named as in its stream message. Values are printable ASCII.
-    pub headers: Vec<(&'static str, String)>,
+    pub headers: RequestHeaders,
     pub body: Bytes,
     pub kind: RequestKind,
     /// The events in the request and their tenant, for the request log.
-    pub events: Vec<EventLabel>,
+    pub events: Arc<[EventLabel]>,
     pub tenant: Option<Arc<str>>,
 }
 
@@ -37,7 +37,7 @@ pub enum RequestKind {
 /// What identifies an event of a request to a person.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventLabel {
-    pub id: String,
+    pub id: SmolStr,
     pub event_type: SmolStr,
     pub key: AggregateKey,
 }

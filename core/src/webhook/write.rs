@@ -139,16 +139,20 @@ impl WriteJob {
     /// An event that the position passes without a result or a row was filtered. A discard has recorded itself, but a
     /// request that was in flight may have succeeded since.
     fn outcomes(&self, discarded: Vec<Seq>) -> Changes {
-        let mut named = BTreeMap::new();
-        let attempted = self.results.iter().map(|result| result.seq).filter(|seq| *seq > self.from);
-        let unfinished = self.unfinished.iter().map(|event| event.seq).chain(attempted);
-        named.extend(unfinished.map(|seq| (seq, Some(Entry::NONE))));
-        named.extend(discarded.into_iter().map(|seq| (seq, None)));
-        named.extend(self.results.iter().filter_map(|result| match result.outcome {
+        let finished = self.results.iter().filter_map(|result| match result.outcome {
             Outcome::Finished => Some((result.seq, Some(Entry::delivered(self.now)))),
             Outcome::Skipped => Some((result.seq, Some(Entry::filtered(self.now)))),
             Outcome::Requeued | Outcome::Retry { .. } | Outcome::Failed { .. } => None,
-        }));
+        });
+        let mut named = BTreeMap::from_iter(finished);
+        for seq in discarded {
+            named.entry(seq).or_insert(None);
+        }
+        let with_new_row = self.results.iter().filter(|result| result.seq > self.from && self.has_row(result));
+        let attempted = with_new_row.map(|result| result.seq);
+        for seq in self.unfinished.iter().map(|event| event.seq).chain(attempted) {
+            named.entry(seq).or_insert(Some(Entry::NONE));
+        }
         Changes { passed: Some((self.from.saturating_add(1)..=self.to, Entry::filtered(self.now))), named }
     }
 

@@ -180,7 +180,7 @@ struct TenantEndpoint {
 }
 
 impl WebhookEndpoint for TenantEndpoint {
-    fn post(&self, request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
+    fn post(&self, request: Arc<WebhookRequest>, now: Millis) -> BoxFuture<'static, PostResult> {
         self.client.post(request, now)
     }
 

@@ -19,12 +19,12 @@ pub(super) struct LoggedEndpoint {
 }
 
 impl WebhookEndpoint for LoggedEndpoint {
-    fn post(&self, mut request: WebhookRequest, now: Millis) -> BoxFuture<'static, PostResult> {
+    fn post(&self, request: Arc<WebhookRequest>, now: Millis) -> BoxFuture<'static, PostResult> {
         let settings = self.settings.clone();
         let log = self.log.clone();
         let route = request.route.clone();
-        let events = std::mem::take(&mut request.events);
-        let tenant = request.tenant.take();
+        let events = request.events.clone();
+        let tenant = request.tenant.clone();
         let response = self.client.post(request, now);
         Box::pin(async move {
             let started = Instant::now();

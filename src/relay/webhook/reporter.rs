@@ -37,9 +37,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             if is_configured.is_some() {
                 metrics.webhook_request(webhook, class, Duration::from_millis(elapsed.unsigned_abs()));
                 if class == ResultClass::Delivered {
-                    for created in created.into_iter().flatten() {
-                        metrics.webhook_delivered(webhook, created, now);
-                    }
+                    metrics.webhook_delivered(webhook, created.into_iter().flatten(), now);
                 }
             }
         }

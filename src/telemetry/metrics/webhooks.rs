@@ -1,8 +1,8 @@
 //! The metrics of each webhook. Their `webhook` label is its name, so the configuration bounds the number of series.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
+use foldhash::HashMap;
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -157,10 +157,14 @@ impl Metrics {
         });
     }
 
-    /// Records the latency of an event that was committed at `created` and that a webhook accepted at `now`.
-    pub(crate) fn webhook_delivered(&self, webhook: &str, created: Millis, now: Millis) {
+    /// Records the latency of events that were committed at the `created` times and that a webhook accepted at `now`.
+    pub(crate) fn webhook_delivered(&self, webhook: &str, created: impl IntoIterator<Item = Millis>, now: Millis) {
         let metrics = &self.0.webhooks;
-        metrics.record(webhook, |series| metrics.delivered.observe(&series.latency, created, now));
+        metrics.record(webhook, |series| {
+            for created in created {
+                metrics.delivered.observe(&series.latency, created, now);
+            }
+        });
     }
 
     /// Counts an event that failed permanently at a webhook.
@@ -208,7 +212,7 @@ mod tests {
         status.database.update(|status| status.webhooks.insert("idle".into(), Default::default()));
         metrics.webhook_request("billing", ResultClass::Rejected, Duration::from_millis(4));
         metrics.webhook_failed("billing");
-        metrics.webhook_delivered("billing", 1_000, 1_200);
+        metrics.webhook_delivered("billing", [1_000], 1_200);
         let expected = [
             r#"outboxd_webhook_requests_total{webhook="billing",result="rejected"} 1"#,
             r#"outboxd_webhook_requests_total{webhook="billing",result="delivered"} 0"#,

@@ -50,9 +50,9 @@ impl Fixture {
     }
 
     fn post_at(&self, client: &HttpClient, now: i64) -> PostResult {
-        let headers = vec![("Content-Type", "application/json".into())];
+        let headers = [("Content-Type", "application/json")].into_iter().collect();
         let request = WebhookRequest { id: "shop:e-1".into(), headers, body: "{}".into(), ..WebhookRequest::default() };
-        let result = self.runtime.block_on(client.post(request, now));
+        let result = self.runtime.block_on(client.post(request.into(), now));
         assert!(!result.describe().contains("hunter2"), "{result:?}");
         result
     }

@@ -70,16 +70,38 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de str)> Visitor<'de> for MemberVisitor<F> {
 
 /// Removes the white space between the tokens of a valid JSON text. Numbers, escapes and the order of members are kept.
 pub(crate) fn minify(json: &str) -> Cow<'_, str> {
-    if !json.bytes().any(|byte| byte.is_ascii_whitespace()) {
+    let bytes = json.as_bytes();
+    if is_surely_compact(bytes) {
         return json.into();
     }
-    let mut is_in_string = false;
-    let mut is_escaped = false;
-    let mut compact = json.to_owned();
-    compact.retain(|character| {
-        is_in_string ^= character == '"' && !is_escaped;
-        is_escaped = character == '\\' && !is_escaped;
-        is_in_string || !character.is_ascii_whitespace()
-    });
-    compact.into()
+    let mut compact = String::new();
+    let mut copied = 0;
+    let mut at = 0;
+    while let Some(byte) = bytes.get(at) {
+        if byte.is_ascii_whitespace() {
+            compact.push_str(&json[copied..at]);
+            copied = at + 1;
+        }
+        at = if *byte == b'"' { end_of_string(bytes, at + 1) } else { at + 1 };
+    }
+    if copied == 0 { json.into() } else { (compact + &json[copied..]).into() }
+}
+
+/// Recognizes most compact texts without finding their strings. Of any two adjacent tokens, one is punctuation, so white
+/// space between tokens touches punctuation or an end of the text.
+fn is_surely_compact(json: &[u8]) -> bool {
+    let is_boundary = |byte: Option<&u8>| matches!(byte, None | Some(b'{' | b'}' | b'[' | b']' | b',' | b':'));
+    let touches_boundary = |at: usize| is_boundary(json[..at].last()) || is_boundary(json.get(at + 1));
+    memchr::memchr3(b'\t', b'\n', b'\r', json).is_none() && !memchr::memchr_iter(b' ', json).any(touches_boundary)
+}
+
+/// Returns the position after the closing quote of the string whose content starts `at`.
+fn end_of_string(json: &[u8], mut at: usize) -> usize {
+    while let Some(offset) = json.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
+        if json[at + offset] == b'"' {
+            return at + offset + 1;
+        }
+        at += offset + 2;
+    }
+    json.len()
 }

@@ -60,7 +60,7 @@ fn assert_invalid(prepared: Prepared, expected: &str) {
 }
 
 fn header<'a>(request: &'a WebhookRequest, name: &str) -> Option<&'a str> {
-    request.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value.as_str())
+    request.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, value)| value)
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn request_has_the_headers_and_body_of_the_streams_message() {
         let request = sent(builder(|settings| settings.format = format).prepare(&event));
         let message =
             build_message(&event, "shop", &SubjectTemplate::parse("events.{event}").unwrap(), format).unwrap();
-        assert!(request.headers.iter().map(|(name, value)| (*name, value.as_str())).eq(message.head.headers()));
+        assert_eq!(Vec::from_iter(request.headers.iter()), Vec::from_iter(message.head.headers()));
         assert_eq!(header(&request, "ce-subject"), Some("%C3%A4%0D%0AHost:%20x"));
         assert_eq!(request.body, message.payload);
     }
@@ -231,7 +231,10 @@ fn only_a_delete_may_have_no_body_and_is_then_no_part_of_a_batch() {
 #[test]
 fn item_of_a_batch_is_compact_json_without_headers() {
     let item = sent(rest_builder(Some(10)).prepare(&typed("PUT", 1)));
-    assert!(item.kind == RequestKind::BatchItem && item.headers.is_empty() && item.body == "[1,2]", "{item:?}");
+    assert!(
+        item.kind == RequestKind::BatchItem && item.headers.iter().count() == 0 && item.body == "[1,2]",
+        "{item:?}"
+    );
     let opaque = PendingEvent { payload: "a,b".into(), ..event() };
     assert_invalid(builder(|settings| settings.batch = Some(10)).prepare(&opaque), "the body is not JSON");
 }
@@ -277,6 +280,6 @@ fn batch_body_replaces_the_body_and_its_type() {
         let joined = batch::join(&[&sent(builder.prepare(&event()))], &builder.settings);
         let request = builder.apply_batch_body(joined).unwrap();
         assert_eq!(request.body, body);
-        assert_eq!(request.headers, [("Content-Type", content_type.to_owned())]);
+        assert_eq!(Vec::from_iter(request.headers.iter()), [("Content-Type", content_type)]);
     }
 }

@@ -144,9 +144,7 @@ impl Changes {
         for first in self.pages(tx)? {
             let stored = Page::read(tx, webhook, first)?;
             let mut page = stored.clone();
-            for (seq, entry) in stored.seqs().zip(&mut page.entries) {
-                *entry = self.entry(seq).unwrap_or(*entry);
-            }
+            self.apply(&stored, &mut page.entries);
             if page != stored {
                 OUTCOMES.write(tx, webhook, first, &page.encode())?;
             }
@@ -154,11 +152,16 @@ impl Changes {
         Ok(())
     }
 
-    fn entry(&self, seq: Seq) -> Option<Entry> {
-        match (self.named.get(&seq), &self.passed) {
-            (Some(named), _) => *named,
-            (None, Some((seqs, entry))) if seqs.contains(&seq) => Some(*entry),
-            (None, _) => None,
+    /// Changes a copy of the `stored` page's entries.
+    fn apply(&self, stored: &Page, entries: &mut [Entry]) {
+        if let Some((passed, passed_entry)) = &self.passed {
+            for (_, entry) in stored.seqs().zip(&mut *entries).filter(|(seq, _)| passed.contains(seq)) {
+                *entry = *passed_entry;
+            }
+        }
+        for (seq, named) in self.named.range(stored.seqs()) {
+            let at = (seq - stored.first) as usize;
+            entries[at] = named.unwrap_or(stored.entries[at]);
         }
     }
 
