@@ -18,6 +18,7 @@ mod examples;
 mod frameworks;
 mod http;
 mod hung_disk;
+mod instructions;
 mod machine;
 mod meilisearch;
 mod migrations;

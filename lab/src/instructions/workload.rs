@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use outboxd_core::sqlite::statements::CachedStatements;
+
 use crate::application::{self, EventGenerator};
 use crate::node::Node;
 use crate::receiver::{Receiver, SigningSecret};
@@ -22,8 +24,10 @@ const APPLICATION_FILE: &str = "shop.db";
 const TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-const PUBLISHED: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published'";
-const APPLIED: &str = "SELECT coalesce(sum(version), 0) FROM assets";
+/// These queries must be brief, because the daemon repeats a transaction whose commit would disturb a reader.
+const PUBLISHED: &str = "SELECT coalesce(max(seq), 0) FROM outbox_events WHERE status = 'published'
+    AND NOT EXISTS (SELECT 1 FROM outbox_events WHERE status = 'pending')";
+const APPLIED: &str = "SELECT coalesce(sum(processed), 0) FROM outboxd_inbox_position";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Workload {
@@ -164,10 +168,11 @@ fn install_capture(node: &mut Node) -> Result<(), LabError> {
 
 /// Waits until `sql` returns `count` in the node's database. Asking the daemon would add to its counts.
 fn wait_for_count(node: &mut Node, sql: &str, count: usize) -> Result<(), LabError> {
+    let conn = application::open(&node.database())?;
     let exit = wait::until(format!("{count} events"), TIMEOUT, || {
         std::thread::sleep(POLL_INTERVAL);
         let exit = node.daemon()?.try_wait();
-        let done = application::query_i64(&node.database(), sql)?;
+        let done: i64 = conn.fetch_one(sql, [], |row| row.get(0)).map_err(cannot("read the progress"))?;
         ensure(exit.is_some() || done == count as i64, || format!("{done} are done")).map(|()| exit)
     })?;
     ensure(exit.is_none(), || format!("the daemon has exited: {}", node.log()))
