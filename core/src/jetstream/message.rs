@@ -138,8 +138,7 @@ pub(crate) fn encode_body<'a>(
     data_type: &'a str,
 ) -> Result<(&'a str, Bytes), InvalidEvent> {
     // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
-    if !event.payload.is_ascii()
-        && let Err(error) = std::str::from_utf8(&event.payload)
+    if let Err(error) = std::str::from_utf8(&event.payload)
         && (format == BodyFormat::CloudEvents || data_type.to_ascii_lowercase().contains("json"))
     {
         return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
