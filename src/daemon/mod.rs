@@ -150,7 +150,7 @@ const MAX_BLOCKING_THREADS: usize = 512;
 /// Tokio's default.
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// The allocators release what a thread has freed only when it exits. Idle threads take jobs in turn, so with the default,
+/// The allocators keep part of what a thread has freed until it exits. Idle threads take jobs in turn, so with the default,
 /// the check for maintenance alone would keep 40 of them alive after a burst of wakes. With this, it keeps one.
 const TENANT_THREAD_KEEP_ALIVE: Duration = maintenance::POLL_INTERVAL.saturating_add(Duration::from_millis(50));
 
