@@ -208,8 +208,8 @@ groups:
         annotations:
           summary: a webhook on {{ $labels.instance }} rejects events and accepts none
           description: >-
-            The events use up their attempts and will fail. `outboxd status` names the webhook and shows its response.
-            Check its secret and its body with `outboxd webhook test NAME`.
+            Each rejection uses up one of an event's attempts, so the events will fail. `outboxd status` names the
+            webhook and shows its response. Check the webhook's secret and body with `outboxd webhook test NAME`.
           runbook_url: docs/troubleshooting.md#outboxdwebhookrejecting
 
       - alert: OutboxdEventsRetrying
@@ -221,8 +221,8 @@ groups:
         annotations:
           summary: rejected events on {{ $labels.instance }} are waiting for a retry
           description: >-
-            They block the later events of their aggregates, and no other alert counts either as late. `outboxd status`
-            shows the destination and the reason.
+            These events block the later events of their aggregates. The alerts for late events ignore both the rejected
+            and the blocked events. `outboxd status` shows the destination and the reason.
           runbook_url: docs/troubleshooting.md#outboxdeventsretrying
 
       - alert: OutboxdWebhookGone
@@ -272,8 +272,8 @@ groups:
         annotations:
           summary: webhook {{ $labels.webhook }} on {{ $labels.instance }} is no longer configured
           description: >-
-            Retention keeps every event that it has not received, so the database grows. Configure it again, or run
-            `outboxd webhook remove {{ $labels.webhook }}`.
+            Retention keeps every event that the webhook has not received, so the database grows. Configure the webhook
+            again, or run `outboxd webhook remove {{ $labels.webhook }}`.
           runbook_url: docs/troubleshooting.md#outboxdwebhookremoved
 
       - alert: OutboxdInboxDead
@@ -387,7 +387,8 @@ groups:
         annotations:
           summary: a captured table on {{ $labels.instance }} needs a backfill
           description: >-
-            Receivers may lack some of its changes. `outboxd status` has the command that publishes its current rows.
+            Receivers may lack some of the table's changes. `outboxd status` prints the command that publishes the
+            table's current rows.
           runbook_url: docs/troubleshooting.md#outboxdchangesmissed
 
       - alert: OutboxdCaptureStopped
@@ -407,7 +408,7 @@ groups:
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: the change log on {{ $labels.instance }} has been long for 15 minutes
+          summary: the change log on {{ $labels.instance }} has had a large backlog for 15 minutes
           description: >-
             Events are late, and the log takes space in the application's file. outboxd_capture_log_unread shows whether
             the daemon is catching up.
@@ -420,8 +421,8 @@ groups:
         annotations:
           summary: the daemon on {{ $labels.instance }} cannot write the application's file safely
           description: >-
-            The change log is not pruned, or the triggers do not follow a migration. `outboxd status` has the reason, and
-            usually the application needs a restart.
+            The daemon cannot delete old rows from the change log, or cannot update its triggers after a migration.
+            `outboxd status` shows the reason. Usually the application needs a restart.
           runbook_url: docs/troubleshooting.md#outboxdcapturewriteoverdue
 
       - alert: OutboxdReadOnlyCapture
@@ -431,8 +432,8 @@ groups:
         annotations:
           summary: the read-only capture on {{ $labels.instance }} reports {{ $labels.kind }}
           description: >-
-            Its events are minutes late, or the application's file has triggers or custom events that nobody attends to.
-            `outboxd status` has the remedy.
+            Events are delayed by minutes, or the application's file has triggers or custom events that a read-only
+            capture does not use. `outboxd status` shows the fix.
           runbook_url: docs/troubleshooting.md#outboxdreadonlycapture
 
       - alert: OutboxdTablesSkipped
@@ -460,7 +461,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: custom events in the captured file of {{ $labels.instance }} are not being sent
+          summary: custom events in the application's file on {{ $labels.instance }} are not being sent
           description: >-
             `outboxd status` names the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdcustomeventswaiting
@@ -470,10 +471,10 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: another relay publishes with the same source as {{ $labels.instance }}
+          summary: another daemon publishes with the same source as {{ $labels.instance }}
           description: >-
-            A machine or database was copied, and consumers cannot tell the two relays' events apart. `outboxd status`
-            shows the other host. Set a different source in the copy's configuration.
+            A machine or database was copied, and consumers cannot tell the events of the two daemons apart. `outboxd
+            status` shows the other host. Set a different `source` in the copy's configuration.
           runbook_url: docs/troubleshooting.md#outboxdsourceshared
 
       - alert: OutboxdWalGrows
@@ -507,8 +508,8 @@ groups:
         annotations:
           summary: the files of {{ $value }} tenants on {{ $labels.instance }} are not served
           description: >-
-            They are damaged, unreadable, locked, or copies of another tenant's file. Other tenants are not affected.
-            `outboxd status` names them with the reason and the fix.
+            Each of these files is damaged, unreadable, locked, or a copy of another tenant's file. Other tenants are
+            not affected. `outboxd status` names the tenants, with the reason and the fix.
           runbook_url: docs/troubleshooting.md#outboxdtenantsfailed
 
       - alert: OutboxdTenantsDegraded
@@ -537,9 +538,9 @@ groups:
         for: 1h
         labels: { severity: ticket }
         annotations:
-          summary: '{{ $value }} tenants on {{ $labels.instance }} are paused, and some have been for an hour'
+          summary: '{{ $value }} tenants on {{ $labels.instance }} are paused, and pauses have lasted for an hour'
           description: >-
-            `outboxd status` names them. Run `outboxd resume` to continue with all of them.
+            `outboxd status` names the paused tenants. Run `outboxd resume` to resume all of them.
           runbook_url: docs/troubleshooting.md#outboxdtenantspausedforlong
 
       - alert: OutboxdTenantsPolled
@@ -549,8 +550,8 @@ groups:
         annotations:
           summary: outboxd on {{ $labels.instance }} cannot watch the files of {{ $value }} tenants
           description: >-
-            It polls them instead, so their events are published later. `outboxd status` shows the reason, which is
-            usually the kernel's limit fs.inotify.max_user_watches.
+            The daemon polls these files instead, so their events are published later. `outboxd status` shows the
+            reason, which is usually the kernel's limit fs.inotify.max_user_watches.
           runbook_url: docs/troubleshooting.md#outboxdtenantspolled
 
       - alert: OutboxdProblem
