@@ -1,5 +1,5 @@
-//! Compares each example in docs/internals/json.md with the real output. Fields may be added, but not removed or
-//! changed in type.
+//! Compares each example in docs/reference/json-examples.md with the real output. Fields may be added, but not removed
+//! or changed in type.
 
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ fn differences(documented: &Value, actual: &Value, path: &str, found: &mut Vec<S
 
 #[test]
 fn output_matches_the_documented_examples() {
-    let page = include_str!("../../docs/internals/json.md");
+    let page = include_str!("../../docs/reference/json-examples.md");
     let mut operator = Operator::with_failures();
     operator.sql("CREATE TABLE orders (id INTEGER PRIMARY KEY, total REAL)");
     operator.run("outboxd run");
