@@ -6,8 +6,9 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use outboxd_core::capture::DeclaredExclusions;
 use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::exclusion::{DeclaredExclusions, Exclusion};
+use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::erase::columns;
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::{StoreError, chain};

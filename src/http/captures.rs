@@ -11,7 +11,8 @@ use crate::http::AppState;
 use crate::http::queries::read;
 use crate::http::response::JsonResult;
 use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
-use outboxd_core::capture::overview::{self, CaptureOverview};
+use outboxd_core::capture::overview::CaptureOverview;
+use outboxd_core::capture::overviews;
 use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::suggest;
 
@@ -41,7 +42,7 @@ struct CaptureCommands {
 
 pub(super) async fn list(State(app): State<AppState>) -> JsonResult<Vec<Capture>> {
     let _permit = app.search_permit.acquire().await;
-    let found = read(&app, |conn| Ok((overview::list(conn, COUNT_TIMEOUT)?, CaptureStats::read(conn)?))).await?;
+    let found = read(&app, |conn| Ok((overviews(conn, COUNT_TIMEOUT)?, CaptureStats::read(conn)?))).await?;
     Ok(found.map(|(captures, stats)| {
         let withheld = CaptureStatus::new(&stats).withheld;
         captures.into_iter().map(|overview| Capture { commands: commands(&overview, &withheld), overview }).collect()

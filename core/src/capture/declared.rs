@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::identity::{self, Hold};
-use super::plan::TriggerPlan;
+use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{may_be_secret, related, rows};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use super::table;
@@ -197,6 +197,7 @@ impl Declarations {
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
         setting: Setting<'_>,
+        generate: TriggerGenerator,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         let inherited = previous.and_then(|previous| self.inherited_options(table, previous));
         let options = inherited.as_ref().unwrap_or(options);
@@ -210,13 +211,13 @@ impl Declarations {
         };
         let with_own_key = || {
             let key = own_key(conn, table, &spec)?;
-            table::resolve(conn, table, &CaptureSpec { key, ..spec.clone() })
+            table::resolve(conn, table, &CaptureSpec { key, ..spec.clone() }, generate)
         };
         let has_outgrown_rowid = spec.rowid_key().is_some() && table::has_primary_key(conn, table)?;
         let (mut spec, plan) = match &options.key {
-            Some(_) => table::resolve(conn, table, &spec)?,
+            Some(_) => table::resolve(conn, table, &spec, generate)?,
             None if spec.key_is_primary || spec.key.is_empty() || has_outgrown_rowid => with_own_key()?,
-            None => table::resolve(conn, table, &spec).or_else(|_| with_own_key())?,
+            None => table::resolve(conn, table, &spec, generate).or_else(|_| with_own_key())?,
         };
         if let Some(key) =
             plan.key.iter().find(|key| options.key.is_none() && !key.is_rowid && contains(&spec.withheld, &key.name))

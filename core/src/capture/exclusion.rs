@@ -7,8 +7,6 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::declared::Declarations;
-use super::external::store::State;
-use super::inline::record;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::event::Seq;
 use crate::outbox::{generation, versions};
@@ -94,7 +92,8 @@ pub(crate) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) 
     begin_for(tx, aggregate_type, newly_hidden(old, new))
 }
 
-fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns: Vec<String>) -> Result<()> {
+/// Begins the exclusion of `columns`, together with the columns of an unfinished earlier exclusion.
+pub(crate) fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns: Vec<String>) -> Result<()> {
     if columns.is_empty() || !versions::exist(tx, aggregate_type)? {
         return Ok(());
     }
@@ -105,30 +104,4 @@ fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns: Vec<String
     }
     let remaining = Some((0, generation::highest_seq(tx)?));
     Exclusion { aggregate_type: aggregate_type.into(), columns, remaining, ..Exclusion::default() }.write(tx)
-}
-
-/// The columns that declarations will hide once they are applied, by aggregate type.
-///
-/// A daemon applies them only after its relay has started, which is too late for the pending events.
-#[derive(Clone, Debug, Default)]
-pub struct DeclaredExclusions(Vec<(String, Vec<String>)>);
-
-impl DeclaredExclusions {
-    pub fn read(conn: &Connection, declarations: &Declarations) -> Result<Self> {
-        if declarations.options.is_empty() {
-            return Ok(Self::default());
-        }
-        let external = State::read(conn, None)?.into_iter().flat_map(|state| state.records.into_values());
-        let records = record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec)));
-        let hidden = records.map(|(table, spec)| (about_to_be_hidden(&spec, &table, declarations), spec));
-        Ok(Self(hidden.filter(|(all, _)| !all.is_empty()).map(|(all, spec)| (spec.aggregate_type, all)).collect()))
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn begin(&self, tx: &Transaction<'_>) -> Result<()> {
-        self.0.iter().try_for_each(|(aggregate_type, columns)| begin_for(tx, aggregate_type, columns.clone()))
-    }
 }

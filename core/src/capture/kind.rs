@@ -1,17 +1,20 @@
 //! Finds the kind of capture that an outbox has, and answers the questions that apply to both kinds.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rusqlite::Connection;
 
 use super::backfill::{BackfillKind, BackfillProgress};
 use super::external::report::Report;
 use super::external::store::Source;
+use super::inline;
+use super::overview::CaptureOverview;
 use super::published::PublishedTables;
+use super::report::CaptureInfo;
 use super::spec::CaptureSpec;
 use super::warnings::ColumnWarning;
-use super::{CaptureInfo, inline};
-use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggest;
 
 /// The captures of an outbox. In all methods, `outbox` is the database from which this was read.
@@ -80,6 +83,16 @@ pub fn list(outbox: &Connection) -> Result<Vec<CaptureInfo>> {
     match Captures::read(outbox)? {
         Captures::Inline => inline::list(outbox),
         Captures::External(report) => report.list(outbox),
+    }
+}
+
+/// Returns the overview of each capture, ordered by table. Counting the rows of unfinished backfills stops after
+/// `time_limit`.
+pub fn overviews(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
+    match Captures::read(conn)? {
+        Captures::Inline => inline::views::overview(conn, time_limit),
+        Captures::External(report) => report.overview(conn),
     }
 }
 

@@ -25,6 +25,7 @@ mod conflicts;
 pub mod connection_cost;
 pub(crate) mod cursor;
 pub mod declared;
+mod declared_exclusions;
 pub mod exclusion;
 pub mod external;
 mod fault;
@@ -45,28 +46,17 @@ pub(crate) mod spec;
 mod sqlite_limits;
 pub mod table;
 mod trigger_sql;
+mod unsent_rows;
 pub mod warnings;
 
-use crate::sqlite::error::{Result, StoreError};
+pub use declared_exclusions::DeclaredExclusions;
 pub use fault::CaptureFault;
 pub(crate) use fault::Difference;
-pub use kind::{Captures, application_path, list, require_inline};
+pub use kind::{Captures, application_path, list, overviews, require_inline};
 pub use plan::Image;
 pub use report::{CaptureInfo, CaptureResult, CaptureState, DriftState, QueryInfo};
 pub use secrets::rows::Evidence;
 pub use spec::CaptureOptions;
-use spec::CaptureSpec;
+pub(crate) use spec::flags_of_record;
 pub use table::{application_tables, belongs_to_tool};
-
-/// Separates a refusal, which concerns one table, from a failure of the database.
-fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
-    match result {
-        Err(StoreError::Refused(reason)) => Ok(Err(reason)),
-        other => other.map(Ok),
-    }
-}
-
-/// Returns the options of `capture add` that correspond to the stored record of `table`.
-pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
-    serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
-}
+pub(crate) use unsent_rows::count_if_some_have_no_event;

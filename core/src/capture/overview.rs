@@ -1,16 +1,14 @@
 //! What the dashboard shows of each capture: the state of every column, drift and the backfill. Reads only.
 
-use std::time::Duration;
-
-use rusqlite::Connection;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::backfill::BackfillPosition;
+use super::plan::Image;
+use super::report::QueryInfo;
+use super::secrets::rows::Evidence;
 use super::secrets::{extends, may_be_secret, related, settings};
 use super::spec::{CaptureSpec, contains};
-use super::{Captures, Evidence, Image, QueryInfo, inline};
-use crate::sqlite::error::{Result, Step};
 
 /// A captured table or query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
@@ -108,14 +106,5 @@ fn withheld_reason(table: &str, spec: &CaptureSpec, name: &str) -> WithheldReaso
         WithheldReason::ResemblesExcluded
     } else {
         WithheldReason::ReplacesHidden
-    }
-}
-
-/// Returns all captures, ordered by table. Counting the rows of unfinished backfills stops after `time_limit`.
-pub fn list(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
-    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
-    match Captures::read(conn)? {
-        Captures::Inline => inline::views::overview(conn, time_limit),
-        Captures::External(report) => report.overview(conn),
     }
 }

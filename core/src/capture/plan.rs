@@ -69,6 +69,9 @@ pub(crate) struct TriggerPlan {
 /// The aggregate id of a row whose key is an empty text or blob.
 pub(crate) const EMPTY_KEY: &str = "(empty)";
 
+/// Returns the name and the SQL of each trigger for a plan. Each kind of capture has its own generator.
+pub(crate) type TriggerGenerator = fn(&TriggerPlan) -> Vec<(String, String)>;
+
 impl TriggerPlan {
     /// Returns FROM and WHERE for the row `x` with exactly this key.
     pub(crate) fn row(&self, key: &[String]) -> String {

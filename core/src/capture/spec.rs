@@ -99,6 +99,11 @@ pub(crate) struct CaptureSpec {
     pub(crate) is_logged: bool,
 }
 
+/// Returns the options of `capture add` that correspond to the stored record of `table`.
+pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
+    serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
+}
+
 /// Finds a name as SQLite does, ignoring ASCII case, and returns its spelling in the list.
 pub(crate) fn lookup<'a>(names: &'a [String], name: &str) -> Option<&'a String> {
     names.iter().find(|candidate| candidate.eq_ignore_ascii_case(name))

@@ -8,8 +8,7 @@ use rusqlite::Connection;
 use rusqlite::limits::Limit;
 
 use super::conflicts::UniqueConstraint;
-use super::external;
-use super::plan::TriggerPlan;
+use super::plan::{TriggerGenerator, TriggerPlan};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 
@@ -38,20 +37,19 @@ pub(crate) fn chain(operands: &[String], operator: &str) -> String {
     chain(&Vec::from_iter(groups), operator)
 }
 
-/// Moves the `indexes` that are too deep for a trigger from the plan's constraints to its omitted indexes. `is_logged`
-/// selects the triggers of an external capture.
+/// Moves the `indexes` that are too deep for a trigger from the plan's constraints to its omitted indexes.
 pub(crate) fn omit_deep_indexes(
     plan: &mut TriggerPlan,
     indexes: &[(String, UniqueConstraint)],
-    is_logged: bool,
+    generate: TriggerGenerator,
 ) -> Result<()> {
     let is_expression = |unique: &UniqueConstraint| matches!(unique, UniqueConstraint::Expression { .. });
-    if !plan.uniques.iter().any(is_expression) || fits(plan, is_logged)? {
+    if !plan.uniques.iter().any(is_expression) || fits(plan, generate)? {
         return Ok(());
     }
     for (name, unique) in indexes.iter().filter(|(_, unique)| is_expression(unique)) {
         let alone = TriggerPlan { uniques: vec![unique.clone()], ..plan.clone() };
-        if !fits(&alone, is_logged)? {
+        if !fits(&alone, generate)? {
             plan.uniques.retain(|other| other != unique);
             plan.omitted_indexes.push(name.clone());
         }
@@ -60,12 +58,12 @@ pub(crate) fn omit_deep_indexes(
 }
 
 /// Parses the triggers under the limits. SQLite resolves no name in a trigger until it fires, so any table will do.
-fn fits(plan: &TriggerPlan, is_logged: bool) -> Result<bool> {
+fn fits(plan: &TriggerPlan, generate: TriggerGenerator) -> Result<bool> {
     let conn = Connection::open_in_memory().step(STEP)?;
     conn.execute_batch(&format!("CREATE TABLE {} (x)", quote(&plan.table))).step(STEP)?;
     conn.set_limit(Limit::SQLITE_LIMIT_PARSER_DEPTH, PARSER_DEPTH).step(STEP)?;
     conn.set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH).step(STEP)?;
-    let triggers = if is_logged { external::sample_triggers(plan) } else { plan.triggers() };
+    let triggers = generate(plan);
     // Any other error is reported when the triggers are created.
     let mut errors = triggers.iter().filter_map(|(_, sql)| conn.prepare(sql).err());
     Ok(!errors.any(|error| exceeds_a_limit(&error)))

@@ -4,7 +4,7 @@ use rusqlite::Connection;
 
 use super::conflicts::UniqueConstraint;
 use super::key::{self, Shape};
-use super::plan::TriggerPlan;
+use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{index_sql, secrets, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
@@ -18,16 +18,34 @@ use crate::suggestion::spelling::did_you_mean;
 
 const STEP: &str = "read the table to capture";
 
-/// Returns the plan for a table.
+/// Separates a refusal, which concerns one table, from a failure of the database.
+pub(crate) fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
+    match result {
+        Err(StoreError::Refused(reason)) => Ok(Err(reason)),
+        other => other.map(Ok),
+    }
+}
+
+/// Returns the plan for a table. The plan omits the unique indexes for which `generate` would exceed a limit of SQLite.
 ///
 /// # Errors
 /// [`StoreError::Refused`] with the reason and what to do.
-pub(crate) fn trigger_plan(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<TriggerPlan> {
-    resolve(conn, table, spec).map(|(_, plan)| plan)
+pub(crate) fn trigger_plan(
+    conn: &Connection,
+    table: &str,
+    spec: &CaptureSpec,
+    generate: TriggerGenerator,
+) -> Result<TriggerPlan> {
+    resolve(conn, table, spec, generate).map(|(_, plan)| plan)
 }
 
 /// Like [`trigger_plan`], and also returns the record with the key that was chosen.
-pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<(CaptureSpec, TriggerPlan)> {
+pub(crate) fn resolve(
+    conn: &Connection,
+    table: &str,
+    spec: &CaptureSpec,
+    generate: TriggerGenerator,
+) -> Result<(CaptureSpec, TriggerPlan)> {
     let info = capturable(conn, table)?;
     let table = info.name.as_str();
     let columns = columns(conn, table)?;
@@ -73,12 +91,12 @@ pub(crate) fn resolve(conn: &Connection, table: &str, spec: &CaptureSpec) -> Res
         is_logged: spec.is_logged,
         record: spec.to_json(),
     };
-    sqlite_limits::omit_deep_indexes(&mut plan, &indexes, spec.is_logged)?;
+    sqlite_limits::omit_deep_indexes(&mut plan, &indexes, generate)?;
     Ok((spec, plan))
 }
 
 /// Returns the plan of triggers that log only the key of a table. It has no aggregate type, so the rows get no events.
-pub(crate) fn plan_for_key(conn: &Connection, table: &str) -> Result<TriggerPlan> {
+pub(crate) fn plan_for_key(conn: &Connection, table: &str, generate: TriggerGenerator) -> Result<TriggerPlan> {
     let mut spec = CaptureSpec {
         columns: column_names(conn, table)?,
         only: Some(Vec::new()),
@@ -88,7 +106,7 @@ pub(crate) fn plan_for_key(conn: &Connection, table: &str) -> Result<TriggerPlan
     if default_key(conn, table)?.is_empty() {
         spec.key = fallback_key(conn, table, &spec)?;
     }
-    trigger_plan(conn, table, &spec)
+    trigger_plan(conn, table, &spec, generate)
 }
 
 fn virtual_columns(conn: &Connection, table: &str, columns: &[ColumnInfo]) -> Result<Vec<(String, String)>> {

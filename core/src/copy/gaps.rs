@@ -4,6 +4,7 @@ use rusqlite::Connection;
 
 use super::TableCopy;
 use super::handler::{Divergence, has_source};
+use crate::capture::count_if_some_have_no_event;
 use crate::outbox::{origin, stream_gaps};
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
@@ -37,7 +38,7 @@ pub(super) fn find(
 }
 
 fn older_rows(table: &TableCopy, source: &Connection, outbox: &Connection) -> Result<Option<Divergence>> {
-    let rows = table.source.count_if_some_have_no_event(source, outbox)?;
+    let rows = count_if_some_have_no_event(&table.source, source, outbox)?;
     Ok(rows.map(|rows| Divergence::OlderRows { rows, has_backfill: false }))
 }
 

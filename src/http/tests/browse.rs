@@ -6,7 +6,7 @@ use super::routes::Role;
 use super::*;
 use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
 use outboxd_core::capture::inline::backfill;
-use outboxd_core::capture::{self, CaptureOptions, overview};
+use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::jetstream::subject::SubjectTemplate;
 
 impl TestServer {
@@ -212,7 +212,7 @@ async fn backfill_progress_is_estimated_if_counting_takes_too_long() {
     server.capture(CaptureOptions { table: "t".into(), ..CaptureOptions::default() });
     server.execute("INSERT INTO outboxd_meta (key, value) VALUES ('backfill t', '[15000]')");
     let expected = BackfillPosition::Unfinished { kind: BackfillKind::Snapshot, rows: None, percent: Some(75) };
-    assert_eq!(overview::list(&server.database(), Duration::ZERO).unwrap()[0].backfill, expected);
+    assert_eq!(capture::overviews(&server.database(), Duration::ZERO).unwrap()[0].backfill, expected);
 }
 
 #[tokio::test]

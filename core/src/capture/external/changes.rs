@@ -13,18 +13,14 @@ use super::compare::Chunk;
 use super::emit::scan::{Emitted, Scan};
 use super::emit::table::LOG_OP;
 use super::layout::{self, Entry, Layout};
-use super::log::{self, FIRST_VALUE, Position, STEP};
+use super::log::{self, BATCH_BYTES, FIRST_VALUE, Position, STEP};
 use super::query::marks::Marks;
 use super::row::{self, Row};
 use super::store::HiddenColumns;
-use crate::capture::Image;
+use crate::capture::plan::Image;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
-
-/// The most log rows, and the most bytes of values, in one batch.
-pub(crate) const BATCH_ROWS: usize = 1_000;
-pub(super) const BATCH_BYTES: usize = 4 << 20;
 
 const UNIX_EPOCH_DAY: f64 = 2_440_587.5;
 

@@ -14,13 +14,15 @@ use std::sync::Arc;
 use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
 
-use super::changes::{BATCH_BYTES, BATCH_ROWS, Changes};
+use super::changes::Changes;
 use super::comparison::{Comparison, Pass};
 use super::layout::{Layout, logged_columns};
+use super::log::{BATCH_BYTES, BATCH_ROWS};
 use super::query::store::Evaluations;
 use super::row::{self, Row};
 use super::store::{Record, State};
 use super::stored_hashes::StoredHashes;
+use crate::capture::external::triggers::sample_triggers;
 use crate::capture::plan::{TriggerPlan, column};
 use crate::capture::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -111,7 +113,7 @@ pub(crate) struct Scanner {
 impl Scanner {
     /// The table must be as it was when the record was made.
     pub(crate) fn of(conn: &Connection, record: &Record) -> Result<Self> {
-        Self::new(conn, table::trigger_plan(conn, &record.table, &record.spec)?)
+        Self::new(conn, table::trigger_plan(conn, &record.table, &record.spec, sample_triggers)?)
     }
 
     /// # Errors

@@ -4,13 +4,13 @@ use std::io::Write as _;
 
 use rusqlite::Transaction;
 use rusqlite::types::ValueRef;
-use serde::{Deserialize, Serialize};
 
 use super::bulk_insert::{BulkInsert, NewEvent};
+use super::event_kind::EventKind;
 use super::layout::Layout;
 use super::row::{ABSENT, Row, digest, is_absent, push_hex, text};
 use super::screen::{Omitted, Screen};
-use crate::capture::Image;
+use crate::capture::plan::Image;
 use crate::event::{Millis, time};
 use crate::outbox::reconcile::RECONCILED_KEY;
 use crate::outbox::versions::Allocator;
@@ -20,27 +20,6 @@ use crate::sqlite::statements::CachedStatements;
 
 /// The largest integer that every JSON parser reads exactly.
 const MAX_EXACT: i64 = (1 << 53) - 1;
-
-/// The end of an event type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum EventKind {
-    Created,
-    Updated,
-    Deleted,
-    Snapshot,
-}
-
-impl EventKind {
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Created => "created",
-            Self::Updated => "updated",
-            Self::Deleted => "deleted",
-            Self::Snapshot => "snapshot",
-        }
-    }
-}
 
 /// An event without its version.
 pub(super) struct Draft<'a> {

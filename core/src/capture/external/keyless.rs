@@ -7,7 +7,7 @@ use rusqlite::Transaction;
 
 use super::changes::{Changes, KeylessRows};
 use super::comparison::{Findings, Pass};
-use super::plan::Notice;
+use super::notice::Notice;
 use super::store::{self, Cursor};
 use super::verified::Verified;
 use crate::outbox::versions;

@@ -18,6 +18,10 @@ pub const TABLE: &str = "outboxd_changes";
 pub(super) const STEP: &str = "read the change log";
 const WRITE: &str = "write to the change log";
 
+/// The most log rows, and the most bytes of values, in one batch.
+pub(crate) const BATCH_ROWS: usize = 1_000;
+pub(super) const BATCH_BYTES: usize = 4 << 20;
+
 /// The columns before the values: `seq`, `op`, `at` and `replaced`.
 pub(super) const FIRST_VALUE: usize = 4;
 

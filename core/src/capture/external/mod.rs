@@ -48,6 +48,7 @@ pub mod emit;
 #[cfg(feature = "daemon")]
 pub mod erase;
 mod event;
+mod event_kind;
 #[cfg(feature = "daemon")]
 pub mod inspection;
 pub(crate) mod install;
@@ -58,6 +59,7 @@ mod keyless;
 mod layout;
 pub(crate) mod log;
 mod newcomers;
+mod notice;
 pub(crate) mod plan;
 pub mod prune;
 pub mod query;
@@ -79,6 +81,5 @@ mod verified;
 
 pub use comparison::Findings;
 pub use log::TABLE as LOG_TABLE;
-pub use plan::Notice;
+pub use notice::Notice;
 pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;
-pub(super) use triggers::sample_triggers;

@@ -12,7 +12,7 @@ use super::triggers;
 use crate::capture::declared::Survey;
 use crate::capture::identity::{self, Hold};
 use crate::capture::spec::{CaptureOptions, contains};
-use crate::capture::{split_rejection, table};
+use crate::capture::table::{self, split_rejection};
 use crate::outbox::versions;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};

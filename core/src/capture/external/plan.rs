@@ -8,94 +8,29 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use super::compare::Scanner;
-use super::comparison::{Comparison, Findings, Priority, Purpose, Repair};
-use super::emit::report::RejectedRow;
+use super::comparison::{Comparison, Priority, Purpose, Repair};
 use super::emit::table::EmitTable;
-use super::event::EventKind;
+use super::event_kind::EventKind;
 use super::install::{Installation, Schema};
 use super::layout::Layout;
 use super::log::Position;
 use super::newcomers::{Newcomers, Unmatched};
+use super::notice::Notice;
 use super::store::{self, RULES, Record, Source, State};
 use super::{emit, query, renames, restored, triggers};
 use crate::capture::columns::{self, ColumnPolicy};
 use crate::capture::declared::{Declarations, IS_VIEW, Setting, SkippedTable, Survey};
+use crate::capture::external::triggers::sample_triggers;
 use crate::capture::identity::{self, Hold};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::secrets::{related, rows};
 use crate::capture::spec::{CaptureOptions, CaptureSpec, contains};
-use crate::capture::{split_rejection, table};
+use crate::capture::table::{self, split_rejection};
 use crate::outbox::versions;
 use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 use queries::QueryTables;
-
-/// Something that the operator may want to know.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice {
-    /// The transaction that a crash of the application had interrupted was rolled back.
-    RolledBack,
-    /// Another program had created these triggers on the log.
-    DroppedFromLog {
-        triggers: Vec<String>,
-    },
-    /// The log has a gap, so all tables are compared.
-    Gap,
-    /// The log had another outbox, whose undelivered changes are lost.
-    TakenOver,
-    /// The file of a capture that was read-only has got triggers.
-    LeftReadOnly,
-    Captured {
-        table: String,
-    },
-    /// The table has new triggers. Without `was_captured`, it had none.
-    Updated {
-        table: String,
-        was_captured: bool,
-    },
-    Removed {
-        table: String,
-    },
-    Skipped(SkippedTable),
-    Withheld {
-        table: String,
-        columns: Vec<String>,
-    },
-    /// A row has had the first secret in these columns.
-    FoundSecret {
-        table: String,
-        columns: Vec<String>,
-    },
-    /// New options publish columns that were left out.
-    Revealed {
-        table: String,
-        columns: Vec<String>,
-    },
-    Compared {
-        table: String,
-        findings: Findings,
-    },
-    /// A verification has found changes that were not logged, and has written their events.
-    Unlogged {
-        table: String,
-        findings: Findings,
-    },
-    /// The table cannot be compared.
-    Unreadable {
-        table: String,
-        why: String,
-    },
-    /// The file has an emit table now.
-    EmitTable,
-    /// This many of its rows are invalid.
-    Rejected {
-        rows: usize,
-        first: RejectedRow,
-    },
-    /// How to keep a migration tool from dropping the log.
-    Advice(String),
-}
 
 /// A new state of the captures.
 #[derive(Clone, Debug)]
@@ -503,7 +438,8 @@ impl<'a> Planner<'a> {
         }
         let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
         let setting = Setting::External(&others);
-        let (spec, plan) = self.given.declarations.resolve(self.conn, name, options, previous, setting)?;
+        let (spec, plan) =
+            self.given.declarations.resolve(self.conn, name, options, previous, setting, sample_triggers)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
         if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
             return Err(StoreError::Refused(format!(

@@ -11,21 +11,24 @@ use serde::{Deserialize, Serialize};
 use super::comparison::{Comparison, Pass, Priority, Purpose};
 use super::emit::report::EmitTableStatus;
 use super::emit::table::{EmitTable, LOG_OP};
-use super::event::EventKind;
+use super::event_kind::EventKind;
 use super::install::{self, Schema};
 use super::log::{self, Continuity};
 use super::read_only::Unattended;
 use super::store::{self, Record, State};
 use super::verified::Verified;
-use super::{application, emit, layout, query, returned};
+use super::{application, emit, layout, query, restored, returned};
 use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillProgress, BackfillRows};
+use crate::capture::cursor;
+use crate::capture::external::triggers::sample_triggers;
 use crate::capture::identity::Hold;
 use crate::capture::markers::{Scan, Start};
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::{PublishedTable, PublishedTables};
+use crate::capture::report::CaptureInfo;
 use crate::capture::spec::CaptureSpec;
+use crate::capture::table::{self, split_rejection};
 use crate::capture::warnings::{self, ColumnWarning};
-use crate::capture::{CaptureInfo, cursor, split_rejection, table};
 use crate::event::time;
 use crate::outbox::audit;
 use crate::sqlite::connection::FileIdentity;
@@ -302,8 +305,13 @@ impl Report {
     }
 
     /// Returns the records whose triggers are in place.
-    pub(super) fn captured(&self) -> impl Iterator<Item = &Record> {
+    fn captured(&self) -> impl Iterator<Item = &Record> {
         self.records().filter(|record| record.definition.is_some())
+    }
+
+    /// Returns the captured tables whose webhooks may have later events than the restored outbox.
+    pub(crate) fn receivers_ahead(&self, own: &Connection) -> Result<Vec<String>> {
+        restored::unsettled(own, self.captured())
     }
 
     /// Returns the tables that need a backfill.
@@ -430,7 +438,7 @@ impl Report {
     pub(crate) fn published(&self, application: &Connection, tables: &[String]) -> Result<PublishedTables> {
         let describe = |name: &String| {
             let (_, record) = self.find_table(name)?;
-            table::trigger_plan(application, &record.table, &record.spec).map(PublishedTable::from)
+            table::trigger_plan(application, &record.table, &record.spec, sample_triggers).map(PublishedTable::from)
         };
         let mut published = tables.iter().map(describe).collect::<Result<Vec<_>>>()?;
         let mut skipped = Vec::new();
@@ -459,7 +467,9 @@ impl Report {
                     // A table that is gone is reported as the query's fault.
                     return Ok(query.scans.iter().filter_map(|scan| scan.warning(snapshot).ok()?).collect());
                 }
-                let Ok(plan) = table::trigger_plan(snapshot, table, spec) else { return Ok(Vec::new()) };
+                let Ok(plan) = table::trigger_plan(snapshot, table, spec, sample_triggers) else {
+                    return Ok(Vec::new());
+                };
                 let mut found = if self.is_read_only() { Vec::new() } else { warnings::about_indexes(&plan) };
                 found.extend(warnings::about_secrets(snapshot, spec, &plan));
                 Ok(found)
@@ -545,7 +555,8 @@ impl Report {
                 finished: false,
             });
         }
-        let plan = self.read_application(|application| table::trigger_plan(application, table, spec))?;
+        let plan =
+            self.read_application(|application| table::trigger_plan(application, table, spec, sample_triggers))?;
         let sql = format!("SELECT count(*) FROM {} AS x NOT INDEXED WHERE {}", quote(table), cursor::has_key(&plan));
         let counted = self.read_application(|application| {
             cursor::substitute_collations(application).step(STEP)?;

@@ -8,7 +8,6 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
 use super::comparison::{Purpose, Repair};
-use super::report::Report;
 use super::row;
 use super::store::{self, READ, Record, Source, State, WRITE};
 use crate::event::AggregateKey;
@@ -85,14 +84,14 @@ pub(super) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
 }
 
-/// Returns the captured tables that are marked.
-pub(crate) fn unsettled(conn: &Connection, report: &Report) -> Result<Vec<String>> {
+/// Returns the tables of the `captured` records that are marked.
+pub(super) fn unsettled<'a>(conn: &Connection, captured: impl Iterator<Item = &'a Record>) -> Result<Vec<String>> {
     const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
     let types: Vec<String> = conn.fetch_all(SQL, [AHEAD_KEY], |row| row.get(0)).step(READ)?;
     if types.is_empty() {
         return Ok(Vec::new());
     }
-    let marked = report.captured().filter(|record| types.contains(&record.spec.aggregate_type));
+    let marked = captured.filter(|record| types.contains(&record.spec.aggregate_type));
     Ok(marked.map(|record| record.table.clone()).collect())
 }
 

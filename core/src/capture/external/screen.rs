@@ -4,7 +4,7 @@ use foldhash::HashMap;
 use rusqlite::Transaction;
 
 use super::event::Draft;
-use super::plan::Notice;
+use super::notice::Notice;
 use super::row;
 use super::store::{self, Cursor, Record};
 use crate::capture::secrets::rows::{self, Evidence, RowRules};

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::comparison::{Comparison, Purpose};
-use super::emit::scan::Mark;
+use super::emit::table::Mark;
 use super::install::Schema;
 use super::layout::Layout;
 use super::log::Position;

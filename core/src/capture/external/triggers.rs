@@ -112,7 +112,7 @@ pub(super) fn generate(
 }
 
 /// Returns the triggers of a plan in their longer form, for a check of their syntax.
-pub(in crate::capture) fn sample_triggers(plan: &TriggerPlan) -> Vec<(String, String)> {
+pub(super) fn sample_triggers(plan: &TriggerPlan) -> Vec<(String, String)> {
     generate(plan, &Layout::of(plan, false), true, true)
 }
 

@@ -13,9 +13,11 @@ use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record};
 use crate::capture::plan::TriggerPlan;
+use crate::capture::report::{CaptureResult, CaptureState};
 use crate::capture::secrets::rows;
 use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::{self, CaptureResult, CaptureState, exclusion, identity, split_rejection, table};
+use crate::capture::table::{self, split_rejection};
+use crate::capture::{self, exclusion, identity};
 use crate::outbox::audit;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -121,8 +123,14 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
     if existing.is_none() && !declarations.has_options(name) {
         check_identity(conn, name)?;
     }
-    let (spec, plan) =
-        declarations.resolve(conn, name, &options, existing.as_ref().map(|drift| &drift.spec), Setting::Inline)?;
+    let (spec, plan) = declarations.resolve(
+        conn,
+        name,
+        &options,
+        existing.as_ref().map(|drift| &drift.spec),
+        Setting::Inline,
+        TriggerPlan::triggers,
+    )?;
     table::check_rows(conn, &plan)?;
     install::check_names(conn, existing.as_ref().map(|drift| drift.name.as_str()), &plan)?;
     Ok(Some(Replacement { existing, spec, plan }))

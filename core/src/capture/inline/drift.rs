@@ -121,14 +121,19 @@ impl Drift {
         if !self.table_exists {
             return Ok(Err(CaptureFault::NoTable { table: name.clone() }));
         }
-        let why = match table::resolve(conn, table, &self.spec) {
+        let why = match table::resolve(conn, table, &self.spec, TriggerPlan::triggers) {
             Err(StoreError::Refused(why)) => why,
             other => return other.map(Ok),
         };
         // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.
         if self.spec.key_is_primary && self.installed.is_empty() {
             let hidden = [&self.spec.exclude[..], &self.spec.withheld].concat();
-            let resolved = table::resolve(conn, table, &CaptureSpec { key: Vec::new(), ..self.spec.clone() });
+            let resolved = table::resolve(
+                conn,
+                table,
+                &CaptureSpec { key: Vec::new(), ..self.spec.clone() },
+                TriggerPlan::triggers,
+            );
             if let Some(resolved) = resolved.ok().filter(|(spec, _)| !spec.key.iter().any(|key| contains(&hidden, key)))
             {
                 return Ok(Ok(resolved));

@@ -42,9 +42,11 @@ use super::exclusion::{self, Exclusion};
 use super::fault::{self, CaptureFault};
 use super::plan::Image;
 use super::report::{CaptureInfo, CaptureResult, CaptureState};
+use super::secrets;
 use super::spec::{CaptureOptions, CaptureSpec};
+use super::table::{self, split_rejection};
 use super::warnings::{self, ColumnWarning};
-use super::{secrets, split_rejection, table};
+use crate::capture::plan::TriggerPlan;
 use crate::outbox::{audit, versions};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -79,7 +81,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         Some(drift) => drift.plan(tx).map_or_else(|_| drift.spec.clone(), |(spec, _)| spec),
         None => CaptureSpec::new(&options.table, columns, table::is_pocketbase(tx)?),
     };
-    let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?)?;
+    let (spec, plan) = table::resolve(tx, &options.table, &base.clone().with_options(options)?, TriggerPlan::triggers)?;
     if existing.is_none() || spec.key != base.key {
         table::check_rows(tx, &plan)?;
     }
@@ -94,7 +96,8 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
             )));
         }
         let missed = drift.has_missed_changes(tx)?;
-        let before = table::trigger_plan(tx, &options.table, &base).unwrap_or_else(|_| plan.clone());
+        let before =
+            table::trigger_plan(tx, &options.table, &base, TriggerPlan::triggers).unwrap_or_else(|_| plan.clone());
         let differences = drift.differences(&before);
         let detail = match dry_run {
             true if differences.is_empty() => Vec::new(),

@@ -17,9 +17,11 @@ use smol_str::SmolStr;
 use super::drift::{Drift, Initiator};
 use super::install;
 use super::record::{self, Record};
+use crate::capture::exclusion;
+use crate::capture::plan::{Image, TriggerPlan};
 use crate::capture::secrets::rows::{self, RowRules, Secret};
 use crate::capture::spec::CaptureSpec;
-use crate::capture::{Image, exclusion, split_rejection, table};
+use crate::capture::table::{self, split_rejection};
 use crate::event::PendingEvent;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -174,5 +176,5 @@ fn replace_triggers(tx: &Transaction<'_>, name: &str, recorded: CaptureSpec, spe
     if drift.needs_update(&followed, &plan) {
         return Ok(());
     }
-    install::install(tx, Some(&drift), spec, &table::trigger_plan(tx, name, spec)?)
+    install::install(tx, Some(&drift), spec, &table::trigger_plan(tx, name, spec, TriggerPlan::triggers)?)
 }

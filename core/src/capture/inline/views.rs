@@ -8,10 +8,11 @@ use super::backfill::{missed, position};
 use super::drift::{Drift, Initiator};
 use super::record::{not_captured, recorded};
 use super::{capture_of, sidecar};
+use crate::capture::fault::CaptureFault;
 use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::published::{PublishedTable, PublishedTables};
 use crate::capture::spec::CaptureSpec;
-use crate::capture::{CaptureFault, split_rejection};
+use crate::capture::table::split_rejection;
 use crate::sqlite::error::Result;
 
 pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::{self, SecretSettings, SettingColumns};
 use super::values;
-use crate::capture::Image;
+use crate::capture::plan::Image;
 use crate::capture::spec::{CaptureSpec, contains};
 
 /// What has shown that a column holds a secret. The stronger evidence is the greater.

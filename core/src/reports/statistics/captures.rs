@@ -7,7 +7,6 @@ use serde::Deserialize;
 
 use crate::capture::declared::{SkippedTable, Survey};
 use crate::capture::external::report::ExternalCaptures;
-use crate::capture::external::restored;
 use crate::capture::inline::backfill::missed;
 use crate::capture::{CaptureOptions, Captures, Evidence, Image};
 use crate::copy::resync;
@@ -67,7 +66,7 @@ impl CaptureStats {
         if let Captures::External(report) = Captures::read(conn)? {
             let mut summary = report.summary(conn)?;
             if webhook::store::list(conn)?.iter().any(|webhook| webhook.is_configured) {
-                summary.receivers_ahead = restored::unsettled(conn, &report)?;
+                summary.receivers_ahead = report.receivers_ahead(conn)?;
             }
             external = Some(Box::new(summary));
             records.extend(report.records_as_json());

@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use rusqlite::{Connection, Transaction};
 
-use super::scan::Mark;
 use super::store::{self, Outcome, READ};
-use super::table::{self, EmitTable, STEP};
+use super::table::{self, EmitTable, Mark, STEP};
 use crate::capture::external::prune::{read_if_owned, writer_if_owned};
 use crate::capture::external::store::Source;
 use crate::event::AggregateKey;

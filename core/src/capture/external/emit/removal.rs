@@ -2,9 +2,8 @@
 
 use rusqlite::{Connection, Transaction};
 
-use super::scan::Mark;
 use super::store::{self, READ};
-use super::table::{self, EmitTable};
+use super::table::{self, EmitTable, Mark};
 use crate::capture::external::log::PRUNE_BYTES;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};

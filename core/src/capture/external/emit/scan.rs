@@ -4,36 +4,11 @@ use std::ops::ControlFlow;
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
-use serde::{Deserialize, Serialize};
 
-use super::table::{EmitRow, EmitTable};
-use crate::capture::external::changes::BATCH_BYTES;
+use super::table::{EmitRow, EmitTable, Mark};
+use crate::capture::external::log::BATCH_BYTES;
 use crate::event::Millis;
 use crate::sqlite::error::Result;
-
-/// A row as it was read, usually the last one. Its number alone would not do, because a prune, reset or restore makes
-/// those repeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mark {
-    pub(crate) number: i64,
-    pub(super) hash: i64,
-}
-
-impl Mark {
-    /// It matches no row, so the table is read from its start.
-    pub(crate) const LOST: Self = Self { number: i64::MIN, hash: 0 };
-
-    /// Returns `mark` if the table still has its row.
-    fn verify(mark: Option<Self>, conn: &Connection, table: &EmitTable) -> Result<Option<Self>> {
-        let Some(mark) = mark else { return Ok(None) };
-        Ok(if mark.is_intact(conn, table)? { Some(mark) } else { None })
-    }
-
-    /// Returns whether the table has the row unchanged.
-    pub(crate) fn is_intact(self, conn: &Connection, table: &EmitTable) -> Result<bool> {
-        Ok(table.hash(conn, self.number)? == Some(self.hash))
-    }
-}
 
 /// Returns the lowest number that a row after `mark` can have, or `None` if there can be no such row.
 pub(super) fn first_after(mark: Option<Mark>) -> Option<i64> {

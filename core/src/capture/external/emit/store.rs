@@ -4,8 +4,7 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Transaction};
 
-use super::scan::Mark;
-use super::table::EmitRow;
+use super::table::{EmitRow, Mark};
 use crate::event::Millis;
 use crate::outbox::commit_times::commit_key;
 use crate::schema::{self, ddl, webhooks};

@@ -4,6 +4,7 @@ use std::ops::{ControlFlow, RangeInclusive};
 
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
 
 use crate::capture::external::log::TABLE as LOG;
 use crate::capture::external::row;
@@ -35,6 +36,30 @@ pub(crate) enum EmitTable {
     Unusable(String),
     /// With the query for the rows between two rowids.
     Usable(String),
+}
+
+/// A row as it was read, usually the last one. Its number alone would not do, because a prune, reset or restore makes
+/// those repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) number: i64,
+    pub(super) hash: i64,
+}
+
+impl Mark {
+    /// It matches no row, so the table is read from its start.
+    pub(crate) const LOST: Self = Self { number: i64::MIN, hash: 0 };
+
+    /// Returns `mark` if the table still has its row.
+    pub(super) fn verify(mark: Option<Self>, conn: &Connection, table: &EmitTable) -> Result<Option<Self>> {
+        let Some(mark) = mark else { return Ok(None) };
+        Ok(if mark.is_intact(conn, table)? { Some(mark) } else { None })
+    }
+
+    /// Returns whether the table has the row unchanged.
+    pub(crate) fn is_intact(self, conn: &Connection, table: &EmitTable) -> Result<bool> {
+        Ok(table.hash(conn, self.number)? == Some(self.hash))
+    }
 }
 
 /// A row, as the application has written it.

@@ -2,16 +2,20 @@
 
 use std::sync::Arc;
 
-use super::{Capture, Notice, Planner};
+use super::{Capture, Planner};
 use crate::capture::declared::{QueryDeclaration, Setting, Survey};
 use crate::capture::external::comparison::{Comparison, Purpose, Repair};
 use crate::capture::external::layout::Layout;
+use crate::capture::external::notice::Notice;
 use crate::capture::external::query::admission::{self, TableScan};
 use crate::capture::external::query::compile::CompiledQuery;
 use crate::capture::external::query::record::{LoggedTable, QueryRecord};
 use crate::capture::external::store::Record;
+use crate::capture::external::triggers::sample_triggers;
+use crate::capture::identity;
+use crate::capture::plan::Image;
 use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::{Image, identity, split_rejection, table};
+use crate::capture::table::{self, split_rejection};
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::mentions;
@@ -149,7 +153,7 @@ impl<'a> Planner<'a> {
     /// A captured table has its triggers already. Any other table gets triggers that log only its key.
     fn logged_table(&self, name: &str, former: Option<&QueryRecord>) -> Result<LoggedTable> {
         if let Some(Record { spec, layout, .. }) = self.captured_table(name) {
-            let plan = table::trigger_plan(self.conn, name, spec)?;
+            let plan = table::trigger_plan(self.conn, name, spec, sample_triggers)?;
             return Ok(LoggedTable {
                 plan,
                 layout: *layout,
@@ -160,7 +164,7 @@ impl<'a> Planner<'a> {
         let followed = known.map(|input| self.follow(name, &input.spec)).transpose()?;
         let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
         let spec = self.given.declarations.for_query(self.conn, name, followed, Setting::External(&others))?;
-        let plan = table::plan_for_key(self.conn, name)?;
+        let plan = table::plan_for_key(self.conn, name, sample_triggers)?;
         Ok(LoggedTable { layout: Layout::of(&plan, false).id, plan, spec })
     }
 

@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::TableScan;
 use super::compile::CompiledQuery;
-use crate::capture::QueryInfo;
 use crate::capture::declared::QueryDeclaration;
 use crate::capture::external::install::Schema;
 use crate::capture::external::row::digest;
 use crate::capture::plan::TriggerPlan;
+use crate::capture::report::QueryInfo;
 use crate::capture::spec::CaptureSpec;
 
 /// A query as it was planned.

@@ -5,9 +5,9 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 use super::{ReaderSettings, WriteFn};
-use crate::capture::external::Notice;
 use crate::capture::external::install::Schema;
 use crate::capture::external::job::{Job, Work};
+use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{Cursor, Record, State};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError};

@@ -8,9 +8,8 @@ use rusqlite::Connection;
 
 use super::schedule::Removable;
 use crate::capture::external::emit::removal::FinishedRows;
-use crate::capture::external::emit::scan::Mark;
 use crate::capture::external::emit::store;
-use crate::capture::external::emit::table::EmitTable;
+use crate::capture::external::emit::table::{EmitTable, Mark};
 use crate::sqlite::error::Result;
 
 /// The shortest interval between two searches for finished events, and between two checks for corrections.

@@ -44,11 +44,11 @@ use rusqlite::Connection;
 
 use super::emit::report::EmitBacklog;
 use crate::capture::declared::Declarations;
-use crate::capture::external::Notice;
 use crate::capture::external::application::{self, is_missing_or_empty};
-use crate::capture::external::changes::BATCH_ROWS;
 use crate::capture::external::compare::CHUNK_ROWS;
 use crate::capture::external::job::{Job, Work};
+use crate::capture::external::log::BATCH_ROWS;
+use crate::capture::external::notice::Notice;
 use crate::capture::external::read_only::Unattended;
 use crate::capture::external::store::{Cursor, Source, State};
 use crate::event::Millis;

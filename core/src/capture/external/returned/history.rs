@@ -6,9 +6,9 @@ use rusqlite::Connection;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::capture::Image;
 use crate::capture::external::row;
 use crate::capture::external::store::READ;
+use crate::capture::plan::Image;
 use crate::event::AggregateKey;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};

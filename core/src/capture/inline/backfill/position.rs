@@ -9,7 +9,7 @@ use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillRows};
 use crate::capture::cursor::{count_after, key_order};
 use crate::capture::plan::TriggerPlan;
 use crate::capture::spec::CaptureSpec;
-use crate::capture::split_rejection;
+use crate::capture::table::split_rejection;
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;

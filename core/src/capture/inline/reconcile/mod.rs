@@ -23,7 +23,7 @@ use super::emit::EventQuery;
 use super::installed::InstalledTriggers;
 use crate::capture::inline::record::recorded;
 use crate::capture::plan::{Image, TriggerPlan};
-use crate::capture::{split_rejection, table};
+use crate::capture::table::{self, split_rejection};
 use crate::event::Seq;
 use crate::outbox::generation;
 use crate::schema;
@@ -82,7 +82,9 @@ pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, obs
 fn current_plan(conn: &Connection, aggregate_type: &str) -> Result<Option<TriggerPlan>> {
     let capture = recorded(conn)?.into_iter().find(|(_, spec)| spec.aggregate_type == aggregate_type);
     let Some((name, spec)) = capture else { return Ok(None) };
-    let Ok(plan) = split_rejection(table::trigger_plan(conn, &name, &spec))? else { return Ok(None) };
+    let Ok(plan) = split_rejection(table::trigger_plan(conn, &name, &spec, TriggerPlan::triggers))? else {
+        return Ok(None);
+    };
     Ok(InstalledTriggers::read(conn, &name)?.matches(&plan).then_some(plan))
 }
 

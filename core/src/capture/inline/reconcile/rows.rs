@@ -8,10 +8,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use serde_json::value::RawValue;
 
-use crate::capture::Image;
 use crate::capture::inline::reconcile::Observer;
 use crate::capture::metadata::row_types;
-use crate::capture::plan::TriggerPlan;
+use crate::capture::plan::{Image, TriggerPlan};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 
