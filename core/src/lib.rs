@@ -78,6 +78,9 @@ pub mod suggestion;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod text;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
+pub mod wire;
 
 #[cfg(feature = "daemon")]
 #[doc(hidden)]

@@ -21,11 +21,11 @@ use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
 use outboxd_core::capture::external::query;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
-use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::settings::MethodStatuses;
+use outboxd_core::wire::body::BodyFormat;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

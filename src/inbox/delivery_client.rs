@@ -15,8 +15,8 @@ use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::endpoint::DeliveryResult;
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::message::percent_encode_into;
 use outboxd_core::webhook::request::FORWARDED;
+use outboxd_core::wire::escape::percent_encode_into;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);

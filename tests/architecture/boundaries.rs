@@ -23,6 +23,7 @@ const PURE: &[&str] = &[
     "core/src/capture/external/reader/progress.rs",
     "core/src/capture/external/reader/schedule.rs",
     "core/src/publisher",
+    "core/src/wire",
     "core/src/rate_limiter.rs",
     "core/src/tenants/scheduler",
     "core/src/tenants/scheduler.rs",

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use crate::event::envelope::cloudevent::decode_header;
 use crate::event::envelope::json;
 use crate::jetstream::inbound::InboundMessage;
-use crate::jetstream::subject::escape;
 use crate::limits;
+use crate::wire::escape::escape;
 use contents::{Contents, Declared};
 
 /// The maximum length in bytes of an id, source, type, aggregate type or aggregate id.

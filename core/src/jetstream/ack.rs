@@ -14,8 +14,8 @@ use serde::Deserialize;
 
 use crate::jetstream::ack_validation::AckValidator;
 use crate::jetstream::error_codes::{self, ApiError, PublishErrorKind};
-use crate::jetstream::message;
 use crate::jetstream::types::{DuplicateStatus, PublishResult};
+use crate::wire::body::contains_payload;
 
 /// The body of JetStream's reply to a publish.
 #[derive(Debug, Default, Deserialize)]
@@ -158,7 +158,7 @@ impl MessageComparison {
 
 /// Describes how a message body differs from an event's payload. Returns `None` if it carries that event.
 pub(crate) fn payload_difference(body: &[u8], event: &[u8]) -> Option<String> {
-    (!message::contains_payload(body, event)).then(|| match (body.len(), event.len()) {
+    (!contains_payload(body, event)).then(|| match (body.len(), event.len()) {
         (theirs, ours) if theirs == ours => {
             format!("its payload has the same size ({theirs} bytes) but different content")
         }

@@ -6,7 +6,8 @@
 //! Header injection is impossible: [`MessageHead::push`] rejects names and values that could be parsed as anything but
 //! one header, and outboxd's own values are either encoded or known to be valid.
 
-use crate::jetstream::message::{HeaderSink, percent_encode_into};
+use crate::wire::escape::{all_bytes, percent_encode_into};
+use crate::wire::headers::HeaderSink;
 
 /// The subject, followed by the message id, followed by `name: value\r\n` for each header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -95,12 +96,6 @@ impl HeaderSink for MessageHead {
     fn push_encoded(&mut self, name: &'static str, value: &str) {
         self.push_line(name, |text| percent_encode_into(value, text));
     }
-}
-
-/// Returns whether all bytes of a short string satisfy `predicate`. It does not short-circuit, so that the compiler can
-/// vectorize the loop.
-pub fn all_bytes(text: &str, predicate: impl Fn(u8) -> bool) -> bool {
-    text.bytes().fold(true, |all, byte| all & predicate(byte))
 }
 
 /// Returns whether `text` contains a Unicode control character.

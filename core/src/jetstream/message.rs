@@ -1,33 +1,25 @@
 //! Builds the JetStream message for an event.
 //!
-//! Headers follow the CloudEvents NATS binding (percent-encoded `ce-*` headers) in binary or structured content mode.
-//! The remaining envelope fields are sent as `Outboxd-*` headers, followed by the custom headers in `headers_json`.
+//! The body and the headers that describe the event come from [`wire`](crate::wire). This module adds the subject, the
+//! message id and the custom headers in `headers_json`.
 //!
 //! A [`WireMessage`] built here has a valid subject, valid and unique header names, and no control characters in header
 //! values. In the envelope format, its body is exactly the stored payload. An event for which this is impossible is
-//! rejected with [`InvalidEvent`] before anything is sent.
+//! rejected with [`InvalidMessage`] before anything is sent.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use serde_json::value::RawValue;
 
 use crate::event::PendingEvent;
 use crate::event::envelope::NewEvent;
 use crate::event::headers::{self, HeadersError};
 use crate::event::time::to_rfc3339;
 use crate::jetstream::head::{InvalidHeader, MessageHead, has_control};
-use crate::jetstream::subject::{SubjectFields, SubjectTemplate, SubjectTooLong, escape};
-
-/// The format of the message body.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum BodyFormat {
-    /// The bytes of `payload_json`, unchanged.
-    #[default]
-    Envelope,
-    /// A structured CloudEvent whose `data` is the unmodified `payload_json`.
-    CloudEvents,
-}
+use crate::jetstream::subject::{SubjectFields, SubjectTemplate, SubjectTooLong};
+use crate::wire::body::{BodyFormat, JSON, encode_body};
+use crate::wire::headers::{CONTENT_TYPE, describe, describe_tenant};
+use crate::wire::validation::{InvalidEvent, check_columns};
 
 /// A validated message that is ready to publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +27,7 @@ pub struct WireMessage {
     /// Header names are unique, and the message id is the result of [`msg_id_of`].
     pub head: MessageHead,
     pub payload: Bytes,
-    /// The event's `payload_json`, which [`contains_payload`] looks for in a stored body of either format.
+    /// The event's `payload_json`, which [`contains_payload`](crate::wire::body::contains_payload) looks for in a stored body of either format.
     pub event: Bytes,
 }
 
@@ -54,9 +46,9 @@ impl WireMessage {
 
 /// The reason an event can never be published as it is. The message is stored in `last_error` for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidEvent {
-    #[error("{0} is not a positive integer")]
-    Version(&'static str),
+pub enum InvalidMessage {
+    #[error(transparent)]
+    Event(#[from] InvalidEvent),
     #[error(transparent)]
     Subject(#[from] SubjectTooLong),
     #[error(
@@ -67,18 +59,6 @@ pub enum InvalidEvent {
     Headers(#[from] HeadersError),
     #[error(transparent)]
     Header(#[from] InvalidHeader),
-    #[error("payload_json is not valid JSON ({0}), so it cannot be the data of a CloudEvent")]
-    NotJson(String),
-    #[error(
-        "{0} is not valid UTF-8; correct the text in the application, remove this event with `outboxd events discard`, \
-         and write it again"
-    )]
-    TextNotUtf8(&'static str),
-    #[error(
-        "payload_json is not valid UTF-8 at byte {0}; correct the text in the application and remove this event with \
-         `outboxd events discard`, or correct payload_json and run `outboxd events retry`"
-    )]
-    PayloadNotUtf8(usize),
 }
 
 /// Builds the message for an event. `source` identifies this database.
@@ -87,12 +67,12 @@ pub(crate) fn build_message(
     source: &str,
     template: &SubjectTemplate,
     format: BodyFormat,
-) -> Result<WireMessage, InvalidEvent> {
+) -> Result<WireMessage, InvalidMessage> {
     check_columns(event)?;
     let subject = template.render(&SubjectFields::from_event(event, source))?;
     let msg_id = msg_id_of(event, source);
     if has_control(&msg_id) || msg_id.trim() != msg_id {
-        return Err(InvalidEvent::MsgId(msg_id));
+        return Err(InvalidMessage::MsgId(msg_id));
     }
     let mut extra = event.headers_json.as_deref().map(headers::parse).transpose()?.unwrap_or_default();
     let given_type = match extra.iter().position(|(name, _)| name.eq_ignore_ascii_case(CONTENT_TYPE)) {
@@ -114,88 +94,6 @@ pub(crate) fn build_message(
         head.push(name, value)?;
     }
     Ok(WireMessage { head, payload, event: event.payload.clone() })
-}
-
-/// Checks the columns that every destination needs.
-pub(crate) fn check_columns(event: &PendingEvent) -> Result<(), InvalidEvent> {
-    for (name, version) in [("aggregate_version", event.aggregate_version), ("schema_version", event.schema_version)] {
-        if version <= 0 {
-            return Err(InvalidEvent::Version(name));
-        }
-    }
-    if let Some(column) = event.invalid_utf8 {
-        return Err(InvalidEvent::TextNotUtf8(column));
-    }
-    Ok(())
-}
-
-/// Returns the content type and the body in the given format. `data_type` is the content type of the payload.
-pub(crate) fn encode_body<'a>(
-    event: &PendingEvent,
-    source: &str,
-    format: BodyFormat,
-    time: Option<&str>,
-    data_type: &'a str,
-) -> Result<(&'a str, Bytes), InvalidEvent> {
-    // JSON must be UTF-8 (RFC 8259, section 8.1). A body that the application declares as something else is opaque.
-    if let Err(error) = std::str::from_utf8(&event.payload)
-        && (format == BodyFormat::CloudEvents || data_type.to_ascii_lowercase().contains("json"))
-    {
-        return Err(InvalidEvent::PayloadNotUtf8(error.valid_up_to()));
-    }
-    Ok(match format {
-        BodyFormat::Envelope => (data_type, event.payload.clone()),
-        BodyFormat::CloudEvents => (STRUCTURED, structured_body(event, source, time, data_type)?.into()),
-    })
-}
-
-/// Receives the headers that describe an event.
-pub(crate) trait HeaderSink {
-    /// Appends a header whose value is known to be valid.
-    fn push_plain(&mut self, name: &'static str, value: &str);
-
-    /// Appends a header with a percent-encoded value.
-    fn push_encoded(&mut self, name: &'static str, value: &str);
-
-    /// Appends a header with an integer value.
-    #[inline(always)]
-    fn push_number(&mut self, name: &'static str, value: i64) {
-        self.push_plain(name, itoa::Buffer::new().format(value));
-    }
-}
-
-/// Writes the headers that describe an event, which are the same for the stream and for webhooks. `content_type` must
-/// be a valid header value.
-pub(crate) fn describe(
-    event: &PendingEvent,
-    source: &str,
-    time: Option<&str>,
-    content_type: Option<&str>,
-    headers: &mut impl HeaderSink,
-) {
-    headers.push_plain("ce-specversion", SPEC_VERSION);
-    headers.push_encoded("ce-id", &event.event_id);
-    headers.push_encoded("ce-source", source);
-    headers.push_encoded("ce-type", &event.event_type);
-    headers.push_encoded("ce-subject", &event.key.id);
-    if let Some(time) = time {
-        headers.push_plain("ce-time", time);
-    }
-    if let Some(content_type) = content_type {
-        headers.push_plain(CONTENT_TYPE, content_type);
-    }
-    headers.push_encoded("Outboxd-Aggregate-Type", &event.key.kind);
-    headers.push_encoded("Outboxd-Aggregate-Id", &event.key.id);
-    headers.push_number("Outboxd-Aggregate-Version", event.aggregate_version);
-    headers.push_number("Outboxd-Schema-Version", event.schema_version);
-    headers.push_number("Outboxd-Seq", event.seq);
-}
-
-/// Writes the header that names the tenant whose file has the event, if there is one.
-pub(crate) fn describe_tenant(tenant: Option<&str>, headers: &mut impl HeaderSink) {
-    if let Some(tenant) = tenant {
-        headers.push_encoded("Outboxd-Tenant", tenant);
-    }
 }
 
 /// Returns an upper bound on the size of the event's message, including headers, in either format.
@@ -231,65 +129,8 @@ pub fn is_msg_id_of(msg_id: &str, event_id: &str) -> bool {
     is_first(msg_id) || msg_id.rsplit_once(':').is_some_and(|(first, tail)| is_replay(tail) && is_first(first))
 }
 
-/// Returns whether a stored body is this `payload_json`, or a structured CloudEvent with it as its data.
-///
-/// Two messages with the same id are the same event if their payloads match. The subject and format are not compared,
-/// because the relay's settings may have changed since the first one was published.
-pub fn contains_payload(body: &[u8], payload: &[u8]) -> bool {
-    let as_data = || body.strip_suffix(b"}")?.strip_suffix(payload)?.strip_suffix(b",\"data\":");
-    body == payload || (body.starts_with(b"{\"specversion\":") && as_data().is_some())
-}
-
 /// Capacity for the names, line endings and fixed values of the standard headers, plus three numbers and a time.
 const FIXED_HEADER_BYTES: usize = 352;
-
-const SPEC_VERSION: &str = "1.0";
-const CONTENT_TYPE: &str = "Content-Type";
-pub(crate) const JSON: &str = "application/json";
-const STRUCTURED: &str = "application/cloudevents+json";
-
-/// Serializes the event as a structured CloudEvent. Extension attributes have lower-case names without separators
-/// (CloudEvents 1.0, section 3.1).
-fn structured_body(
-    event: &PendingEvent,
-    source: &str,
-    time: Option<&str>,
-    data_type: &str,
-) -> Result<Vec<u8>, InvalidEvent> {
-    // This only validates the payload. Its bytes are copied into the body unchanged.
-    serde_json::from_slice::<&RawValue>(&event.payload).map_err(|e| InvalidEvent::NotJson(e.to_string()))?;
-    let version = event.aggregate_version.to_string();
-    let schema = event.schema_version.to_string();
-    let attributes = [
-        ("specversion", Some(SPEC_VERSION)),
-        ("id", Some(event.event_id.as_str())),
-        ("source", Some(source)),
-        ("type", Some(event.event_type.as_str())),
-        ("subject", Some(&*event.key.id)),
-        ("time", time),
-        ("datacontenttype", Some(data_type)),
-        ("aggregatetype", Some(&*event.key.kind)),
-        ("aggregateversion", Some(version.as_str())),
-        ("schemaversion", Some(schema.as_str())),
-    ];
-    let mut body = Vec::with_capacity(event.payload.len() + 384);
-    for (name, value) in attributes {
-        let Some(value) = value else { continue };
-        body.push(if body.is_empty() { b'{' } else { b',' });
-        body.extend_from_slice(format!("\"{name}\":").as_bytes());
-        serde_json::to_writer(&mut body, value).expect("serializing a string to a Vec cannot fail");
-    }
-    body.extend_from_slice(b",\"data\":");
-    body.extend_from_slice(&event.payload);
-    body.push(b'}');
-    Ok(body)
-}
-
-/// Appends a header value, percent-encoded as the CloudEvents protocol bindings specify: the double quote, the percent
-/// sign and everything outside U+0021 to U+007E.
-pub fn percent_encode_into(text: &str, out: &mut String) {
-    escape(text, |byte| byte.is_ascii_graphic() && byte != b'"' && byte != b'%', out);
-}
 
 #[cfg(test)]
 mod tests;

@@ -15,12 +15,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use percent_encoding::percent_encode_byte;
-
 use crate::event::PendingEvent;
 use crate::event::headers::percent_decode;
-use crate::jetstream::head::all_bytes;
 use crate::limits;
+use crate::wire::escape::escape;
 
 /// The values of a template's placeholders.
 #[derive(Clone, Copy, Debug)]
@@ -375,22 +373,6 @@ fn encode_tokens(text: &str, out: &mut String) {
             out.push('.');
         }
         encode_token(token, out);
-    }
-}
-
-/// Appends `text`, writing each byte that does not satisfy `is_plain` as `%XX`. `is_plain` must accept only ASCII.
-pub(crate) fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
-    // This runs about ten times per event, and most values need no escaping. Unlike the scan in
-    // `utf8_percent_encode`, this check is vectorized.
-    if all_bytes(text, &is_plain) {
-        return out.push_str(text);
-    }
-    for byte in text.bytes() {
-        if is_plain(byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(percent_encode_byte(byte));
-        }
     }
 }
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::event::{Millis, PendingEvent};
-use crate::jetstream::message::BodyFormat;
 use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
 use crate::limits;
 use crate::publisher::next_action::RetryPolicy;
 use crate::rate_limiter::{BURST_WINDOW, MaxRate};
 use crate::webhook::settings::WebhookSettings;
+use crate::wire::body::BodyFormat;
 
 /// How the aggregates are divided among publishers.
 ///

@@ -7,10 +7,11 @@ use serde::de::IgnoredAny;
 use twox_hash::XxHash64;
 
 use crate::event::envelope::json;
-use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
 use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{RequestKind, WebhookRequest};
+use crate::wire::body::{BodyFormat, JSON};
+use crate::wire::headers::{HeaderSink, describe_tenant};
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
 
@@ -54,7 +55,7 @@ pub fn join(items: &[&WebhookRequest], settings: &WebhookSettings) -> WebhookReq
 pub(super) fn headers(content_type: &str, tenant: Option<&str>) -> RequestHeaders {
     let mut headers = HeadersBuilder::new();
     headers.push_plain("Content-Type", content_type);
-    message::describe_tenant(tenant, &mut headers);
+    describe_tenant(tenant, &mut headers);
     headers.finish()
 }
 

@@ -16,10 +16,10 @@ use serde::de::IgnoredAny;
 
 use crate::inbound::identity::InboundEvent;
 use crate::inbound::parameters::{parameter_problem, parameter_value};
-use crate::jetstream::message::JSON;
 use crate::sqlite::math;
 use crate::sqlite::sql_text::tokens;
 use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};
+use crate::wire::body::JSON;
 
 /// How long one evaluation may take.
 pub const TIME_LIMIT: Duration = Duration::from_secs(1);

@@ -4,7 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::jetstream::message::{HeaderSink, percent_encode_into};
+use crate::wire::escape::percent_encode_into;
+use crate::wire::headers::HeaderSink;
 
 /// Room for the headers of an ordinary event.
 const USUAL_HEADERS: usize = 15;

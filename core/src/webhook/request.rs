@@ -12,8 +12,6 @@ use std::sync::Arc;
 use crate::event::time::to_rfc3339;
 use crate::event::{PendingEvent, headers};
 use crate::inbound::identity::{InboundEvent, read_body, webhook_id};
-use crate::jetstream::head::all_bytes;
-use crate::jetstream::message::{self, BodyFormat, HeaderSink, JSON};
 use crate::limits;
 use crate::webhook::batch::{self, BatchFormat};
 use crate::webhook::expression::{
@@ -23,6 +21,10 @@ use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
 use crate::webhook::types::{EventLabel, Prepared, RequestKind, WebhookRequest};
+use crate::wire::body::{BodyFormat, JSON, encode_body};
+use crate::wire::escape::all_bytes;
+use crate::wire::headers::{HeaderSink, describe, describe_tenant};
+use crate::wire::validation::check_columns;
 
 /// The headers of an event that are passed on to an HTTP endpoint.
 pub const FORWARDED: [&str; 3] = ["content-type", "traceparent", "tracestate"];
@@ -87,7 +89,7 @@ impl RequestBuilder {
         {
             return Ok(Prepared::Skip);
         }
-        message::check_columns(event).map_err(|error| error.to_string())?;
+        check_columns(event).map_err(|error| error.to_string())?;
 
         let method = self.method.render(|| &*parameters)?;
         let mut path = self.path.as_ref().map(|path| path.render(&parameters)).transpose()?.unwrap_or_default();
@@ -102,7 +104,7 @@ impl RequestBuilder {
                 let data_type = data_type.as_deref().unwrap_or(JSON);
                 let format = self.settings.format;
                 let time = if format == BodyFormat::CloudEvents { time.as_deref() } else { None };
-                let encoded = message::encode_body(event, &self.source, format, time, data_type);
+                let encoded = encode_body(event, &self.source, format, time, data_type);
                 Some(encoded.map_err(|error| error.to_string())?)
             }
         };
@@ -122,8 +124,8 @@ impl RequestBuilder {
             return Ok(Prepared::Send(request));
         }
         let mut headers = HeadersBuilder::new();
-        message::describe(event, &self.source, time.as_deref(), content_type, &mut headers);
-        message::describe_tenant(self.tenant.as_deref(), &mut headers);
+        describe(event, &self.source, time.as_deref(), content_type, &mut headers);
+        describe_tenant(self.tenant.as_deref(), &mut headers);
         for (name, value) in [("traceparent", traceparent), ("tracestate", tracestate)] {
             if let Some(value) = value {
                 headers.push_plain(name, &value);

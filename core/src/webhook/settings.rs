@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::jetstream::message::BodyFormat;
 use crate::rate_limiter::RequestRate;
 use crate::webhook::batch::BatchFormat;
 use crate::webhook::route::Method;
 use crate::webhook::types::{PostResult, ResultClass};
+use crate::wire::body::BodyFormat;
 
 /// The settings of one webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]

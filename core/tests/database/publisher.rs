@@ -7,13 +7,11 @@ use std::time::Duration;
 
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::jetstream::types::RequestId;
 use outboxd_core::jetstream::types::{
-    ConnectionState, LookupResponse, LookupResult, PublishCompletion, PublishRequest, StreamCapabilities,
+    ConnectionState, DuplicateStatus, ErrorClass, LookupResponse, LookupResult, PublishCompletion, PublishRequest,
+    PublishResult, RequestId, StreamCapabilities,
 };
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_core::maintenance;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Epoch};
@@ -25,6 +23,7 @@ use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, Publ
 use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::wire::body::BodyFormat;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 const T: Millis = 1_800_000_000_000;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::jobs::LeaderJob;
@@ -24,6 +23,7 @@ use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
+use outboxd_core::wire::body::BodyFormat;
 
 use super::connection::SimConnection;
 use super::database::SOURCE;

@@ -2,8 +2,8 @@
 //! operators.
 
 use outboxd_core::event::Millis;
-use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::outbox::{pause, replay};
+use outboxd_core::wire::body::BodyFormat;
 use rusqlite::Connection;
 
 use super::injected_bugs::{self, InjectedBug};

@@ -19,6 +19,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::message;
+use outboxd_core::wire::body::contains_payload;
 
 /// Gaps of up to this many sequences between two events are read through rather than skipped with another request.
 const MAX_GAP: u64 = 64;
@@ -245,7 +246,7 @@ fn compare(event: &PublishedEvent, stored: &InboundMessage) -> SequenceCheck {
     if !id.is_some_and(|id| message::is_msg_id_of(id, &event.event_id)) {
         return Err(format!("another message is stored at its sequence ({})", id.unwrap_or("without id")));
     }
-    if message::contains_payload(&stored.payload, &event.payload) {
+    if contains_payload(&stored.payload, &event.payload) {
         return Ok(VerifyResult::Matches);
     }
     let theirs = stored.payload.len();

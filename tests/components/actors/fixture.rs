@@ -19,7 +19,6 @@ use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::backoff::{Backoff, Jitter};
 use outboxd_core::event::Millis;
-use outboxd_core::jetstream::message::BodyFormat;
 use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::leader::election::LeaderInput;
@@ -29,6 +28,7 @@ use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::Synchronous;
+use outboxd_core::wire::body::BodyFormat;
 use tokio::sync::watch;
 
 /// Overrides the result of publishing a message. The message is stored normally if this returns `None`.

@@ -6,7 +6,7 @@ use super::*;
 use crate::inbox::dedupe::dedupe_key;
 use crate::jetstream::head::MessageHead;
 use crate::jetstream::inbound::InboundHeaders;
-use crate::jetstream::message::HeaderSink;
+use crate::wire::headers::HeaderSink;
 
 const ENVELOPE: &str = r#"{"event_id":"e1","event_type":"asset.updated","schema_version":1,"aggregate_type":"asset","aggregate_id":"a 1","aggregate_version":3,"occurred_at":"2026-10-07T01:20:00Z","data":{"name":"Pumpe Ü"}}"#;
 

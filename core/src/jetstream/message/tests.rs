@@ -8,6 +8,8 @@ use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
 use crate::inbound::identity::identify;
 use crate::jetstream::inbound::InboundMessage;
+use crate::wire::body::contains_payload;
+use crate::wire::escape::percent_encode_into;
 
 fn event() -> PendingEvent {
     PendingEvent {
@@ -36,7 +38,7 @@ fn template() -> SubjectTemplate {
     SubjectTemplate::parse("events.{aggregate_type}.{aggregate_id}.{event}").unwrap()
 }
 
-fn envelope(event: &PendingEvent) -> Result<WireMessage, InvalidEvent> {
+fn envelope(event: &PendingEvent) -> Result<WireMessage, InvalidMessage> {
     build_message(event, "edge-7", &template(), BodyFormat::Envelope)
 }
 
@@ -170,13 +172,16 @@ fn invalid_utf8_is_never_published_as_json() {
     };
     for content_type in [None, Some("application/vnd.shop+JSON"), Some("text/plain; charset=latin1")] {
         let result = build_message(&latin1(content_type), "edge-7", &template(), BodyFormat::CloudEvents);
-        assert_eq!(result, Err(InvalidEvent::PayloadNotUtf8(6)), "{content_type:?}");
+        assert_eq!(result, Err(InvalidMessage::Event(InvalidEvent::PayloadNotUtf8(6))), "{content_type:?}");
     }
-    assert_eq!(envelope(&latin1(None)), Err(InvalidEvent::PayloadNotUtf8(6)));
-    assert_eq!(envelope(&latin1(Some("application/vnd.shop+JSON"))), Err(InvalidEvent::PayloadNotUtf8(6)));
+    assert_eq!(envelope(&latin1(None)), Err(InvalidMessage::Event(InvalidEvent::PayloadNotUtf8(6))));
+    assert_eq!(
+        envelope(&latin1(Some("application/vnd.shop+JSON"))),
+        Err(InvalidMessage::Event(InvalidEvent::PayloadNotUtf8(6)))
+    );
     assert_eq!(envelope(&latin1(Some("text/plain; charset=latin1"))).unwrap().payload, latin1(None).payload);
     let bad_key = PendingEvent { invalid_utf8: Some("aggregate_id"), ..event() };
-    assert_eq!(envelope(&bad_key), Err(InvalidEvent::TextNotUtf8("aggregate_id")));
+    assert_eq!(envelope(&bad_key), Err(InvalidMessage::Event(InvalidEvent::TextNotUtf8("aggregate_id"))));
 }
 
 #[test]
@@ -185,7 +190,7 @@ fn non_json_payload_is_rejected_in_structured_mode() {
         let mut event = event();
         event.payload = Bytes::from_static(payload);
         let result = super::build_message(&event, "s", &template(), BodyFormat::CloudEvents);
-        assert!(matches!(result, Err(InvalidEvent::NotJson(_))), "{payload:?} gave {result:?}");
+        assert!(matches!(result, Err(InvalidMessage::Event(InvalidEvent::NotJson(_)))), "{payload:?} gave {result:?}");
         assert_eq!(envelope(&event).unwrap().payload, payload, "the envelope format accepts any text");
     }
 }
@@ -202,7 +207,7 @@ fn invalid_id_headers_and_subject_are_rejected() {
     for id in ["a\r\nb", "a\u{0}", "a ", "a\t", "a\u{85}"] {
         let mut event = event();
         event.event_id = id.into();
-        assert!(matches!(envelope(&event), Err(InvalidEvent::MsgId(_))), "{id:?}");
+        assert!(matches!(envelope(&event), Err(InvalidMessage::MsgId(_))), "{id:?}");
     }
     let mut bad = event();
     bad.headers_json = Some(r#"{"Nats-Rollup":"all"}"#.into());
@@ -210,7 +215,7 @@ fn invalid_id_headers_and_subject_are_rejected() {
     assert!(reason.starts_with("headers_json: \"Nats-Rollup\" may not be set"), "{reason}");
     let mut long = event();
     long.key = AggregateKey::new("asset", &"x".repeat(1_100));
-    assert!(matches!(envelope(&long), Err(InvalidEvent::Subject(SubjectTooLong { bytes: 1_121 }))));
+    assert!(matches!(envelope(&long), Err(InvalidMessage::Subject(SubjectTooLong { bytes: 1_121 }))));
 }
 
 #[test]

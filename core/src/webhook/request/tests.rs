@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::event::AggregateKey;
-use crate::jetstream::message::{BodyFormat, build_message};
+use crate::jetstream::message::build_message;
 use crate::jetstream::subject::SubjectTemplate;
 use crate::webhook::expression::{check, check_method, check_path};
+use crate::wire::body::BodyFormat;
 
 const PAYLOAD: &str = r#"{"event_id":"evt-1", "data":{"total":150,"items":[{"sku":"a"},{"sku":"b"}]}}"#;
 
