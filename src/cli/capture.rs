@@ -23,7 +23,7 @@ use crate::control::protocol::Request;
 pub(super) use args::CaptureCommand;
 use backfill::TableSelection;
 use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::external::read_only;
+use outboxd_core::capture::external::admin::read_only;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::maintenance::direct;
 pub(super) use report::CaptureReport;

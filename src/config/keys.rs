@@ -19,7 +19,7 @@ use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
 use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
-use outboxd_core::capture::external::query;
+use outboxd_core::capture::external::admin::query_check;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::tenants::types::TenantName;
@@ -746,7 +746,7 @@ keys! {
             "The aggregate type of the query's documents, which no captured table may have. For several queries, repeat \
              the table as [[capture.query]].";
         sql(Required): String,
-            Text { description: "one SELECT statement", normalize: normalize::trim, check: query::check::check_text },
+            Text { description: "one SELECT statement", normalize: normalize::trim, check: query_check::check_text },
             "\"SELECT o.id, c.name FROM orders o JOIN customers c ON c.id = o.customer_id\"", Hot,
             "A query of capture.database. Each of its rows is a document, which gets an event whenever it differs.";
         key: Vec<String>, COLUMNS, "[]", Hot,

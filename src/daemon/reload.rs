@@ -17,7 +17,7 @@ use crate::daemon::{Daemon, inboxes, log_capture};
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
-use outboxd_core::capture::external::query::check::{self, Refusal};
+use outboxd_core::capture::external::admin::query_check::{self, Refusal};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
@@ -73,7 +73,8 @@ async fn refused_queries(database: &Database, config: &Config) -> Vec<Refusal> {
         return Vec::new();
     }
     let declarations = config.capture.declarations();
-    let refusals = database.store.read(move |conn| check::refusals(&application, Some(conn), &declarations)).await;
+    let refusals =
+        database.store.read(move |conn| query_check::refusals(&application, Some(conn), &declarations)).await;
     refusals.unwrap_or_default().into_iter().filter(|refusal| refusal.is_new).collect()
 }
 

@@ -27,7 +27,7 @@ use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
 use outboxd_core::capture;
-use outboxd_core::capture::external::restored;
+use outboxd_core::capture::external::restore::restored;
 use outboxd_core::jetstream::stored_event::StoredEventPage;
 use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_core::maintenance::direct;

@@ -17,7 +17,7 @@ use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log;
-use outboxd_core::capture::external::emit::waiting::WaitingRow;
+use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::event::{Millis, Seq, time};
 use outboxd_core::inbox::messages::{self, MessageSummary};
 use outboxd_core::jetstream::subject::SubjectFields;

@@ -8,7 +8,7 @@ use crate::source::{Source, all_sources, root, sources};
 /// Modules that perform no I/O and take time and randomness as arguments.
 const PURE: &[&str] = &[
     "core/src/backoff.rs",
-    "core/src/capture/external/comparison.rs",
+    "core/src/capture/external/store/comparison.rs",
     "core/src/event",
     "core/src/inbox/endpoint.rs",
     "core/src/inbox/deliveries.rs",

@@ -13,7 +13,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::capture::backfill::BackfillKind;
-use crate::capture::external::report;
+use crate::capture::external::admin::report;
 use crate::capture::inline::backfill::{self, missed};
 use crate::capture::markers::{self, End, Scan};
 use crate::capture::published::PublishedTable;

@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use super::related::{References, read_source};
 use super::type_names::are_same_noun;
 use super::{Aggregates, FIND};
-use crate::capture::external::emit;
+use crate::capture::external::erase::emitted_rows;
 use crate::capture::{self, Captures};
 use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
@@ -103,7 +103,7 @@ fn with_real_ids(outbox: &Connection, erased: &Aggregates) -> Result<Aggregates>
 fn with_ids(outbox: &Connection, ids: &BTreeSet<&str>) -> Result<Aggregates> {
     let captured = BTreeSet::from_iter(capture::list(outbox)?.into_iter().map(|capture| capture.aggregate_type));
     let is_wanted = |aggregate: &AggregateKey| ids.contains(&*aggregate.id) && !captured.contains(&*aggregate.kind);
-    let mut found = emit::erase::aggregates(outbox, is_wanted)?;
+    let mut found = emitted_rows::aggregates(outbox, is_wanted)?;
     // A counter outlasts its events, but an application that assigns versions itself has no counters.
     for table in ["outboxd_versions", "outbox_events"] {
         let sql = format!("SELECT 1 FROM {table} WHERE aggregate_type = ?1 AND aggregate_id = ?2");

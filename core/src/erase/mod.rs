@@ -32,7 +32,8 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::capture::external::{emit, returned};
+use crate::capture::external::erase::emitted_rows;
+use crate::capture::external::restore::returned;
 use crate::event::{AggregateKey, Seq};
 use crate::outbox::{generation, versions};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
@@ -196,7 +197,7 @@ impl EraseStep {
                 let eraser = Eraser::new(tx, *force)?;
                 each(rows, |row| (place.erase)(&eraser, *row))
             }
-            Self::Suppress { event_ids } => each(event_ids, |event_id| emit::erase::suppress(tx, event_id)),
+            Self::Suppress { event_ids } => each(event_ids, |event_id| emitted_rows::suppress(tx, event_id)),
             // Retention deletes them later, if the application's foreign keys allow that.
             Self::Prune { events } if is_referenced(tx, "outbox_events")? => {
                 Ok(EraseProgress { processed: events.len(), kept: 0 })

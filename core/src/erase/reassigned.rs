@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::related::{References, RelatedRow, read_source};
 use super::{AggregateName, ERASE, FIND};
 use crate::capture::backfill::BackfillKind;
-use crate::capture::external::returned::tombstone;
+use crate::capture::external::restore::returned::tombstone;
 use crate::capture::inline::backfill;
 use crate::capture::plan::{EMPTY_KEY, KeyColumn, column};
 use crate::capture::published::PublishedTable;

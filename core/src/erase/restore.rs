@@ -10,7 +10,7 @@ use rusqlite::{Connection, Transaction};
 use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
-use crate::capture::external::returned::tombstone;
+use crate::capture::external::restore::returned::tombstone;
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::destinations::{self, Destination};
 use crate::outbox::{subjects, versions};

@@ -11,14 +11,13 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
-use crate::capture::external::restored;
+use crate::capture::external::restore::restored;
 use crate::outbox::reconcile;
 use crate::schema::{self, ddl};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::integrity::{self, CheckDepth};
-use crate::sqlite::orphaned_wal;
-use crate::sqlite::permissions;
+use crate::sqlite::{orphaned_wal, permissions};
 use crate::suggest;
 
 const STEP: &str = "copy the database";

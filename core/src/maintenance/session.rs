@@ -11,10 +11,11 @@ use std::time::Instant;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::job::Job;
+use crate::capture::external::admin::{prune, read_only, report};
+use crate::capture::external::application;
 use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
 use crate::capture::external::store::Cursor;
-use crate::capture::external::{application, prune, read_only, report};
+use crate::capture::external::write::job::Job;
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::{self, baseline};
 use crate::capture::inline::sidecar;

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use crate::capture::Captures;
-use crate::capture::external::{LOG_TABLE, application, prune, read_only, report};
+use crate::capture::external::admin::{prune, read_only, report};
+use crate::capture::external::{LOG_TABLE, application};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, emit_table, webhooks};

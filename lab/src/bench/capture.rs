@@ -16,7 +16,7 @@ mod verification;
 use std::path::{Path, PathBuf};
 
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::report::ExternalCaptures;
+use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Checks the declared queries against the application's file, for `config check` and `dev`.
 
 use crate::config::Config;
-use outboxd_core::capture::external::query::check::{self, Refusal};
+use outboxd_core::capture::external::admin::query_check::{self, Refusal};
 use outboxd_core::maintenance::direct;
 use outboxd_core::sqlite::error::StoreError;
 
@@ -13,5 +13,5 @@ pub(in crate::cli) fn refusals(config: &Config) -> Result<Vec<Refusal>, StoreErr
     }
     // Without the outbox, each query is judged as a new one.
     let outbox = direct::open(&config.database.path).ok();
-    check::refusals(application, outbox.as_ref(), &config.capture.declarations())
+    query_check::refusals(application, outbox.as_ref(), &config.capture.declarations())
 }

@@ -9,7 +9,8 @@ use rusqlite::Connection;
 
 use crate::cli::CliError;
 use crate::cli::render::{self, escape_control};
-use outboxd_core::capture::external::{application, report as external};
+use outboxd_core::capture::external::admin::report as external;
+use outboxd_core::capture::external::application;
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::outbox::reconcile;

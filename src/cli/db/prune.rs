@@ -8,6 +8,7 @@ use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::daemon;
 use outboxd_core::capture::external;
+use outboxd_core::capture::external::admin::prune;
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::{direct, retention};
 use outboxd_core::schema::emit_table;
@@ -33,10 +34,10 @@ pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> 
     }
     let removed = retention::prune(context.database(), &before, &context::actor(), std::thread::sleep)?;
     let mut tables = Vec::from_iter(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }));
-    if let Some(removed) = direct::read(context.database(), external::prune::read_rows)? {
+    if let Some(removed) = direct::read(context.database(), prune::read_rows)? {
         tables.push(PrunedTable { table: external::LOG_TABLE, removed });
     }
-    if let Some(removed) = direct::read(context.database(), external::prune::finished_events)? {
+    if let Some(removed) = direct::read(context.database(), prune::finished_events)? {
         tables.push(PrunedTable { table: emit_table::NAME, removed });
     }
     Ok(PruneReport(tables))

@@ -8,7 +8,7 @@ use crate::control::status::Status;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::report::{self, Report};
+use outboxd_core::capture::external::admin::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema::migration_tools;

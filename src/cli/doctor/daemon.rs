@@ -9,7 +9,7 @@ use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
-use outboxd_core::capture::external::report::ExternalCaptures;
+use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::suggest;
 

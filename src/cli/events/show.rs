@@ -7,7 +7,7 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cell, cells};
 use crate::cli::report::{Output, Report};
-use outboxd_core::capture::external::emit::waiting::WaitingRow;
+use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventDetails, EventRef, WebhookDelivery};
 use outboxd_core::sqlite::error::chain;

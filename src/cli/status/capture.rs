@@ -9,8 +9,8 @@ use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColu
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::admin::report::ComparisonProgress;
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
-use outboxd_core::capture::external::report::ComparisonProgress;
 use outboxd_core::suggest;
 
 /// The most tables that are described one by one, among those that are skipped or have withheld columns.

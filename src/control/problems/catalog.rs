@@ -6,16 +6,15 @@
 use super::description::Description;
 use super::facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 use super::kind::{Check, Policy, catalog};
-use super::read_only;
-use super::{ProblemLevel, ProblemTopic, custom_events, disks};
+use super::{ProblemLevel, ProblemTopic, custom_events, disks, read_only};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::admin::report::{TableVerification, count_captures};
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
-use outboxd_core::capture::external::report::{TableVerification, count_captures};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{self, Fail, Warn};

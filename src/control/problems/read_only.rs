@@ -3,7 +3,7 @@
 use super::description::Description;
 use crate::telemetry::humanize::duration;
 use crate::telemetry::shared_status::CaptureLog;
-use outboxd_core::capture::external::read_only;
+use outboxd_core::capture::external::admin::read_only;
 
 fn describe(headline: &str, what: &str, fix: &str) -> Description {
     let both = format!("{what}; {fix}");

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::report::ExternalCaptures;
+use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_core::suggest;
 

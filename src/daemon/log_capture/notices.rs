@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use outboxd_core::capture::external::read_only::{self, Unattended};
+use outboxd_core::capture::external::admin::read_only::{self, Unattended};
 use outboxd_core::capture::external::{Findings, Notice};
 use outboxd_core::suggest;
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::LiveTenants;
 use crate::telemetry::attempts::AttemptLog;
 use crate::telemetry::heartbeat::LoopMonitor;
-use outboxd_core::capture::external::read_only::Unattended;
+use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::CaptureHealth;
 use outboxd_core::event::Millis;

@@ -1,28 +1,23 @@
-//! Capture from another file: short triggers log raw changes in the application's database, and the daemon turns them
-//! into events in its own. A read-only capture has neither triggers nor a log, and finds all changes by comparison.
+//! External capture: short triggers log raw changes in the application's database, and the daemon turns the changes into
+//! events in its own file. A read-only capture has neither triggers nor a log, and finds all changes by comparison.
+//!
+//! A module imports only from the rows above it:
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `layout`, `triggers` | What a table's triggers log, and their SQL |
-//! | `log`, `changes` | The log table in the application's file, and the changes that its rows describe |
-//! | `row`, `event`, `bulk_insert` | The id, hash and JSON of a row, its event, and the insert of many events |
-//! | `screen` | Keep the secrets of a row out of its event |
-//! | `store` | The captures, the position and a hash of each row, in outboxd's file |
-//! | `plan`, `install` | Decide how to follow the declarations and the schema, and change the triggers |
-//! | `newcomers` | Recognize a captured table under a new name, or hold it back |
-//! | `renames` | Keep a hidden column hidden if no trigger has tracked its name |
-//! | `comparison`, `compare`, `stored_hashes` | Why a table is compared, and the queries that find the rows that differ from their hashes |
-//! | `verified` | When each table was last compared, and what that has found |
-//! | `emit` | Custom events from the application's table `outboxd_emit` |
-//! | `query` | The documents of captured queries |
-//! | `job` | The transactions on outboxd's file |
-//! | `application` | How commands read and write the application's file |
-//! | `prune`, `erase` | Prune the log for a command, and find the log rows of aggregates that are erased |
-//! | `read_only` | What a read-only capture cannot deal with, and the removal of earlier triggers |
-//! | `restored` | Make a restored outbox send the rows that have had later events |
-//! | `report` | What commands show, and what they request |
-//! | `inspection` | The integrity of the application's file, for `doctor` |
-//! | `reader` | Decide when each of these runs |
+//! | `log` | What is installed in the application's file: the change log, its triggers and the format of its rows |
+//! | `query` | Compile a captured query, and compute one of its documents |
+//! | `store` | What outboxd's file holds: the captures, the position in the log, and a hash of each row |
+//! | `application` | Open the application's file for a command |
+//! | `emit` | Read custom events from the application's table `outboxd_emit` |
+//! | `notice` | What the reader reports for the daemon's log |
+//! | `changes` | Find what has changed: in the log, or by comparing a table or a query with the stored hashes |
+//! | `restore` | Handle the restore of either file from a backup |
+//! | `plan` | Decide which triggers the tables need, and which tables must be compared |
+//! | `write` | Commit events, hashes and the position to outboxd's file |
+//! | `admin` | Report, check and prune a capture, mostly for commands |
+//! | `erase` | Find the rows and documents of erased aggregates |
+//! | `reader` | The daemon's loop, which decides when each of these steps runs |
 //!
 //! # Invariants
 //!
@@ -39,47 +34,23 @@
 //! - L10: A read-only capture neither writes nor locks the application's file, except to remove its former triggers on
 //!   request.
 
+pub mod admin;
 pub mod application;
-mod bulk_insert;
 pub(crate) mod changes;
-pub(crate) mod compare;
-mod comparison;
 pub mod emit;
-#[cfg(feature = "daemon")]
 pub mod erase;
-mod event;
-mod event_kind;
-#[cfg(feature = "daemon")]
-pub mod inspection;
-pub(crate) mod install;
-#[cfg(feature = "daemon")]
-pub mod job;
-#[cfg(feature = "daemon")]
-mod keyless;
-mod layout;
 pub(crate) mod log;
-mod newcomers;
 mod notice;
 pub(crate) mod plan;
-pub mod prune;
-pub mod query;
-pub mod read_only;
+mod query;
 #[cfg(feature = "daemon")]
 pub mod reader;
-mod renames;
-pub mod report;
-pub mod restored;
-pub(crate) mod returned;
-mod row;
-mod screen;
+pub mod restore;
 pub(crate) mod store;
-mod stored_hashes;
 #[cfg(feature = "daemon")]
-pub(crate) mod succession;
-mod triggers;
-mod verified;
+pub mod write;
 
-pub use comparison::Findings;
 pub use log::TABLE as LOG_TABLE;
+pub(crate) use log::triggers::PREFIX as LOG_TRIGGER_PREFIX;
 pub use notice::Notice;
-pub(crate) use triggers::PREFIX as LOG_TRIGGER_PREFIX;
+pub use store::comparison::Findings;

@@ -1,8 +1,8 @@
 //! What the log reader reports for the daemon's log.
 
-use super::comparison::Findings;
 use super::emit::report::RejectedRow;
-use crate::capture::declared::SkippedTable;
+use super::store::comparison::Findings;
+use crate::capture::common::declared::SkippedTable;
 
 /// Something that the operator may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]

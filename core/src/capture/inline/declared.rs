@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::backfill::BackfillKind;
-use crate::capture::declared::{Declarations, Setting, SkippedTable, Survey};
+use crate::capture::common::backfill::BackfillKind;
+use crate::capture::common::declared::{Declarations, Setting, SkippedTable, Survey};
+use crate::capture::common::plan::TriggerPlan;
+use crate::capture::common::report::{CaptureResult, CaptureState};
+use crate::capture::common::secrets::rows;
+use crate::capture::common::spec::{CaptureSpec, contains};
+use crate::capture::common::table::{self, split_rejection};
+use crate::capture::common::{exclusion, identity};
 use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record};
-use crate::capture::plan::TriggerPlan;
-use crate::capture::report::{CaptureResult, CaptureState};
-use crate::capture::secrets::rows;
-use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::table::{self, split_rejection};
-use crate::capture::{self, exclusion, identity};
 use crate::outbox::audit;
-use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::{capture, schema};
 
 const STEP: &str = "apply the declared captures";
 
@@ -195,7 +195,7 @@ pub fn owed_backfill(conn: &Connection) -> Result<Option<String>> {
     conn.fetch_optional(SQL, [OWED], |row| row.get(0)).step(STEP)
 }
 
-pub(in crate::capture) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
+pub(crate) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
     Ok(schema::meta_get(conn, &format!("{OWED}{table}"))?.is_some())
 }
 

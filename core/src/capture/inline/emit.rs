@@ -3,8 +3,8 @@
 //! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views
 //! before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
 
-use crate::capture::plan::{Image, TriggerPlan};
-use crate::capture::row_json::OBJECT_END;
+use crate::capture::common::plan::{Image, TriggerPlan};
+use crate::capture::common::row_json::OBJECT_END;
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::sqlite::sql_text::literal;
 
@@ -12,7 +12,7 @@ use crate::sqlite::sql_text::literal;
 pub(crate) struct EventQuery {
     pub(crate) id: String,
     pub(crate) event_type: String,
-    /// The value of `data`, followed by the [`capture` member](crate::capture::metadata).
+    /// The value of `data`, followed by the [`capture` member](crate::capture::common::metadata).
     pub(crate) data: String,
     /// FROM and WHERE.
     pub(crate) source: String,

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::drift::{Drift, Initiator};
 use super::installed::InstalledTriggers;
 use super::{record, sidecar};
-pub use crate::capture::fault::CaptureFault;
+pub use crate::capture::common::fault::CaptureFault;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;

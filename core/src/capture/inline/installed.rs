@@ -4,9 +4,9 @@
 use rusqlite::Connection;
 
 use super::triggers::{self, INBOX_APPLIES, KINDS, PREFIX, TRACKER};
-use crate::capture::plan::{Image, TriggerPlan};
-use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::trigger_sql::tracked_columns;
+use crate::capture::common::plan::{Image, TriggerPlan};
+use crate::capture::common::spec::{CaptureSpec, contains};
+use crate::capture::common::trigger_sql::tracked_columns;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, normalize, tokens, unquoted};

@@ -38,15 +38,15 @@ pub(super) mod views;
 
 use rusqlite::{Connection, Transaction};
 
-use super::exclusion::{self, Exclusion};
-use super::fault::{self, CaptureFault};
-use super::plan::Image;
-use super::report::{CaptureInfo, CaptureResult, CaptureState};
-use super::secrets;
-use super::spec::{CaptureOptions, CaptureSpec};
-use super::table::{self, split_rejection};
-use super::warnings::{self, ColumnWarning};
-use crate::capture::plan::TriggerPlan;
+use super::common::exclusion::{self, Exclusion};
+use super::common::fault::{self, CaptureFault};
+use super::common::plan::Image;
+use super::common::report::{CaptureInfo, CaptureResult, CaptureState};
+use super::common::secrets;
+use super::common::spec::{CaptureOptions, CaptureSpec};
+use super::common::table::{self, split_rejection};
+use super::common::warnings::{self, ColumnWarning};
+use crate::capture::common::plan::TriggerPlan;
 use crate::outbox::{audit, versions};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;

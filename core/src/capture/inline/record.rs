@@ -7,8 +7,8 @@ use rusqlite::{Connection, Params, Transaction};
 
 use super::installed::InstalledTriggers;
 use super::triggers;
-use crate::capture::fault::CaptureFault;
-use crate::capture::spec::CaptureSpec;
+use crate::capture::common::fault::CaptureFault;
+use crate::capture::common::spec::CaptureSpec;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;

@@ -1,6 +1,6 @@
 //! Finds the secrets that only a row reveals in the events of declared captures.
 //!
-//! A trigger cannot apply the [rules](crate::capture::secrets::rows), so the relay judges each event that it has read,
+//! A trigger cannot apply the [rules](crate::capture::common::secrets::rows), so the relay judges each event that it has read,
 //! and has [the secrets removed](crate::erase::secrets) before it sends the event.
 
 use std::borrow::Cow;
@@ -17,11 +17,11 @@ use smol_str::SmolStr;
 use super::drift::{Drift, Initiator};
 use super::install;
 use super::record::{self, Record};
-use crate::capture::exclusion;
-use crate::capture::plan::{Image, TriggerPlan};
-use crate::capture::secrets::rows::{self, RowRules, Secret};
-use crate::capture::spec::CaptureSpec;
-use crate::capture::table::{self, split_rejection};
+use crate::capture::common::exclusion;
+use crate::capture::common::plan::{Image, TriggerPlan};
+use crate::capture::common::secrets::rows::{self, RowRules, Secret};
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::common::table::{self, split_rejection};
 use crate::event::PendingEvent;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 
 use super::record::{self, Record};
-use crate::capture::spec::CaptureSpec;
+use crate::capture::common::spec::CaptureSpec;
 use crate::schema;
 use crate::sqlite::connection;
 use crate::sqlite::error::{Result, Step};

@@ -13,13 +13,12 @@
 //! may have changed the row again, and written that event, before our trigger runs.
 
 use super::emit::EventQuery;
-use crate::capture::conflicts::UniqueConstraint;
-use crate::capture::metadata::row_types;
-use crate::capture::plan::{Image, TriggerPlan, column};
-use crate::capture::row_json::OBJECT_END;
-use crate::capture::sqlite_limits::COMPOUND_TERMS;
-use crate::sqlite::sql_text::literal;
-use crate::sqlite::sql_text::quote;
+use crate::capture::common::conflicts::UniqueConstraint;
+use crate::capture::common::metadata::row_types;
+use crate::capture::common::plan::{Image, TriggerPlan, column};
+use crate::capture::common::row_json::OBJECT_END;
+use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
+use crate::sqlite::sql_text::{literal, quote};
 
 /// The kinds of triggers that write events. No kind starts with another kind followed by an underscore, so trigger
 /// names cannot collide between tables.

@@ -8,14 +8,14 @@ use super::backfill::{missed, position};
 use super::drift::{Drift, Initiator};
 use super::record::{not_captured, recorded};
 use super::{capture_of, sidecar};
-use crate::capture::fault::CaptureFault;
-use crate::capture::overview::{self, CaptureDrift, CaptureOverview};
-use crate::capture::published::{PublishedTable, PublishedTables};
-use crate::capture::spec::CaptureSpec;
-use crate::capture::table::split_rejection;
+use crate::capture::common::fault::CaptureFault;
+use crate::capture::common::overview::{self, CaptureDrift, CaptureOverview};
+use crate::capture::common::published::{PublishedTable, PublishedTables};
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::common::table::split_rejection;
 use crate::sqlite::error::Result;
 
-pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
+pub(crate) fn overview(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
     let started = Instant::now();
     let missed = missed::list(conn)?;
     let describe = |(table, recorded): (String, CaptureSpec)| -> Result<CaptureOverview> {
@@ -50,7 +50,7 @@ pub(in crate::capture) fn overview(conn: &Connection, time_limit: Duration) -> R
     Ok(all)
 }
 
-pub(in crate::capture) fn published(conn: &Connection, tables: &[String]) -> Result<PublishedTables> {
+pub(crate) fn published(conn: &Connection, tables: &[String]) -> Result<PublishedTables> {
     let mut published = Vec::<PublishedTable>::new();
     let mut skipped = Vec::new();
     for table in tables {

@@ -9,7 +9,6 @@ use crate::event::headers::percent_decode;
 use crate::inbound::identity::identify;
 use crate::jetstream::inbound::InboundMessage;
 use crate::wire::body::contains_payload;
-use crate::wire::escape::percent_encode_into;
 
 fn event() -> PendingEvent {
     PendingEvent {

@@ -6,8 +6,9 @@
 use rusqlite::{Connection, Transaction, params_from_iter};
 
 use super::salvage::{self, SalvagedEvent};
-use crate::capture::external::succession::{self, Kinship};
-use crate::capture::external::{emit, restored};
+use crate::capture::external::emit;
+use crate::capture::external::restore::restored;
+use crate::capture::external::restore::succession::{self, Kinship};
 use crate::outbox::{generation, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::merge::{self, Merged};
 use super::{append, salvage};
 use crate::capture;
-use crate::capture::external::succession::Kinship;
+use crate::capture::external::restore::succession::Kinship;
 use crate::maintenance::direct;
 use crate::outbox::generation;
 use crate::schema::{self, ddl};

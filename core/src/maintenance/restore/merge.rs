@@ -16,7 +16,8 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, params_from_iter};
 
 use super::salvage::{self, COLUMNS, IS_OWED, SalvagedEvent, WIDTH};
-use crate::capture::external::{emit, restored, succession};
+use crate::capture::external::emit;
+use crate::capture::external::restore::{restored, succession};
 use crate::event::{AggregateKey, Seq};
 use crate::limits;
 use crate::outbox::insert::with_savepoint;

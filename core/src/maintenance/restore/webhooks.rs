@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::restored::{self, Restored};
+use crate::capture::external::restore::restored::{self, Restored};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile, versions};

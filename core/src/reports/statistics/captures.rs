@@ -6,7 +6,7 @@ use rusqlite::Connection;
 use serde::Deserialize;
 
 use crate::capture::declared::{SkippedTable, Survey};
-use crate::capture::external::report::ExternalCaptures;
+use crate::capture::external::admin::report::ExternalCaptures;
 use crate::capture::inline::backfill::missed;
 use crate::capture::{CaptureOptions, Captures, Evidence, Image};
 use crate::copy::resync;

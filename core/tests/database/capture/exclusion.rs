@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use outboxd_core::capture::exclusion::Exclusion;
-use outboxd_core::capture::external::erase::LoggedRows;
+use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
 use outboxd_core::capture::{CaptureOptions, DeclaredExclusions, Image};
 use outboxd_core::erase::columns;
 use outboxd_core::event::AggregateKey;

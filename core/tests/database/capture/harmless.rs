@@ -4,8 +4,9 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
+use outboxd_core::capture::external::Notice;
+use outboxd_core::capture::external::admin::prune;
 use outboxd_core::capture::external::reader::FileUse;
-use outboxd_core::capture::external::{Notice, prune};
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::maintenance::{direct, uninstall};
 use outboxd_core::sqlite::connection::sidecar;

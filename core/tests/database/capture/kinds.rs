@@ -6,9 +6,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
-use outboxd_core::capture::external::job::Job;
+use outboxd_core::capture::external::Notice;
+use outboxd_core::capture::external::admin::report;
 use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::{Notice, report};
+use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::capture::{CaptureOptions, Captures, DriftState};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::{self, direct};

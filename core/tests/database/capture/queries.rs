@@ -3,7 +3,7 @@
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::declared::QueryDeclaration;
-use outboxd_core::capture::external::report;
+use outboxd_core::capture::external::admin::report;
 use serde_json::{Value, json};
 
 use super::kinds::{Gap, Kind, backup};

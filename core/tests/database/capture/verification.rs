@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::report::TableVerification;
+use outboxd_core::capture::external::admin::report::TableVerification;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};

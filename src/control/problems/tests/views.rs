@@ -13,8 +13,8 @@ use crate::telemetry::shared_status::{
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::admin::report::{ExternalCaptures, TableVerification};
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
-use outboxd_core::capture::external::report::{ExternalCaptures, TableVerification};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::{Finding, Level};

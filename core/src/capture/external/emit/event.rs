@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use rusqlite::types::ValueRef;
 use serde_json::value::RawValue;
 
-use super::table::EmitRow;
-use crate::capture::external::row;
+use crate::capture::external::log::emit_table::EmitRow;
+use crate::capture::external::log::row;
 use crate::event::envelope::{self, Envelope, NewEvent, json};
 use crate::event::{Millis, time};
 use crate::sqlite::sql_value::OwnedValue;
@@ -18,19 +18,19 @@ const EXACT_REALS: f64 = 9_007_199_254_740_992.0;
 /// An event without its version. In errors, the text says what is wrong with the row, and quotes none of its data.
 #[derive(Debug)]
 pub(super) struct CustomEvent<'a> {
-    pub(super) event_id: &'a str,
-    pub(super) aggregate_type: &'a str,
-    pub(super) aggregate_id: Cow<'a, str>,
-    pub(super) event_type: &'a str,
+    pub(crate) event_id: &'a str,
+    pub(crate) aggregate_type: &'a str,
+    pub(crate) aggregate_id: Cow<'a, str>,
+    pub(crate) event_type: &'a str,
     schema_version: i64,
     pub(super) occurred_at: Millis,
     /// Without whitespace between its tokens.
-    pub(super) data: Box<RawValue>,
-    pub(super) headers_json: Option<&'a str>,
+    pub(crate) data: Box<RawValue>,
+    pub(crate) headers_json: Option<&'a str>,
 }
 
 impl<'a> CustomEvent<'a> {
-    pub(super) fn of(row: &'a EmitRow) -> Result<Self, String> {
+    pub(crate) fn of(row: &'a EmitRow) -> Result<Self, String> {
         let aggregate_id = aggregate_id(&row.aggregate_id)?;
         let schema_version = match row.schema_version {
             OwnedValue::Null => 1,

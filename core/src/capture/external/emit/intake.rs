@@ -9,7 +9,7 @@ use super::event::CustomEvent;
 use super::report::RejectedRow;
 use super::scan::{self, Emitted, PlacedRow};
 use super::store::{self, Outcome, READ, Remembered, WRITE};
-use super::table::EmitRow;
+use crate::capture::external::log::emit_table::EmitRow;
 use crate::event::Millis;
 use crate::outbox::commit_times;
 use crate::outbox::insert::{self, InsertResult};

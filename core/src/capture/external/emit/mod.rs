@@ -5,15 +5,14 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `table` | The table's definition, its trigger and its rows |
 //! | `scan` | Read the rows after the mark, and place them among the changes |
 //! | `event` | Check a row, and build its envelope |
 //! | `intake` | Write the events of those rows, or record why they have none |
 //! | `store` | The rows that have been read and the ids of their events, in outboxd's file |
 //! | `removal` | Delete the rows whose events are finished |
 //! | `report` | What `status` and `doctor` show |
-//! | `waiting` | Find a row that has no event yet, and the reason |
-//! | `erase` | Find and delete the rows of aggregates that are erased |
+//!
+//! The table's definition and trigger are in [`log::emit_table`](super::log::emit_table).
 //!
 //! # Invariants
 //!
@@ -23,8 +22,6 @@
 //! - E3: A row gets no event while an earlier row of its aggregate has none.
 //! - E4: A row is deleted only as it was read, and only after its event is finished and that is on disk.
 
-#[cfg(feature = "daemon")]
-pub mod erase;
 mod event;
 #[cfg(feature = "daemon")]
 pub(super) mod intake;
@@ -32,5 +29,3 @@ pub(crate) mod removal;
 pub mod report;
 pub(super) mod scan;
 pub(crate) mod store;
-pub(super) mod table;
-pub mod waiting;

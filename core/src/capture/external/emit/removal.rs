@@ -3,8 +3,8 @@
 use rusqlite::{Connection, Transaction};
 
 use super::store::{self, READ};
-use super::table::{self, EmitTable, Mark};
 use crate::capture::external::log::PRUNE_BYTES;
+use crate::capture::external::log::emit_table::{self, EmitTable, Mark};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::writer::GuestWriter;
@@ -113,7 +113,7 @@ fn delete_rows(application: &Transaction<'_>, rows: &[Mark]) -> Result<Deletion>
     for row in rows {
         match emit_table.hash(application, row.number)? {
             Some(hash) if hash == row.hash => {
-                table::delete(application, row.number)?;
+                emit_table::delete(application, row.number)?;
                 deletion.rows += 1;
             }
             Some(_) => deletion.has_changed_row = true,

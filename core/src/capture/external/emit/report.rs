@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
-use super::table::{EmitTable, aggregate_of};
+use crate::capture::external::log::emit_table::{EmitTable, aggregate_of};
 use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -40,13 +40,13 @@ pub struct RejectedRow {
 }
 
 impl RejectedRow {
-    pub(super) fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+    pub(crate) fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
         Ok(Self { rowid: row.get(0)?, aggregate: row.get(1)?, reason: row.get(2)? })
     }
 }
 
 impl EmitTableStatus {
-    pub(in crate::capture::external) fn read(own: &Connection) -> Result<Self> {
+    pub(crate) fn read(own: &Connection) -> Result<Self> {
         const COUNTS: &str = "SELECT count(reason), count(*) - count(reason)
             FROM outboxd_emit_rows INDEXED BY outboxd_emit_blocked WHERE aggregate IS NOT NULL";
         const REJECTED: &str = "SELECT number, aggregate, reason FROM outboxd_emit_rows INDEXED BY outboxd_emit_blocked
@@ -111,6 +111,7 @@ impl EmitBacklog {
 fn estimate_rows_after(application: &Connection, number: i64) -> Result<u64> {
     const SQL: &str = "SELECT coalesce(count(*) * (1.0 + ((SELECT max(_rowid_) FROM outboxd_emit) - min(n))) / (max(n) - min(n) + 1), 0.0)
         FROM (SELECT _rowid_ AS n FROM outboxd_emit WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT 100)";
-    let rows: f64 = application.fetch_one(SQL, [number], |row| row.get(0)).step(super::table::STEP)?;
+    let rows: f64 =
+        application.fetch_one(SQL, [number], |row| row.get(0)).step(crate::capture::external::log::emit_table::STEP)?;
     Ok(rows.round() as u64)
 }

@@ -5,8 +5,8 @@ use std::ops::ControlFlow;
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 
-use super::table::{EmitRow, EmitTable, Mark};
 use crate::capture::external::log::BATCH_BYTES;
+use crate::capture::external::log::emit_table::{EmitRow, EmitTable, Mark};
 use crate::event::Millis;
 use crate::sqlite::error::Result;
 
@@ -25,12 +25,12 @@ pub(crate) fn is_due(conn: &Connection, table: &EmitTable, mark: Option<Mark>) -
 
 /// A row with its place in the batch.
 #[derive(Debug)]
-pub(super) struct PlacedRow {
-    pub(super) row: EmitRow,
+pub(crate) struct PlacedRow {
+    pub(crate) row: EmitRow,
     /// The table has no other row from this number up to the row's.
     pub(super) gap_from: i64,
     /// The number of changes that come before it.
-    pub(super) place: usize,
+    pub(crate) place: usize,
     /// When it was inserted, if the log names it.
     pub(super) logged_at: Option<Millis>,
 }
@@ -38,7 +38,7 @@ pub(super) struct PlacedRow {
 /// What a scan has found.
 #[derive(Debug, Default)]
 pub(crate) struct Emitted {
-    pub(super) rows: Vec<PlacedRow>,
+    pub(crate) rows: Vec<PlacedRow>,
     pub(crate) mark: Option<Mark>,
     /// The table has no row after the mark.
     pub(super) is_complete: bool,

@@ -4,14 +4,14 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Transaction};
 
-use super::table::{EmitRow, Mark};
+use crate::capture::external::log::emit_table::{EmitRow, Mark};
 use crate::event::Millis;
 use crate::outbox::commit_times::commit_key;
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-pub(super) const READ: &str = "read what is known about outboxd_emit";
+pub(crate) const READ: &str = "read what is known about outboxd_emit";
 pub(super) const WRITE: &str = "record what is known about outboxd_emit";
 
 /// How long an id is remembered after its row has left the table.
@@ -24,7 +24,7 @@ pub(crate) fn exists(conn: &Connection) -> Result<bool> {
     Ok(!schema::columns(conn, ddl::EMIT_STATE[0].name).step(READ)?.is_empty())
 }
 
-pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
     if !exists(tx)? {
         for object in ddl::EMIT_STATE {
             tx.execute_batch(object.sql).step(WRITE)?;
@@ -35,7 +35,7 @@ pub(super) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
 
 /// What has become of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     /// It has, or has had, the event with this id.
     Taken(String),
     /// It is invalid for this reason.
@@ -46,12 +46,12 @@ pub(super) enum Outcome {
 
 /// The record of a row that has been read.
 #[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) hash: i64,
-    pub(super) outcome: Outcome,
+pub(crate) struct Entry {
+    pub(crate) hash: i64,
+    pub(crate) outcome: Outcome,
 }
 
-pub(super) fn entry(conn: &Connection, number: i64) -> Result<Option<Entry>> {
+pub(crate) fn entry(conn: &Connection, number: i64) -> Result<Option<Entry>> {
     const SQL: &str = "SELECT hash, event_id, reason FROM outboxd_emit_rows WHERE number = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         let outcome = match (row.get(1)?, row.get(2)?) {
@@ -159,7 +159,7 @@ pub(super) fn remember(tx: &Transaction<'_>, event_id: &str, content: i64) -> Re
 }
 
 /// Remembers an id that is not in the table, unless it is known. Without `content`, it counts as erased.
-pub(super) fn remember_removed(tx: &Transaction<'_>, event_id: &str, content: Option<i64>) -> Result<()> {
+pub(crate) fn remember_removed(tx: &Transaction<'_>, event_id: &str, content: Option<i64>) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_emit_ids (event_id, content, removed_at) VALUES (?1, ?2, unixepoch() * 1000)
         ON CONFLICT DO NOTHING";
     tx.execute_cached(SQL, (event_id, content)).step(WRITE).map(drop)

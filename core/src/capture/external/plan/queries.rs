@@ -3,19 +3,19 @@
 use std::sync::Arc;
 
 use super::{Capture, Planner};
-use crate::capture::declared::{QueryDeclaration, Setting, Survey};
-use crate::capture::external::comparison::{Comparison, Purpose, Repair};
-use crate::capture::external::layout::Layout;
+use crate::capture::common::declared::{QueryDeclaration, Setting, Survey};
+use crate::capture::common::identity;
+use crate::capture::common::plan::Image;
+use crate::capture::common::spec::{CaptureSpec, contains};
+use crate::capture::common::table::{self, split_rejection};
+use crate::capture::external::log::layout::Layout;
+use crate::capture::external::log::triggers::sample_triggers;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::query::admission::{self, TableScan};
 use crate::capture::external::query::compile::CompiledQuery;
 use crate::capture::external::query::record::{LoggedTable, QueryRecord};
 use crate::capture::external::store::Record;
-use crate::capture::external::triggers::sample_triggers;
-use crate::capture::identity;
-use crate::capture::plan::Image;
-use crate::capture::spec::{CaptureSpec, contains};
-use crate::capture::table::{self, split_rejection};
+use crate::capture::external::store::comparison::{Comparison, Purpose, Repair};
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::mentions;

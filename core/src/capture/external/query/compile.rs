@@ -9,9 +9,9 @@ use super::nesting::Nesting;
 use super::sandbox::{Sandbox, View};
 use super::table::Table;
 use super::{refused, text};
-use crate::capture::declared::QueryDeclaration;
-use crate::capture::external::layout::Layout;
-use crate::capture::spec::contains;
+use crate::capture::common::declared::QueryDeclaration;
+use crate::capture::common::spec::contains;
+use crate::capture::external::log::layout::Layout;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{literal, quote};
 use crate::suggestion::spelling::did_you_mean;
@@ -21,7 +21,7 @@ use crate::suggestion::spelling::did_you_mean;
 pub(crate) struct CompiledQuery {
     pub(super) sandbox: Sandbox,
     /// Selects the documents whose key equals the parameters.
-    pub(super) sql: String,
+    pub(crate) sql: String,
     pub(crate) layout: Layout,
     /// The lookups of that statement, by their numbers.
     pub(super) lookups: BTreeMap<usize, Lookup>,
@@ -33,8 +33,8 @@ pub(crate) struct CompiledQuery {
 /// The columns of a table in which the key of every document occurs.
 #[derive(Clone, Debug)]
 pub(super) struct KeySource {
-    pub(super) table: usize,
-    pub(super) columns: Vec<usize>,
+    pub(crate) table: usize,
+    pub(crate) columns: Vec<usize>,
 }
 
 struct ResultColumn {
@@ -73,12 +73,12 @@ impl CompiledQuery {
         Ok(compiled)
     }
 
-    pub(super) fn table(&self, index: usize) -> &Table {
+    pub(crate) fn table(&self, index: usize) -> &Table {
         &self.sandbox.catalog.tables[index]
     }
 
     /// Returns the tables that the query reads, each with the positions of the columns that it reads.
-    pub(super) fn inputs(&self) -> Vec<(&Table, Vec<usize>)> {
+    pub(crate) fn inputs(&self) -> Vec<(&Table, Vec<usize>)> {
         let KeySource { table, columns } = &self.key_source;
         let mut used = BTreeMap::from([(*table, BTreeSet::from_iter(columns.iter().copied()))]);
         for lookup in self.lookups.values() {

@@ -17,9 +17,9 @@ use super::record::QueryRecord;
 use super::sandbox::MAX_BYTES;
 use super::virtual_table::{self, Rows};
 use super::{STEP, message_of};
-use crate::capture::external::layout::Layout;
-use crate::capture::external::row::{self, Row};
-use crate::capture::secrets::rows::RowRules;
+use crate::capture::common::secrets::rows::RowRules;
+use crate::capture::external::log::layout::Layout;
+use crate::capture::external::log::row::{self, Row};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 
@@ -34,15 +34,15 @@ const MAX_MILLION_STEPS: u32 = 20;
 pub(crate) struct Evaluator {
     sandbox: Mutex<Connection>,
     sql: String,
-    pub(super) layout: Arc<Layout>,
+    pub(crate) layout: Arc<Layout>,
     /// By the number of the lookup.
     fetchers: BTreeMap<usize, Fetcher>,
-    pub(super) keys: KeyScanner,
+    pub(crate) keys: KeyScanner,
 }
 
 /// What a key has yielded.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Document(Row),
     /// The query has no row with this key.
     Absent,
@@ -52,10 +52,10 @@ pub(super) enum Outcome {
 
 /// What one evaluation has read.
 #[derive(Debug, Default)]
-pub(super) struct Trace {
-    pub(super) reads: Vec<Read>,
-    pub(super) rows: usize,
-    pub(super) bytes: usize,
+pub(crate) struct Trace {
+    pub(crate) reads: Vec<Read>,
+    pub(crate) rows: usize,
+    pub(crate) bytes: usize,
     /// An error of the application's file, which is no fault of the document.
     error: Option<rusqlite::Error>,
 }
@@ -79,7 +79,7 @@ impl Evaluator {
         })
     }
 
-    pub(super) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Outcome, Trace)> {
+    pub(crate) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Outcome, Trace)> {
         // The key may be that of an earlier version of the query.
         if key.0.len() != self.layout.key_len() {
             return Ok((Outcome::Absent, Trace::default()));

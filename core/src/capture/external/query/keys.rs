@@ -15,7 +15,7 @@ use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
 #[derive(Debug)]
-pub(super) struct KeyScanner {
+pub(crate) struct KeyScanner {
     /// For each column of `order`, its position in the key.
     parts: Vec<usize>,
     order: KeyOrder,
@@ -41,7 +41,7 @@ impl KeyScanner {
         }
     }
 
-    pub(super) fn new(query: &CompiledQuery) -> Self {
+    pub(crate) fn new(query: &CompiledQuery) -> Self {
         let table = query.table(query.key_source.table);
         let key = &query.key_source.columns;
         // In any other order than that of an index, SQLite would sort the table for each chunk.
@@ -67,7 +67,7 @@ impl KeyScanner {
     /// Passes on each key after the cursor once, until `visit` breaks. Returns the next cursor, or `None` at the end.
     ///
     /// A cursor cannot separate keys that a collation finds equal, so all of those are passed on before a break.
-    pub(super) fn scan(
+    pub(crate) fn scan(
         &self,
         application: &Connection,
         cursor: &[OwnedValue],
@@ -95,7 +95,7 @@ impl KeyScanner {
     }
 
     /// Returns whether the table has a key with the id of this one.
-    pub(super) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
+    pub(crate) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
         if key.0.len() != self.parts.len() {
             return Ok(false);
         }

@@ -9,7 +9,7 @@ use crate::sqlite::sql_text::quote;
 /// A column that must equal a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Term {
-    pub(super) column: usize,
+    pub(crate) column: usize,
     pub(super) collation: String,
     /// The operator is `IS`.
     pub(super) matches_null: bool,
@@ -37,7 +37,7 @@ impl Offer {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lookup {
     /// The index of the table in its sandbox.
-    pub(super) table: usize,
+    pub(crate) table: usize,
     /// In the order of the table's columns. Without terms, the whole table is read.
     pub(super) terms: Vec<Term>,
     /// The columns that the query reads from the rows.
@@ -81,14 +81,14 @@ pub(super) fn choose(table: &Table, mut offers: Vec<Offer>) -> (Vec<Offer>, i64)
 }
 
 impl Lookup {
-    pub(super) fn columns(&self) -> Vec<usize> {
+    pub(crate) fn columns(&self) -> Vec<usize> {
         self.terms.iter().map(|term| term.column).collect()
     }
 
     /// Returns the statement that reads the `selected` columns. The order is fixed, so that aggregates are repeatable.
     ///
     /// With `matches_text`, a number also finds its spellings in a text column, as it does in a join with a numeric one.
-    pub(super) fn sql(&self, table: &Table, selected: &[usize], matches_text: bool) -> String {
+    pub(crate) fn sql(&self, table: &Table, selected: &[usize], matches_text: bool) -> String {
         let mut conditions = vec!["1".to_owned()];
         for (number, term) in (1..).zip(&self.terms) {
             let column = format!("{} COLLATE {}", table.reference(term.column), quote(&term.collation));

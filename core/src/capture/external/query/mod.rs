@@ -12,11 +12,11 @@
 //! | `sandbox`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
 //! | `admission` | Refuse a query that reads a secret, or a large table without an index |
 //! | `evaluate` | Compute one document |
-//! | `record`, `read_set`, `store` | What outboxd's file holds about a query |
-//! | `marks` | Find the documents that logged changes have made stale |
-//! | `documents`, `keys` | Compare the stale documents, or all documents, with their hashes |
-//! | `check` | Judge the declared queries without a daemon |
-//! | `erase` | Find the documents that have read a row |
+//! | `record`, `read_set` | What outboxd's file holds about a query |
+//! | `keys` | List the keys of all documents |
+//!
+//! [`changes`](super::changes) finds and compares the documents that may have changed, and
+//! [`store::read_sets`](super::store::read_sets) stores the read sets.
 //!
 //! # Invariants
 //!
@@ -27,26 +27,21 @@
 //! - Q5: A read set only grows while its query is declared, because an erasure needs the old entries.
 
 pub(super) mod admission;
-pub mod check;
 pub(super) mod compile;
-pub(super) mod documents;
-pub mod erase;
 pub(super) mod evaluate;
 mod keys;
 mod lookup;
-pub(super) mod marks;
 mod nesting;
-mod read_set;
+pub(super) mod read_set;
 pub(super) mod record;
 mod sandbox;
-pub(super) mod store;
 mod table;
-mod text;
+pub(super) mod text;
 mod virtual_table;
 
 use crate::sqlite::error::{Result, StoreError};
 
-const STEP: &str = "run a captured query";
+pub(super) const STEP: &str = "run a captured query";
 
 fn refused<T>(reason: impl Into<String>) -> Result<T> {
     Err(StoreError::Refused(reason.into()))

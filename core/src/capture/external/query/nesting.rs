@@ -33,7 +33,7 @@ pub(super) struct Nesting(Vec<NamedExpression>);
 
 impl Nesting {
     /// `statements` are the query, and then its views.
-    pub(super) fn of<'a>(statements: impl Iterator<Item = &'a str>) -> Self {
+    pub(crate) fn of<'a>(statements: impl Iterator<Item = &'a str>) -> Self {
         let mut columns = Vec::new();
         for sql in statements {
             collect(sql, &tokens(sql), None, &mut columns);

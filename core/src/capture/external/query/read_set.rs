@@ -3,20 +3,20 @@
 use rusqlite::ToSql;
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSqlOutput, ValueRef};
 
-use crate::capture::external::row::{self, digest};
+use crate::capture::external::log::row::{self, digest};
 use crate::sqlite::sql_value::OwnedValue;
 
 /// A search that a document has made, such as `lines` with `order_id = 7`. A row that it has read is a search by key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Read {
+pub(crate) struct Read {
     /// The index in the query's [`searches`](super::record::QueryRecord).
-    pub(super) search: u32,
+    pub(crate) search: u32,
     /// The [`fingerprint`] of the values.
-    pub(super) value: i64,
+    pub(crate) value: i64,
 }
 
 impl Read {
-    pub(super) fn new<'a>(search: u32, values: impl IntoIterator<Item = ValueRef<'a>>) -> Self {
+    pub(crate) fn new<'a>(search: u32, values: impl IntoIterator<Item = ValueRef<'a>>) -> Self {
         Self { search, value: fingerprint(values) }
     }
 }
@@ -67,21 +67,21 @@ fn of_text(bytes: &[u8]) -> i64 {
 
 /// The key of a document. No part is NULL.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct DocumentKey(pub(super) Vec<OwnedValue>);
+pub(crate) struct DocumentKey(pub(crate) Vec<OwnedValue>);
 
 impl DocumentKey {
     /// Returns `None` if a part is NULL.
-    pub(super) fn new<'a>(parts: impl Iterator<Item = ValueRef<'a>>) -> Option<Self> {
+    pub(crate) fn new<'a>(parts: impl Iterator<Item = ValueRef<'a>>) -> Option<Self> {
         let parts = Vec::from_iter(parts.map(OwnedValue::from));
         if parts.contains(&OwnedValue::Null) { None } else { Some(Self(parts)) }
     }
 
-    pub(super) fn parts(&self) -> impl ExactSizeIterator<Item = ValueRef<'_>> {
+    pub(crate) fn parts(&self) -> impl ExactSizeIterator<Item = ValueRef<'_>> {
         self.0.iter().map(OwnedValue::as_value)
     }
 
     /// Returns the aggregate id.
-    pub(super) fn id(&self) -> Vec<u8> {
+    pub(crate) fn id(&self) -> Vec<u8> {
         let mut id = Vec::new();
         row::write_id(self.parts(), &mut id);
         id
@@ -91,7 +91,7 @@ impl DocumentKey {
     ///
     /// Neighbouring documents read rows all over other tables. In one index, each chunk of a first pass would therefore
     /// rewrite most pages. Neighbours share a segment instead, and a search visits every segment.
-    pub(super) fn segment(&self) -> i64 {
+    pub(crate) fn segment(&self) -> i64 {
         const SEGMENTS: i64 = 64;
         const KEYS_PER_SEGMENT: i64 = 32_768;
         let range = match self.parts().next() {
@@ -105,7 +105,7 @@ impl DocumentKey {
     }
 
     /// Returns a value that only equal keys share. Their ids can also be equal otherwise, as for `1` and `'1'`.
-    pub(super) fn identity(&self) -> (Vec<u8>, Vec<u8>) {
+    pub(crate) fn identity(&self) -> (Vec<u8>, Vec<u8>) {
         (self.id(), row::encode_key(&self.0))
     }
 }

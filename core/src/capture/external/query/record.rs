@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::TableScan;
 use super::compile::CompiledQuery;
-use crate::capture::declared::QueryDeclaration;
-use crate::capture::external::install::Schema;
-use crate::capture::external::row::digest;
-use crate::capture::plan::TriggerPlan;
-use crate::capture::report::QueryInfo;
-use crate::capture::spec::CaptureSpec;
+use crate::capture::common::declared::QueryDeclaration;
+use crate::capture::common::plan::TriggerPlan;
+use crate::capture::common::report::QueryInfo;
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::log::row::digest;
 
 /// A query as it was planned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ pub(crate) struct QueryRecord {
     pub(crate) inputs: Vec<Input>,
     views: Vec<String>,
     /// Read sets refer to these by index, so none is removed when the query changes.
-    pub(super) searches: Vec<Search>,
+    pub(crate) searches: Vec<Search>,
     pub(crate) scans: Vec<TableScan>,
     /// The version of outboxd and of its SQLite. Another version may choose other lookups.
     planner: String,
@@ -31,28 +31,28 @@ pub(crate) struct Input {
     /// Which of its columns may be published.
     pub(crate) spec: CaptureSpec,
     /// The layout of its rows in the log.
-    pub(super) layout: i64,
+    pub(crate) layout: i64,
     /// The key that the log has.
-    pub(super) key: Vec<String>,
+    pub(crate) key: Vec<String>,
     /// The columns that the query reads.
-    pub(super) columns: Vec<String>,
+    pub(crate) columns: Vec<String>,
     /// Selects `columns` of the row whose key is the parameters.
-    pub(super) select: String,
+    pub(crate) select: String,
     /// The search by `key`, and the other searches that the query makes.
-    pub(super) by_key: u32,
-    pub(super) searches: Vec<u32>,
+    pub(crate) by_key: u32,
+    pub(crate) searches: Vec<u32>,
     /// The columns that have the keys of the documents, if this table has those.
-    pub(super) document_key: Vec<String>,
+    pub(crate) document_key: Vec<String>,
 }
 
 /// The columns by which a table is searched.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Search {
-    pub(super) table: String,
+pub(crate) struct Search {
+    pub(crate) table: String,
     /// Empty if the whole table is read.
-    pub(super) columns: Vec<String>,
+    pub(crate) columns: Vec<String>,
     /// The table's aggregate type, if the columns are its key or are empty. Such a search shows which rows were read.
-    pub(super) rows_of: Option<String>,
+    pub(crate) rows_of: Option<String>,
 }
 
 /// How the changes of a table are logged, and which of its columns may be published.
@@ -123,7 +123,7 @@ impl QueryRecord {
         self.searches.len() as u32 - 1
     }
 
-    pub(super) fn columns_of(&self, search: u32) -> &[String] {
+    pub(crate) fn columns_of(&self, search: u32) -> &[String] {
         &self.searches[search as usize].columns
     }
 

@@ -10,7 +10,7 @@ use rusqlite::limits::Limit;
 use super::table::Table;
 use super::virtual_table::{self, Catalog};
 use super::{STEP, message_of, refused};
-use crate::capture::table::is_outboxd_table;
+use crate::capture::common::table::is_outboxd_table;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::mentions;
@@ -22,13 +22,13 @@ pub(super) const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
 pub(super) struct View {
-    pub(super) name: String,
-    pub(super) sql: String,
+    pub(crate) name: String,
+    pub(crate) sql: String,
 }
 
 #[derive(Debug)]
 pub(super) struct Sandbox {
-    pub(super) conn: Connection,
+    pub(crate) conn: Connection,
     pub(super) catalog: Arc<Catalog>,
     /// From the outside in.
     pub(super) views: Vec<View>,
@@ -37,7 +37,7 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    pub(super) fn new(application: &Connection, sql: &str) -> Result<Self> {
+    pub(crate) fn new(application: &Connection, sql: &str) -> Result<Self> {
         let (names, views) = named_objects(application, sql)?;
         let mut tables = Vec::new();
         let mut unsupported = Vec::new();

@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::STEP;
-use crate::capture::key;
+use crate::capture::common::key;
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
@@ -11,8 +11,8 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::table_info::{self, TableInfo};
 
 #[derive(Debug)]
-pub(super) struct Table {
-    pub(super) name: String,
+pub(crate) struct Table {
+    pub(crate) name: String,
     /// The declared columns, and then the rowid if the table has one.
     pub(super) columns: Vec<Column>,
     /// The position of the rowid in `columns`.
@@ -24,7 +24,7 @@ pub(super) struct Table {
 
 #[derive(Debug)]
 pub(super) struct Column {
-    pub(super) name: String,
+    pub(crate) name: String,
     pub(super) affinity: Affinity,
     pub(super) collation: String,
 }
@@ -43,7 +43,7 @@ impl Column {
 }
 
 impl Table {
-    pub(super) fn read(conn: &Connection, info: &TableInfo) -> Result<Self> {
+    pub(crate) fn read(conn: &Connection, info: &TableInfo) -> Result<Self> {
         const INDEXED: &str = "SELECT cid FROM pragma_index_info(?1) ORDER BY seqno";
         let name = info.name.as_str();
         let declared = table_info::columns(conn, name).step(STEP)?;
@@ -87,7 +87,7 @@ impl Table {
         self.rowid.unwrap_or(self.columns.len())
     }
 
-    pub(super) fn position(&self, name: &str) -> Option<usize> {
+    pub(crate) fn position(&self, name: &str) -> Option<usize> {
         self.columns.iter().position(|column| column.name.eq_ignore_ascii_case(name))
     }
 

@@ -10,7 +10,7 @@ const UNSTABLE_FUNCTIONS: [&str; 5] = ["changes", "last_insert_rowid", "random",
 const INTERNAL_TABLES: [&str; 3] = ["dbstat", "sqlite_master", "sqlite_schema"];
 
 /// Returns the statement without a final semicolon or comment, or the reason why it is not one SELECT.
-pub(super) fn single_select(sql: &str) -> Result<&str, String> {
+pub(crate) fn single_select(sql: &str) -> Result<&str, String> {
     let mut all = tokens(sql);
     while all.last().is_some_and(|token| token.text == ";") {
         all.pop();
@@ -24,7 +24,7 @@ pub(super) fn single_select(sql: &str) -> Result<&str, String> {
 }
 
 /// Returns how a statement can change its result although no row changes, and what to do.
-pub(super) fn instability(sql: &str) -> Option<String> {
+pub(crate) fn instability(sql: &str) -> Option<String> {
     let all = tokens(sql);
     for (index, token) in all.iter().enumerate() {
         let name = unquoted(token.text).to_ascii_lowercase();

@@ -17,7 +17,7 @@ use rusqlite::{Connection, Error, Result};
 
 use super::lookup::{self, Lookup, Offer, Term};
 use super::table::Table;
-use crate::capture::external::row;
+use crate::capture::external::log::row;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
@@ -36,15 +36,15 @@ pub(super) fn with_source<T>(source: RowSource<'_>, job: impl FnOnce() -> T) -> 
 #[derive(Debug, Default)]
 pub(super) struct Rows {
     /// The positions in the table of the columns that were read, in ascending order.
-    pub(super) columns: Arc<[usize]>,
+    pub(crate) columns: Arc<[usize]>,
     /// One row after the other.
-    pub(super) values: Vec<OwnedValue>,
+    pub(crate) values: Vec<OwnedValue>,
 }
 
 /// The tables of one connection, and what SQLite's planner has asked of them.
 #[derive(Debug)]
 pub(super) struct Catalog {
-    pub(super) tables: Vec<Table>,
+    pub(crate) tables: Vec<Table>,
     /// Each lookup that the planner has considered. Its index is its number.
     pub(super) lookups: Mutex<Vec<Lookup>>,
     /// Each text that a column was compared with: the table, the column and the text.

@@ -5,11 +5,11 @@ use rusqlite::Connection;
 use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::Chunk;
+use crate::capture::external::changes::compare::Chunk;
+use crate::capture::external::changes::marks::Marks;
 use crate::capture::external::emit::scan::Scan;
-use crate::capture::external::install::Schema;
-use crate::capture::external::job::Work;
-use crate::capture::external::query::marks::Marks;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError, chain};
 
 /// What one snapshot has yielded.

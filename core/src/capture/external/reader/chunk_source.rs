@@ -4,11 +4,11 @@ use rusqlite::Connection;
 
 use super::context::Context;
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::{Chunk, ChunkSize, Scanner};
-use crate::capture::external::comparison::Comparison;
-use crate::capture::external::query::documents::DocumentReader;
+use crate::capture::external::changes::compare::{Chunk, ChunkSize, Scanner};
+use crate::capture::external::changes::documents::DocumentReader;
 use crate::capture::external::query::evaluate::Evaluator;
 use crate::capture::external::store::Record;
+use crate::capture::external::store::comparison::Comparison;
 use crate::sqlite::error::Result;
 
 #[derive(Debug)]

@@ -15,13 +15,13 @@ use super::pace::Pace;
 use super::progress::Progress;
 use super::rounds::Rounds;
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::{Chunk, ChunkSize};
-use crate::capture::external::comparison::Priority;
-use crate::capture::external::install::Schema;
-use crate::capture::external::job::Work;
+use crate::capture::external::changes::compare::{Chunk, ChunkSize};
+use crate::capture::external::changes::documents::DocumentReader;
+use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::{self, Continuity};
-use crate::capture::external::query;
-use crate::capture::external::query::documents::DocumentReader;
+use crate::capture::external::store::comparison::Priority;
+use crate::capture::external::store::read_sets;
+use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, Snapshot};
 
@@ -120,7 +120,7 @@ fn stale_queries(context: Context<'_>, schema: &Schema, changes: Option<&Changes
         }
         let mut marks = changes.iter().flat_map(|changes| &changes.marks);
         let is_marked = marks.any(|marks| marks.capture == capture && marks.has_stale_documents());
-        if is_marked || query::store::has_backlog(context.own, capture)? {
+        if is_marked || read_sets::has_backlog(context.own, capture)? {
             stale.push(capture);
         }
     }

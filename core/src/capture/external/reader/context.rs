@@ -5,10 +5,10 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 use super::{ReaderSettings, WriteFn};
-use crate::capture::external::install::Schema;
-use crate::capture::external::job::{Job, Work};
+use crate::capture::external::log::install::Schema;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{Cursor, Record, State};
+use crate::capture::external::write::job::{Job, Work};
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError};
 

@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use super::schedule::Removable;
 use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::emit::store;
-use crate::capture::external::emit::table::{EmitTable, Mark};
+use crate::capture::external::log::emit_table::{EmitTable, Mark};
 use crate::sqlite::error::Result;
 
 /// The shortest interval between two searches for finished events, and between two checks for corrections.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::context::Context;
 use super::copying::{Copying, FileUse};
 use super::progress::Progress;
-use crate::capture::cursor;
+use crate::capture::common::cursor;
 use crate::capture::external::application;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, Step};

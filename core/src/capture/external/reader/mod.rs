@@ -42,15 +42,15 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
+use super::admin::read_only::Unattended;
+use super::application::{self, is_missing_or_empty};
+use super::changes::compare::CHUNK_ROWS;
 use super::emit::report::EmitBacklog;
-use crate::capture::declared::Declarations;
-use crate::capture::external::application::{self, is_missing_or_empty};
-use crate::capture::external::compare::CHUNK_ROWS;
-use crate::capture::external::job::{Job, Work};
-use crate::capture::external::log::BATCH_ROWS;
-use crate::capture::external::notice::Notice;
-use crate::capture::external::read_only::Unattended;
-use crate::capture::external::store::{Cursor, Source, State};
+use super::log::BATCH_ROWS;
+use super::notice::Notice;
+use super::store::{Cursor, Source, State};
+use super::write::job::{Job, Work};
+use crate::capture::common::declared::Declarations;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{self, Locking};

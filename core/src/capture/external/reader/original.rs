@@ -10,7 +10,7 @@ use super::ReaderSettings;
 use super::owner::is_same_file;
 use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::log::{self, Marker};
-use crate::capture::external::restored;
+use crate::capture::external::restore::restored;
 use crate::capture::external::store::Source;
 use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;

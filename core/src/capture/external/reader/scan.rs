@@ -15,10 +15,10 @@ use super::progress::Progress;
 use super::scan_timer::ScanTimer;
 use super::{Next, batch};
 use crate::capture::external::changes::Changes;
-use crate::capture::external::compare::{Chunk, ChunkEnd, ChunkSize};
-use crate::capture::external::comparison::{Comparison, Pass, Purpose};
-use crate::capture::external::job::Work;
+use crate::capture::external::changes::compare::{Chunk, ChunkEnd, ChunkSize};
+use crate::capture::external::store::comparison::{Comparison, Pass, Purpose};
 use crate::capture::external::store::{self, Record};
+use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, Snapshot};
 

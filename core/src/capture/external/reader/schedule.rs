@@ -6,8 +6,8 @@
 use std::time::{Duration, Instant};
 
 use super::copying::{CopyEvidence, MAX_COPY_TIME};
-use crate::capture::external::comparison::Priority;
 use crate::capture::external::log::PRUNE_BYTES;
+use crate::capture::external::store::comparison::Priority;
 use crate::sqlite::journal::Journal;
 
 /// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer

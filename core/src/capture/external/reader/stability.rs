@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use super::schedule::SETTLE;
-use crate::capture::external::install::Schema;
+use crate::capture::external::log::install::Schema;
 
 /// How long a table that is not captured yet must be unchanged. A migration can use a temporary table for many seconds,
 /// and waiting loses nothing, because the rows of a new table get their events anyway.

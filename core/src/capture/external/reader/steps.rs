@@ -13,9 +13,9 @@ use super::schedule::{Action, EmitState, Mode, Observation, PlanState, Removable
 use super::upkeep::{Outcome, Upkeep};
 use super::{Next, ReaderSettings, ReaderStatus};
 use crate::capture::external::application;
-use crate::capture::external::job::{self, Work};
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::Cursor;
+use crate::capture::external::write::job::{self, Work};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::writer::Urgency;
 use crate::sqlite::guest::{Attempt, LONG_LOCK, Obstacle};

@@ -40,7 +40,7 @@ pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<(
 
 /// Records that a capture ends now. The record shows only if its aggregate type is captured again. It begins
 /// with the `earlier` gap, if that was not repaired.
-pub(in crate::capture) fn mark_for_next_capture(
+pub(crate) fn mark_for_next_capture(
     tx: &Transaction<'_>,
     aggregate_type: &str,
     earlier: Option<&MissedChanges>,
@@ -54,7 +54,7 @@ pub(in crate::capture) fn mark_for_next_capture(
 
 /// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
 /// table has a capture and rows already, it was rebuilt without events. SQLite 3.35 can run it.
-pub(in crate::capture) fn statement(table: &str, aggregate_type: &str) -> String {
+pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
     format!(
         "INSERT INTO outboxd_meta (key, value)\n\
          SELECT {}, json_object('from', NULL, 'to', strftime('%s', 'now') * 1000)\n\

@@ -5,11 +5,11 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::{finished, installed_plan, load_cursor};
-use crate::capture::backfill::{BackfillKind, BackfillPosition, BackfillRows};
-use crate::capture::cursor::{count_after, key_order};
-use crate::capture::plan::TriggerPlan;
-use crate::capture::spec::CaptureSpec;
-use crate::capture::table::split_rejection;
+use crate::capture::common::backfill::{BackfillKind, BackfillPosition, BackfillRows};
+use crate::capture::common::cursor::{count_after, key_order};
+use crate::capture::common::plan::TriggerPlan;
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::common::table::split_rejection;
 use crate::sqlite::connection::with_time_limit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;

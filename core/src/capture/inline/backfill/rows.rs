@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use rusqlite::{CachedStatement, Connection, Row, Transaction, params_from_iter};
 
 use super::STEP;
-use crate::capture::cursor::{key_order, missing_definition, rows_with_key};
-use crate::capture::plan::TriggerPlan;
+use crate::capture::common::cursor::{key_order, missing_definition, rows_with_key};
+use crate::capture::common::plan::TriggerPlan;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_value::OwnedValue;

@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use super::rows::{self, Members};
 use super::{borrowed, current_plan};
+use crate::capture::common::plan::Image;
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::Observer;
 use crate::capture::inline::record::recorded;
-use crate::capture::plan::Image;
 use crate::event::Seq;
 use crate::outbox::{generation, origin};
 use crate::schema;

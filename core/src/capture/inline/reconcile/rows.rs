@@ -8,9 +8,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use serde_json::value::RawValue;
 
+use crate::capture::common::metadata::row_types;
+use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::inline::reconcile::Observer;
-use crate::capture::metadata::row_types;
-use crate::capture::plan::{Image, TriggerPlan};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 

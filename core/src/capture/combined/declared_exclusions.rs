@@ -1,0 +1,35 @@
+//! Finds the columns that new declarations will exclude, in captures of either kind.
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::common::declared::Declarations;
+use crate::capture::common::exclusion::{about_to_be_hidden, begin_for};
+use crate::capture::external::store::State;
+use crate::capture::inline::record;
+use crate::sqlite::error::Result;
+
+/// The columns that declarations will hide once they are applied, by aggregate type.
+///
+/// A daemon applies them only after its relay has started, which is too late for the pending events.
+#[derive(Clone, Debug, Default)]
+pub struct DeclaredExclusions(Vec<(String, Vec<String>)>);
+
+impl DeclaredExclusions {
+    pub fn read(conn: &Connection, declarations: &Declarations) -> Result<Self> {
+        if declarations.options.is_empty() {
+            return Ok(Self::default());
+        }
+        let external = State::read(conn, None)?.into_iter().flat_map(|state| state.records.into_values());
+        let records = record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec)));
+        let hidden = records.map(|(table, spec)| (about_to_be_hidden(&spec, &table, declarations), spec));
+        Ok(Self(hidden.filter(|(all, _)| !all.is_empty()).map(|(all, spec)| (spec.aggregate_type, all)).collect()))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn begin(&self, tx: &Transaction<'_>) -> Result<()> {
+        self.0.iter().try_for_each(|(aggregate_type, columns)| begin_for(tx, aggregate_type, columns.clone()))
+    }
+}

@@ -1,0 +1,115 @@
+//! Finds the kind of capture that an outbox has, and answers the questions that apply to both kinds.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rusqlite::Connection;
+
+use crate::capture::common::backfill::{BackfillKind, BackfillProgress};
+use crate::capture::common::overview::CaptureOverview;
+use crate::capture::common::published::PublishedTables;
+use crate::capture::common::report::CaptureInfo;
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::common::warnings::ColumnWarning;
+use crate::capture::external::admin::report::Report;
+use crate::capture::external::store::Source;
+use crate::capture::inline;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::suggest;
+
+/// The captures of an outbox. In all methods, `outbox` is the database from which this was read.
+pub enum Captures {
+    /// Those of the outbox's own file, which may have none.
+    Inline,
+    External(Box<Report>),
+}
+
+impl Captures {
+    pub fn read(outbox: &Connection) -> Result<Self> {
+        Ok(match Report::read(outbox)? {
+            Some(report) => Self::External(Box::new(report)),
+            None => Self::Inline,
+        })
+    }
+
+    pub fn is_external(&self) -> bool {
+        matches!(self, Self::External(_))
+    }
+
+    /// Returns each captured table with its options.
+    pub(crate) fn specs(&self, outbox: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
+        match self {
+            Self::Inline => inline::record::recorded(outbox),
+            Self::External(report) => Ok(report.specs()),
+        }
+    }
+
+    /// Returns the named captures, or all of them if `tables` is empty. In that case, a capture that no longer fits its
+    /// table is skipped. `source` is the database that has the tables.
+    pub(crate) fn published(&self, source: &Connection, tables: &[String]) -> Result<PublishedTables> {
+        match self {
+            Self::Inline => inline::views::published(source, tables),
+            Self::External(report) => report.published(source, tables),
+        }
+    }
+
+    /// Counts the rows that a backfill of `table` has to write.
+    pub fn backfill_size(&self, outbox: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
+        match self {
+            Self::Inline => inline::backfill::remaining(outbox, table, kind),
+            Self::External(report) => report.backfill_size(outbox, table, kind),
+        }
+    }
+
+    /// Returns each warning about what the wanted tables publish, with its table.
+    pub fn warnings(
+        &self,
+        outbox: &Connection,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, ColumnWarning)>> {
+        let mut all = match self {
+            Self::Inline => Vec::new(),
+            // Other checks report an application's file that cannot be read.
+            Self::External(report) => report.warnings(&is_wanted).unwrap_or_default(),
+        };
+        // The outbox may have inline captures from before it began to capture another file.
+        all.extend(inline::warnings(outbox, is_wanted)?);
+        Ok(all)
+    }
+}
+
+/// Returns all captures with their drift.
+pub fn list(outbox: &Connection) -> Result<Vec<CaptureInfo>> {
+    match Captures::read(outbox)? {
+        Captures::Inline => inline::list(outbox),
+        Captures::External(report) => report.list(outbox),
+    }
+}
+
+/// Returns the overview of each capture, ordered by table. Counting the rows of unfinished backfills stops after
+/// `time_limit`.
+pub fn overviews(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("list the captures")?;
+    match Captures::read(conn)? {
+        Captures::Inline => inline::views::overview(conn, time_limit),
+        Captures::External(report) => report.overview(conn),
+    }
+}
+
+/// Returns the application's file, if this database captures from one. This is cheaper than [`Captures::read`].
+pub fn application_path(outbox: &Connection) -> Result<Option<PathBuf>> {
+    Ok(Source::read(outbox)?.map(|source| source.path))
+}
+
+/// Rejects a command that would change a capture from another file.
+pub fn require_inline(outbox: &Connection) -> Result<()> {
+    match application_path(outbox)? {
+        None => Ok(()),
+        Some(path) => Err(StoreError::Refused(format!(
+            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables, \
+             [[capture.table]] or [[capture.query]] and run `{}`, or restart the daemon with other --capture flags",
+            path.display(),
+            suggest!(Reload)
+        ))),
+    }
+}

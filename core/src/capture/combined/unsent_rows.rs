@@ -1,0 +1,61 @@
+//! Finds out whether a captured table has rows that have never had an event. Reads only.
+
+use rusqlite::Connection;
+
+use super::kind::Captures;
+use crate::capture::common::cursor;
+use crate::capture::common::published::PublishedTable;
+use crate::capture::inline;
+use crate::outbox::versions;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+
+/// The number of rows that are looked up one by one among the aggregates that have had an event.
+const SAMPLED_ROWS: usize = 1_000;
+
+/// Returns the number of its rows if it has more than have had an event or are about to get one. `outbox` is the table's own
+/// database, unless that is captured from outside.
+pub(crate) fn count_if_some_have_no_event(
+    table: &PublishedTable,
+    conn: &Connection,
+    outbox: &Connection,
+) -> Result<Option<u64>> {
+    const STEP: &str = "count the rows that have had an event";
+    let rows = format!("SELECT count(*) FROM {} NOT INDEXED", quote(&table.name));
+    cursor::substitute_collations(conn).step(STEP)?;
+    // In this order, a row that gets its event meanwhile is counted at least once.
+    let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
+    let upcoming = match Captures::read(outbox)? {
+        Captures::External(report) => report.upcoming_events(conn, &table.name)?,
+        Captures::Inline if inline::declared::is_backfill_owed(conn, &table.name)? => None,
+        Captures::Inline => Some(0),
+    };
+    let Some(upcoming) = upcoming else { return Ok(None) };
+    let published = versions::count(outbox, &table.aggregate_type)?;
+    if rows > published.saturating_add_unsigned(upcoming) {
+        return Ok(Some(rows.unsigned_abs()));
+    }
+    // Deleted rows have had events too, and can outnumber the rows that have had none.
+    let mut without_event = 0;
+    for id in first_ids(table, conn).step(STEP)? {
+        without_event += u64::from(!versions::has_counter(outbox, &table.aggregate_type, &id)?);
+    }
+    Ok((without_event > upcoming).then(|| rows.unsigned_abs()))
+}
+
+/// Returns the aggregate ids of its first rows whose keys consist of integers and text.
+fn first_ids(table: &PublishedTable, conn: &Connection) -> rusqlite::Result<Vec<OwnedValue>> {
+    let columns = Vec::from_iter(table.key.iter().map(|key| format!("x.{}", quote(&key.name))));
+    let escaped = |column: &String| format!("replace(replace({column}, '~', '~0'), '/', '~1')");
+    let id = match &columns[..] {
+        [only] => only.clone(),
+        several => Vec::from_iter(several.iter().map(escaped)).join(" || '/' || "),
+    };
+    let is_plain = |column: &String| format!("typeof({column}) IN ('integer', 'text') AND length({column}) > 0");
+    let condition = Vec::from_iter(columns.iter().map(is_plain)).join(" AND ");
+    let name = quote(&table.name);
+    let sql = format!("SELECT CAST({id} AS TEXT) FROM {name} AS x NOT INDEXED WHERE {condition} LIMIT {SAMPLED_ROWS}");
+    conn.fetch_all(&sql, [], |row| row.get(0))
+}

@@ -1,0 +1,144 @@
+//! Finds the columns that identify the rows of a table, and checks that they can. Pure.
+
+use super::conflicts::UniqueConstraint;
+use super::plan::KeyColumn;
+use super::spec::contains;
+use super::table::refused;
+use crate::sqlite::affinity::Affinity;
+use crate::sqlite::error::Result;
+use crate::sqlite::table_info::{ColumnInfo, TableInfo};
+use crate::suggestion::spelling::did_you_mean;
+
+/// The number of key columns in `outboxd_capture_rows`, which limits the key of an inline capture.
+const KEY_MAX: usize = 8;
+
+/// What the key of a table depends on.
+pub(super) struct Shape<'a> {
+    pub(crate) info: &'a TableInfo,
+    pub(crate) columns: &'a [ColumnInfo],
+    pub(crate) uniques: &'a [UniqueConstraint],
+    /// The table has an `INTEGER PRIMARY KEY`.
+    pub(super) has_rowid_alias: bool,
+}
+
+impl Shape<'_> {
+    /// Returns the `requested` key, or the default one if that is empty. A table that `is_logged`, for a capture from
+    /// another file, may also have the rowid as its key.
+    pub(crate) fn key(&self, requested: &[String], is_logged: bool) -> Result<Vec<KeyColumn>> {
+        let rowid = rowid_name(self.columns).filter(|_| is_logged && !self.info.is_without_rowid);
+        if let (Some(rowid), [only]) = (rowid, requested)
+            && only.eq_ignore_ascii_case(rowid)
+        {
+            let key = KeyColumn { name: rowid.into(), is_rowid: true, is_nullable: false, collation: "BINARY".into() };
+            return Ok(vec![key]);
+        }
+        let found = self.find(requested)?;
+        if !is_logged && found.len() > KEY_MAX {
+            let table = &self.info.name;
+            let length = found.len();
+            return refused(format!("the key of {table} has {length} columns, and at most {KEY_MAX} are possible"));
+        }
+        let names = Vec::from_iter(found.iter().map(|column| column.name.clone()));
+        self.check_unique(&names, rowid)?;
+        let index = key_index(&names, self.uniques).unwrap_or_default();
+        let describe = |column: &ColumnInfo| {
+            if !is_logged {
+                check_inline_type(&self.info.name, column, self.info.is_strict)?;
+            }
+            let is_rowid = column.pk > 0 && self.has_rowid_alias;
+            let collation = index.iter().find(|(name, _)| *name == column.name).map_or("BINARY", |(_, name)| name);
+            let is_nullable = !is_rowid && !column.is_not_null;
+            Ok(KeyColumn { name: column.name.clone(), is_rowid, is_nullable, collation: collation.into() })
+        };
+        found.into_iter().map(describe).collect()
+    }
+
+    fn primary_key(&self) -> Vec<&ColumnInfo> {
+        let mut primary = Vec::from_iter(self.columns.iter().filter(|column| column.pk > 0));
+        primary.sort_by_key(|column| column.pk);
+        primary
+    }
+
+    fn find(&self, requested: &[String]) -> Result<Vec<&ColumnInfo>> {
+        let table = &self.info.name;
+        let mut found: Vec<&ColumnInfo> = Vec::new();
+        for name in requested {
+            let Some(column) = self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name)) else {
+                let similar = did_you_mean(name, self.columns.iter().map(|column| &column.name));
+                return refused(format!("{table} has no column {name} for the key{similar}"));
+            };
+            if found.iter().any(|earlier| earlier.name == column.name) {
+                return refused(format!("the column {name} is in the key twice"));
+            }
+            found.push(column);
+        }
+        if found.is_empty() {
+            found = self.primary_key();
+        }
+        if found.is_empty() {
+            found = unique_key(self.columns, self.uniques);
+        }
+        if found.is_empty() {
+            return refused(format!(
+                "{table} has no primary key to identify its rows; name unique columns with --key (the rowid cannot be \
+                 used, because VACUUM may change it)"
+            ));
+        }
+        Ok(found)
+    }
+
+    /// `rowid` is its name, if it can be the key instead.
+    fn check_unique(&self, key: &[String], rowid: Option<&str>) -> Result<()> {
+        // An INTEGER PRIMARY KEY has no index.
+        let primary = self.primary_key();
+        let has_primary = !primary.is_empty() && primary.iter().all(|column| contains(key, &column.name));
+        if has_primary || key_index(key, self.uniques).is_some() {
+            return Ok(());
+        }
+        let alternative = rowid.map(|rowid| format!(", or set key = [{rowid:?}]")).unwrap_or_default();
+        refused(format!(
+            "{} has no unique constraint on {}, so two rows could have the same key; create a unique index \
+             first{alternative}",
+            self.info.name,
+            key.join(", ")
+        ))
+    }
+}
+
+/// Returns an alias of the rowid that no column shadows.
+pub(crate) fn rowid_name(columns: &[ColumnInfo]) -> Option<&'static str> {
+    ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
+}
+
+/// Returns the columns of the shortest unique constraint that allows no NULL, or nothing.
+pub(super) fn unique_key<'a>(columns: &'a [ColumnInfo], uniques: &[UniqueConstraint]) -> Vec<&'a ColumnInfo> {
+    let find = |name: &String| columns.iter().find(|column| column.name == *name && column.is_not_null);
+    let plain = uniques.iter().filter(|unique| matches!(unique, UniqueConstraint::Columns(_)));
+    let keys = plain.filter_map(|unique| unique.columns().into_iter().map(find).collect::<Option<Vec<_>>>());
+    keys.min_by_key(Vec::len).unwrap_or_default()
+}
+
+/// Returns the columns and collations of a unique constraint within the key.
+fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a [(String, String)]> {
+    uniques.iter().find_map(|unique| match unique {
+        UniqueConstraint::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => {
+            Some(columns.as_slice())
+        }
+        _ => None,
+    })
+}
+
+/// The triggers of an inline capture cannot give every value an id of its own.
+fn check_inline_type(table: &str, column: &ColumnInfo, strict: bool) -> Result<()> {
+    let declared = column.declared.to_ascii_uppercase();
+    let name = &column.name;
+    if declared.is_empty() || (strict && declared == "ANY") {
+        return refused(format!(
+            "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
+        ));
+    }
+    if Affinity::of(&declared, strict) == Affinity::Real {
+        return refused(format!("the key column {name} of {table} holds real numbers, which cannot identify a row"));
+    }
+    Ok(())
+}

@@ -1,0 +1,39 @@
+//! What both kinds of capture use. No module here imports either kind.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `spec`, `declared` | The options of a capture, and the captures that the configuration declares |
+//! | `table`, `key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
+//! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
+//! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
+//! | `columns` | Decide what to publish after a schema change |
+//! | `secrets` | Guess which columns hold secrets |
+//! | `identity` | Decide whether a new table may be a captured table under another name |
+//! | `exclusion` | Record that a column must be removed from earlier events |
+//! | `backfill`, `markers` | Describe a backfill, and write the events around the rows of a resync |
+//! | `report`, `overview`, `published` | Describe captures for the commands, the dashboard and copies |
+//! | `fault`, `warnings` | Say what is wrong with a capture |
+
+pub mod backfill;
+pub(crate) mod columns;
+pub(crate) mod conflicts;
+pub(crate) mod cursor;
+pub mod declared;
+pub mod exclusion;
+pub(crate) mod fault;
+pub(crate) mod identity;
+mod index_sql;
+pub(crate) mod key;
+pub(crate) mod markers;
+pub(crate) mod metadata;
+pub mod overview;
+pub(crate) mod plan;
+pub(crate) mod published;
+pub(crate) mod report;
+pub(crate) mod row_json;
+pub(crate) mod secrets;
+pub(crate) mod spec;
+pub(crate) mod sqlite_limits;
+pub mod table;
+pub(crate) mod trigger_sql;
+pub mod warnings;

@@ -1,0 +1,80 @@
+//! Judges the declared queries as the daemon would, without changing either file.
+
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use crate::capture::common::cursor;
+use crate::capture::common::declared::Declarations;
+use crate::capture::external::application;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::plan::{Circumstances, Plan};
+use crate::capture::external::query::text;
+use crate::capture::external::store::{self, Source, State};
+use crate::schema::ddl;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::guest::Locking;
+
+/// Checks what needs no database.
+///
+/// # Errors
+/// The text is not one SELECT, or its result can change although no row does.
+pub fn check_text(sql: &str) -> Result<(), String> {
+    text::instability(text::single_select(sql)?).map_or(Ok(()), Err)
+}
+
+/// A query that cannot be captured.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("query {aggregate_type}: {reason}")]
+pub struct Refusal {
+    pub aggregate_type: String,
+    /// Why, and what to do.
+    pub reason: String,
+    /// The daemon's last plan did not have this declaration.
+    pub is_new: bool,
+}
+
+/// Returns the queries that the daemon would refuse. `outbox` is outboxd's file, if it exists.
+///
+/// # Errors
+/// One of the files cannot be read.
+pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &Declarations) -> Result<Vec<Refusal>> {
+    let empty = empty_outbox(application)?;
+    let own = match outbox {
+        Some(outbox) if Source::read(outbox)?.is_some() => outbox,
+        _ => &empty,
+    };
+    let Some(state) = State::read(own, None)? else { return Ok(Vec::new()) };
+    let given = Circumstances {
+        declarations,
+        position: state.cursor.position.unwrap_or_default(),
+        has_gap: false,
+        is_takeover: false,
+        is_stable: &|_, _| true,
+        is_permanent: &|_| true,
+    };
+    let plan = application::read(application, Locking::Never, |snapshot| {
+        cursor::substitute_collations(snapshot).step(crate::capture::external::query::STEP)?;
+        Plan::new(snapshot, own, &Schema::read(snapshot)?, &state, &given)
+    })?;
+    let mut refusals = Vec::new();
+    for query in &declarations.queries {
+        let Some(reason) = plan.skip_reason(&query.label()) else { continue };
+        let is_new = !state.source.declarations.queries.contains(query);
+        refusals.push(Refusal { aggregate_type: query.aggregate_type.clone(), reason: reason.into(), is_new });
+    }
+    Ok(refusals)
+}
+
+/// Returns an outbox in memory that is about to capture from `application`.
+fn empty_outbox(application: &Path) -> Result<Connection> {
+    let mut conn = Connection::open_in_memory().step(crate::capture::external::query::STEP)?;
+    let tx = conn.transaction().step(crate::capture::external::query::STEP)?;
+    for table in ddl::TABLES {
+        tx.execute_batch(table.sql).step(crate::capture::external::query::STEP)?;
+    }
+    store::create_tables(&tx)?;
+    Source { path: application.into(), ..Source::default() }.write(&tx)?;
+    tx.commit().step(crate::capture::external::query::STEP)?;
+    Ok(conn)
+}

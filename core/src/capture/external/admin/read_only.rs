@@ -1,0 +1,72 @@
+//! What a read-only capture finds in the application's file and cannot deal with, because that takes a write.
+
+use std::path::Path;
+
+use rusqlite::{Connection, Transaction};
+
+use super::{prune, report};
+use crate::capture::external::application;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::log::{self, Marker};
+use crate::capture::external::store::{Cursor, Source};
+use crate::sqlite::connection::FileIdentity;
+use crate::sqlite::error::Result;
+use crate::suggest;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Unattended {
+    /// The triggers or the log of this outbox remain from before the capture became read-only.
+    pub has_triggers: bool,
+    /// The emit table has rows.
+    pub has_custom_events: bool,
+}
+
+impl Unattended {
+    /// Finds nothing unless the capture is read-only.
+    pub(crate) fn read(application: &Connection, schema: &Schema, source: &Source) -> Result<Self> {
+        let Some(outbox) = &source.read_only_outbox else { return Ok(Self::default()) };
+        let has_objects = schema.definition(log::TABLE).is_some() || !schema.log_triggers().is_empty();
+        let marker = if has_objects { log::marker(application)? } else { None };
+        if marker.is_some_and(|(marker, _)| is_of_other_outbox(&marker, source.owner, outbox)) {
+            return Ok(Self::default());
+        }
+        let has_custom_events = !schema.has_outbox() && schema.emit_table.has_rows_from(application, i64::MIN)?;
+        Ok(Self { has_triggers: has_objects, has_custom_events })
+    }
+}
+
+/// An outbox that seems to be gone may be in another container.
+fn is_of_other_outbox(marker: &Marker, owner: i64, outbox: &Path) -> bool {
+    match FileIdentity::from_path(&marker.outbox) {
+        Some(named) => Some(named) != FileIdentity::from_path(outbox),
+        None => marker.owner != owner,
+    }
+}
+
+/// Says how to remove the triggers and the log that remain.
+pub fn removal_advice() -> String {
+    let remove = suggest!(Maintenance, "--drop-triggers", "--", "true");
+    format!("remove them with `{remove}`, as a user who may write both files")
+}
+
+/// Returns whether the outbox was last used with triggers in another file.
+pub fn uses_triggers(own: &Connection) -> Result<bool> {
+    Ok(Source::read(own)?.is_some_and(|source| !source.is_read_only()))
+}
+
+/// Makes a capture from another file read-only, as a daemon with that setting does at its start.
+pub fn enable(tx: &Transaction<'_>) -> Result<()> {
+    let Some(source) = Source::read(tx)?.filter(|source| !source.is_read_only()) else { return Ok(()) };
+    Source { read_only_outbox: tx.path().map(Into::into), ..source }.write(tx)?;
+    let cursor = Cursor::read(tx)?;
+    let revision = cursor.revision + 1;
+    Cursor { revision, planned: revision, schema: None, ..cursor }.write(tx)
+}
+
+/// Removes the triggers, the log and the delivered custom events. This is the only write of a read-only capture.
+pub(crate) fn remove_triggers(own: &Connection, path: &Path) -> Result<()> {
+    let mut writer = application::open_writer(path, application::uses_lock_directory(own)?)?;
+    prune::delete_finished_events(own, &mut writer)?;
+    writer.write(report::uninstall)?;
+    writer.sync()
+}

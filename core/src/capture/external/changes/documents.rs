@@ -1,0 +1,288 @@
+//! Compares documents with their hashes: the stale ones after a change, and all of them in a comparison.
+//!
+//! The result is a [`Chunk`], like that of a table. The first pass of a comparison evaluates every key that the table of
+//! the keys has. The second pass finds the hashes whose keys are gone.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
+
+use rusqlite::Connection;
+
+use super::compare::{Chunk, ChunkEnd};
+use super::marks::Marks;
+use crate::capture::external::log::row::{self, Row};
+use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
+use crate::capture::external::query::evaluate::{Evaluator, Outcome};
+use crate::capture::external::query::read_set::{DocumentKey, Read};
+use crate::capture::external::store::comparison::{Comparison, Pass, Priority};
+use crate::capture::external::store::read_sets::{self, Stale};
+use crate::capture::external::store::{READ, State};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+
+/// The backlog gets this part of a chunk's rows in each step. A new change waits for at most one such part.
+const BACKLOG_DIVISOR: usize = 5;
+
+/// A chunk of an urgent comparison reads this many times the rows, so that more read sets share each written page.
+const URGENT_FACTOR: usize = 4;
+
+/// The hash of a document's last event.
+struct Hashed {
+    key: DocumentKey,
+    hash: i64,
+    layout: i64,
+}
+
+impl Hashed {
+    /// Reads the columns `id, key, hash, layout`.
+    fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+        let key = row::decode_key(row.get_ref(0)?.as_bytes()?, row.get_ref(1)?.as_bytes()?);
+        Ok(Self { key: DocumentKey(key.unwrap_or_default()), hash: row.get(2)?, layout: row.get(3)? })
+    }
+}
+
+/// Fills one chunk.
+pub(crate) struct DocumentReader<'a> {
+    evaluator: &'a Evaluator,
+    application: &'a Connection,
+    own: &'a Connection,
+    state: &'a State,
+    chunk: Chunk,
+    /// The rows and the bytes that the chunk may still read, and the events that it may still have.
+    rows_left: usize,
+    bytes_left: usize,
+    events_left: usize,
+    comparison: Option<&'a Comparison>,
+    has_faults: bool,
+    evaluated: HashSet<(Vec<u8>, Vec<u8>)>,
+    /// The hash of each document in the chunk, by its id.
+    nominated: HashMap<Vec<u8>, i64>,
+}
+
+impl<'a> DocumentReader<'a> {
+    /// The chunk ends after the document with which it has read `rows` rows.
+    pub(crate) fn new(
+        evaluator: &'a Evaluator,
+        application: &'a Connection,
+        own: &'a Connection,
+        state: &'a State,
+        capture: i64,
+        rows: usize,
+    ) -> Result<Self> {
+        Ok(Self {
+            evaluator,
+            application,
+            own,
+            state,
+            chunk: Chunk::new(capture, evaluator.layout.clone(), state.source.is_read_only()),
+            rows_left: rows,
+            bytes_left: BATCH_BYTES,
+            events_left: BATCH_ROWS,
+            comparison: None,
+            has_faults: read_sets::has_faults(own, capture)?,
+            evaluated: HashSet::new(),
+            nominated: HashMap::new(),
+        })
+    }
+
+    /// Evaluates the first documents of `marks` and removes them there, and then the oldest part of the backlog.
+    pub(crate) fn read_stale(mut self, marks: Option<&mut Marks>) -> Result<Chunk> {
+        let _snapshot = self.own.unchecked_transaction().step(READ)?;
+        let for_backlog = self.rows_left.div_ceil(BACKLOG_DIVISOR);
+        let mut done = 0;
+        for key in marks.iter().flat_map(|marks| &marks.documents) {
+            done += 1;
+            if self.add(key)?.is_break() {
+                break;
+            }
+        }
+        self.rows_left = for_backlog;
+        self.read_backlog()?;
+        if let Some(marks) = marks {
+            marks.documents.drain(..done);
+        }
+        Ok(self.finish(ChunkEnd::Finished))
+    }
+
+    fn read_backlog(&mut self) -> Result<()> {
+        let capture = self.chunk.capture;
+        while let Some((id, stale)) =
+            read_sets::next_stale(self.own, capture, self.chunk.evaluations.done.unwrap_or(0))?
+        {
+            let flow = match stale {
+                Stale::Document(key) => self.add(&key)?,
+                Stale::Readers(read, after) => {
+                    if let Some(last) = self.add_readers(read, after.as_ref())? {
+                        self.chunk.evaluations.begun = Some((id, last));
+                        return Ok(());
+                    }
+                    self.spend(1)
+                }
+            };
+            self.chunk.evaluations.done = Some(id);
+            if flow.is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the last document that was evaluated, if the chunk became full.
+    fn add_readers(&mut self, read: Read, after: Option<&DocumentKey>) -> Result<Option<DocumentKey>> {
+        // Each document costs at least one row, so the chunk cannot take more than these.
+        for key in read_sets::readers(self.own, self.chunk.capture, read, after, self.rows_left)? {
+            if self.add(&key)?.is_break() {
+                return Ok(Some(key));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the next chunk of a comparison.
+    pub(crate) fn compare(mut self, comparison: &'a Comparison) -> Result<Chunk> {
+        let _snapshot = self.own.unchecked_transaction().step(READ)?;
+        self.comparison = Some(comparison);
+        if comparison.priority == Priority::Urgent {
+            self.rows_left *= URGENT_FACTOR;
+        }
+        let next = match &comparison.pass {
+            Pass::FormerKeys(after) => Some(self.read_hashes(after)?.map_or(Pass::Table(Vec::new()), Pass::FormerKeys)),
+            Pass::Table(after) => Some(self.read_keys(after)?.map_or(Pass::Hashes(Vec::new()), Pass::Table)),
+            Pass::Hashes(after) => self.read_hashes(after)?.map(Pass::Hashes),
+        };
+        if next.is_none() {
+            self.end_faults_of_deleted_keys()?;
+        }
+        Ok(self.finish(next.map_or(ChunkEnd::Finished, ChunkEnd::Next)))
+    }
+
+    fn read_keys(&mut self, after: &[OwnedValue]) -> Result<Option<Vec<OwnedValue>>> {
+        self.chunk.evaluations.begins_comparison = after.is_empty();
+        let keys = &self.evaluator.keys;
+        keys.scan(self.application, after, |key| self.add(key))
+    }
+
+    /// Returns the last id of the chunk, or `None` after the last hash.
+    fn read_hashes(&mut self, after: &[u8]) -> Result<Option<Vec<u8>>> {
+        const SQL: &str =
+            "SELECT id, key, hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id";
+        let mut statement = self.own.prepare_cached(SQL).step(READ)?;
+        for hashed in statement.query_map((self.chunk.capture, row::text(after)), Hashed::read).step(READ)? {
+            let hashed = hashed.step(READ)?;
+            let id = hashed.key.id();
+            if !self.evaluator.keys.contains(self.application, &hashed.key)? {
+                self.add_deletion(hashed);
+            }
+            self.chunk.examined += 1;
+            if self.spend(1).is_break() {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    fn end_faults_of_deleted_keys(&mut self) -> Result<()> {
+        for key in read_sets::faulty_documents(self.own, self.chunk.capture)? {
+            if !self.evaluator.keys.contains(self.application, &key)? {
+                self.chunk.evaluations.faults.push((key, None));
+            }
+        }
+        Ok(())
+    }
+
+    /// Evaluates a key, and adds what differs. Breaks if the chunk is then full.
+    fn add(&mut self, key: &DocumentKey) -> Result<ControlFlow<()>> {
+        const HASHED: &str = "SELECT id, key, hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
+        if !self.evaluated.insert(key.identity()) {
+            return Ok(self.spend(1));
+        }
+        let id = key.id();
+        let hashed = self.own.fetch_optional(HASHED, (self.chunk.capture, row::text(&id)), Hashed::read).step(READ)?;
+        let (outcome, trace) = self.evaluator.evaluate(self.application, key)?;
+        let outcome = self.resolve_shared_id(key, outcome, hashed.as_ref())?;
+        self.record_fault(key, &outcome)?;
+        self.chunk.examined += usize::from(matches!(outcome, Outcome::Document(_)));
+        let is_nominated = match (outcome, hashed) {
+            (Outcome::Document(document), hashed) => self.nominate(document, hashed.map(|hashed| hashed.hash)),
+            (Outcome::Absent, Some(hashed)) => {
+                self.add_deletion(hashed);
+                false
+            }
+            (Outcome::Absent, None) | (Outcome::Failed(_), _) => false,
+        };
+        // A read-only capture needs read sets only to erase the documents that it has sent.
+        if is_nominated || !self.chunk.is_read_only {
+            let evaluations = &mut self.chunk.evaluations;
+            evaluations.reads.extend(trace.reads.iter().map(|read| (*read, evaluations.documents.len())));
+            evaluations.documents.push(key.clone());
+        }
+        self.bytes_left = self.bytes_left.saturating_sub(trace.bytes);
+        Ok(self.spend(trace.rows.max(1)))
+    }
+
+    /// In a column without a type, `1` and `'1'` are two keys with one id. The key that has had an event keeps the id.
+    fn resolve_shared_id(&self, key: &DocumentKey, outcome: Outcome, hashed: Option<&Hashed>) -> Result<Outcome> {
+        let owner = match hashed {
+            Some(hashed) if hashed.key != *key => self.evaluator.evaluate(self.application, &hashed.key)?.0,
+            _ => Outcome::Absent,
+        };
+        let document = match outcome {
+            Outcome::Document(document) => document,
+            Outcome::Absent => return Ok(owner),
+            Outcome::Failed(_) => return Ok(outcome),
+        };
+        let other =
+            if let Outcome::Document(other) = &owner { Some(&other.hash) } else { self.nominated.get(&document.id) };
+        if other.is_some_and(|hash| *hash != document.hash) {
+            return Ok(Outcome::Failed("two keys of different types have this id; store them with one type".into()));
+        }
+        Ok(Outcome::Document(document))
+    }
+
+    fn record_fault(&mut self, key: &DocumentKey, outcome: &Outcome) -> Result<()> {
+        let known = if self.has_faults { read_sets::fault(self.own, self.chunk.capture, &key.id())? } else { None };
+        let reason = if let Outcome::Failed(reason) = outcome { Some(reason.clone()) } else { None };
+        if reason != known {
+            self.chunk.evaluations.faults.push((key.clone(), reason));
+        }
+        Ok(())
+    }
+
+    /// Adds a document that needs an event or a hash, and returns whether it does.
+    fn nominate(&mut self, document: Row, stored: Option<i64>) -> bool {
+        let is_always_sent = self.comparison.is_some_and(Comparison::sends_every_row);
+        if stored == Some(document.hash) && !is_always_sent {
+            return false;
+        }
+        if self.nominated.insert(document.id.clone(), document.hash).is_some() {
+            return false;
+        }
+        let is_silent = self.comparison.is_some_and(|comparison| comparison.unknown.is_none());
+        if is_always_sent || stored.is_some() || !is_silent {
+            self.events_left = self.events_left.saturating_sub(1);
+        }
+        let bytes = document.values.iter().map(|value| row::size(value.as_value())).sum();
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        self.chunk.rows.push(document);
+        true
+    }
+
+    fn add_deletion(&mut self, Hashed { key, layout, .. }: Hashed) {
+        let layout = self.state.layouts.get(&layout).unwrap_or(&self.chunk.layout).clone();
+        self.chunk.gone.push((layout, Row { id: key.id(), hash: 0, values: key.0 }));
+        self.events_left = self.events_left.saturating_sub(1);
+    }
+
+    fn spend(&mut self, rows: usize) -> ControlFlow<()> {
+        self.rows_left = self.rows_left.saturating_sub(rows);
+        let is_full = self.rows_left == 0 || self.bytes_left == 0 || self.events_left == 0;
+        if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn finish(mut self, end: ChunkEnd) -> Chunk {
+        self.chunk.evaluations.reads.sort_unstable();
+        self.chunk.evaluations.reads.dedup();
+        Chunk { end, ..self.chunk }
+    }
+}

@@ -1,0 +1,181 @@
+//! Finds the documents that logged changes have made stale.
+//!
+//! A document is stale if it has read a changed row, or has made a search that the row now matches. Only the row's key is
+//! taken from the log. Its values come from the snapshot, because no document is evaluated before the end of the log.
+
+use std::collections::HashSet;
+
+use rusqlite::{Connection, Transaction, params_from_iter};
+
+use crate::capture::external::changes::Changes;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::log::row;
+use crate::capture::external::query::STEP;
+use crate::capture::external::query::read_set::{DocumentKey, Read};
+use crate::capture::external::query::record::{Input, QueryRecord};
+use crate::capture::external::store::comparison::Purpose;
+use crate::capture::external::store::read_sets::{self, Stale};
+use crate::capture::external::store::{READ, State, begin_comparison};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+
+/// A change that reaches more documents waits in the backlog, so that it does not hold up smaller changes.
+const WIDE: usize = 100;
+
+/// The most documents that one batch lists. Further changes also go to the backlog.
+const MAX_DOCUMENTS: usize = 2_000;
+
+/// What one batch of changes means for one query.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    pub(crate) capture: i64,
+    /// In the order of their changes.
+    pub(crate) documents: Vec<DocumentKey>,
+    /// The entries of read sets whose documents are not listed.
+    wide: Vec<Read>,
+    /// The new hash of each row that several documents have read.
+    row_hashes: Vec<(Read, Option<i64>)>,
+    /// The documents of some change are unknown.
+    needs_comparison: bool,
+}
+
+impl Marks {
+    /// Returns the marks of each query that reads one of the changed tables.
+    pub(crate) fn find_all(
+        application: &Connection,
+        own: &Connection,
+        state: &State,
+        schema: &Schema,
+        changes: &Changes,
+    ) -> Result<Vec<Self>> {
+        let mut all = Vec::new();
+        for (capture, record, query) in state.queries() {
+            let has_input = |layout: i64| query.inputs.iter().any(|input| input.layout == layout);
+            let has_keyless_row = changes.keyless.keys().copied().any(has_input);
+            if !has_keyless_row && !changes.changes.iter().any(|change| has_input(change.layout.id)) {
+                continue;
+            }
+            let marks = Self { capture, needs_comparison: has_keyless_row, ..Self::default() };
+            let mut marker =
+                Marker { application, own, query, marks, listed: HashSet::new(), followed: HashSet::new() };
+            if record.is_current(schema) {
+                marker.mark_all(changes)?;
+            } else {
+                marker.marks.needs_comparison = true;
+            }
+            all.push(marker.marks);
+        }
+        Ok(all)
+    }
+
+    pub(crate) fn has_stale_documents(&self) -> bool {
+        !self.documents.is_empty() || !self.wide.is_empty()
+    }
+
+    /// Adds the stale documents to the backlog. Call it after the batch has removed the entries that are done.
+    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        for key in &self.documents {
+            read_sets::enqueue(tx, self.capture, &Stale::Document(key.clone()))?;
+        }
+        for read in &self.wide {
+            read_sets::enqueue(tx, self.capture, &Stale::Readers(*read, None))?;
+        }
+        for (row, hash) in &self.row_hashes {
+            read_sets::save_row_hash(tx, self.capture, *row, *hash)?;
+        }
+        if self.needs_comparison {
+            begin_comparison(tx, self.capture, Purpose::Verification)?;
+        }
+        Ok(())
+    }
+}
+
+struct Marker<'a> {
+    application: &'a Connection,
+    own: &'a Connection,
+    query: &'a QueryRecord,
+    marks: Marks,
+    /// The identities of `marks.documents`.
+    listed: HashSet<(Vec<u8>, Vec<u8>)>,
+    followed: HashSet<Read>,
+}
+
+impl Marker<'_> {
+    fn mark_all(&mut self, changes: &Changes) -> Result<()> {
+        let _snapshot = self.own.unchecked_transaction().step(READ)?;
+        let mut marked = HashSet::new();
+        for change in &changes.changes {
+            let Some(input) = self.query.inputs.iter().find(|input| input.layout == change.layout.id) else { continue };
+            let key = &change.row.values[..input.key.len()];
+            if marked.insert((input.layout, &change.row.id, row::encode_key(key))) {
+                self.mark(input, key)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn mark(&mut self, input: &Input, key: &[OwnedValue]) -> Result<()> {
+        let by_key = Read::new(input.by_key, key.iter().map(OwnedValue::as_value));
+        let row = self.current_row(input, key)?;
+        let hash = row.as_ref().map(|row| row::hash_in_order(key.iter().chain(row).map(OwnedValue::as_value)));
+        let stored = read_sets::row_hash(self.own, self.marks.capture, by_key)?;
+        if hash.is_some() && hash == stored {
+            // Only columns that the query does not read have changed.
+            return Ok(());
+        }
+        let values_of = |columns: &[String]| -> Option<Vec<_>> {
+            let value = |name| Some(row.as_ref()?[input.columns.iter().position(|column| column == name)?].as_value());
+            columns.iter().map(value).collect()
+        };
+        let mut most_readers = self.mark_readers(by_key)?;
+        for search in &input.searches {
+            // A search of the whole table needs no values, so a deleted row matches it too.
+            if let Some(values) = values_of(self.query.columns_of(*search)) {
+                most_readers = most_readers.max(self.mark_readers(Read::new(*search, values))?);
+            }
+        }
+        if !input.document_key.is_empty()
+            && let Some(key) = values_of(&input.document_key).and_then(|parts| DocumentKey::new(parts.into_iter()))
+        {
+            self.list(key);
+        }
+        if stored.is_some() || most_readers > 1 {
+            self.marks.row_hashes.push((by_key, hash));
+        }
+        Ok(())
+    }
+
+    fn current_row(&mut self, input: &Input, key: &[OwnedValue]) -> Result<Option<Vec<OwnedValue>>> {
+        let read = |row: &rusqlite::Row<'_>| (0..input.columns.len()).map(|index| row.get(index)).collect();
+        match self.application.fetch_optional(&input.select, params_from_iter(key), read).step(STEP) {
+            // A generated column that fails, or a damaged table, must not stop the log.
+            Err(StoreError::Sqlite(_) | StoreError::Corrupt(_)) => {
+                self.marks.needs_comparison = true;
+                Ok(None)
+            }
+            row => row,
+        }
+    }
+
+    /// Marks the documents that have this entry in their read sets. Returns how many it has newly found, up to a limit.
+    fn mark_readers(&mut self, read: Read) -> Result<usize> {
+        if !self.followed.insert(read) {
+            return Ok(0);
+        }
+        let readers = read_sets::readers(self.own, self.marks.capture, read, None, WIDE + 1)?;
+        let count = readers.len();
+        if count > WIDE || count > 1 && self.marks.documents.len() >= MAX_DOCUMENTS {
+            self.marks.wide.push(read);
+        } else {
+            readers.into_iter().for_each(|key| self.list(key));
+        }
+        Ok(count)
+    }
+
+    fn list(&mut self, key: DocumentKey) {
+        if self.listed.insert(key.identity()) {
+            self.marks.documents.push(key);
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Finds and deletes the rows of the emit table that belong to aggregates which are erased.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::external::admin::prune::{read_if_owned, writer_if_owned};
+use crate::capture::external::emit::store::{self, Outcome, READ};
+use crate::capture::external::log::emit_table::{self, EmitTable, Mark, STEP};
+use crate::capture::external::store::Source;
+use crate::event::AggregateKey;
+use crate::outbox::replay::is_erased;
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::secure_delete;
+use crate::sqlite::statements::CachedStatements;
+
+/// The rows that one transaction deletes.
+const ROWS_PER_TRANSACTION: usize = 250;
+
+/// The rows of some aggregates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EmittedRows {
+    /// The application's file.
+    path: PathBuf,
+    rows: Vec<Mark>,
+    /// How many of them have no event yet, by aggregate.
+    pub unsent: BTreeMap<AggregateKey, u64>,
+    /// The ids of those.
+    pub unsent_ids: Vec<String>,
+}
+
+impl EmittedRows {
+    /// Finds none unless the database captures from another file.
+    pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {
+        let Some(Source { path, .. }) = Source::read(own)? else { return Ok(Self::default()) };
+        let none = Self { path: path.clone(), ..Self::default() };
+        let found = read_if_owned(own, &path, |snapshot| none.clone().search(own, snapshot, aggregates))?;
+        Ok(found.unwrap_or(none))
+    }
+
+    fn search(mut self, own: &Connection, snapshot: &Connection, wanted: &BTreeSet<AggregateKey>) -> Result<Self> {
+        const SQL: &str = "SELECT _rowid_, aggregate_type, aggregate_id FROM outboxd_emit";
+        let emit_table = match EmitTable::read(snapshot)? {
+            EmitTable::Missing => return Ok(self),
+            EmitTable::Unusable(why) => return Err(StoreError::Refused(why)),
+            usable => usable,
+        };
+        let has_entries = store::exists(own)?;
+        let mut statement = snapshot.prepare(SQL).step(STEP)?;
+        let mut keys = statement.query([]).step(STEP)?;
+        while let Some(key) = keys.next().step(STEP)? {
+            let aggregate = emit_table::aggregate_of(key.get_ref_unwrap(1), key.get_ref_unwrap(2));
+            if !wanted.contains(&aggregate) {
+                continue;
+            }
+            let Some(row) = emit_table.row(snapshot, key.get(0).step(STEP)?)? else { continue };
+            self.rows.push(Mark { number: row.number, hash: row.hash });
+            let entry = if has_entries { store::entry(own, row.number)? } else { None };
+            if !entry.is_some_and(|entry| entry.hash == row.hash && matches!(entry.outcome, Outcome::Taken(_))) {
+                *self.unsent.entry(aggregate).or_default() += 1;
+                self.unsent_ids.extend(row.event_id.as_value().as_str().ok().map(String::from));
+            }
+        }
+        Ok(self)
+    }
+
+    pub fn count(&self) -> u64 {
+        self.rows.len() as u64
+    }
+
+    /// Deletes the rows, and overwrites their bytes. The reader notices by itself that they are gone.
+    pub fn delete(&self, own: &Connection) -> Result<()> {
+        let Some(mut writer) = writer_if_owned(own, &self.path)? else { return Ok(()) };
+        for rows in self.rows.chunks(ROWS_PER_TRANSACTION) {
+            writer.write(|tx| secure_delete::with(tx, || delete(tx, rows)))?;
+        }
+        writer.sync()
+    }
+}
+
+/// Returns the wanted aggregates that have a row. Finds none unless the database captures from another file.
+pub(crate) fn aggregates(
+    own: &Connection,
+    is_wanted: impl Fn(&AggregateKey) -> bool,
+) -> Result<BTreeSet<AggregateKey>> {
+    const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outboxd_emit";
+    let Some(Source { path, .. }) = Source::read(own)? else { return Ok(BTreeSet::new()) };
+    let search = |snapshot: &Connection| {
+        let mut found = BTreeSet::new();
+        if !EmitTable::read(snapshot)?.is_usable() {
+            return Ok(found);
+        }
+        let mut statement = snapshot.prepare(SQL).step(STEP)?;
+        let mut rows = statement.query([]).step(STEP)?;
+        while let Some(row) = rows.next().step(STEP)? {
+            let aggregate = emit_table::aggregate_of(row.get_ref_unwrap(0), row.get_ref_unwrap(1));
+            if is_wanted(&aggregate) {
+                found.insert(aggregate);
+            }
+        }
+        Ok(found)
+    };
+    Ok(read_if_owned(own, &path, search)?.unwrap_or_default())
+}
+
+fn delete(application: &Transaction<'_>, rows: &[Mark]) -> Result<()> {
+    let emit_table = EmitTable::read(application)?;
+    for row in rows {
+        if row.is_intact(application, &emit_table)? {
+            emit_table::delete(application, row.number)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps a row with this id from getting an event, also if a restore brings it back. Returns false if it has got one
+/// since it was found.
+pub(crate) fn suppress(tx: &Transaction<'_>, event_id: &str) -> Result<bool> {
+    const HAS_EVENT: &str = concat!("SELECT 1 FROM outbox_events WHERE event_id = ?1 AND NOT ", is_erased!());
+    store::create_tables(tx)?;
+    store::remember_removed(tx, event_id, None)?;
+    Ok(!tx.exists(HAS_EVENT, [event_id]).step(READ)?)
+}

@@ -1,0 +1,426 @@
+//! Generates the triggers that log the changes of a table. Pure.
+//!
+//! They run in the application's SQLite, which parses them for each connection and compiles them for each statement, so
+//! they are short and use only the grammar of version 3.35.
+//!
+//! Values are read from the table, because a foreign key or another trigger may have changed the row again. They are
+//! read by name, through a subquery that has a placeholder for each:
+//!
+//! ```sql
+//! SELECT fax FROM (SELECT *, x'...' AS fax FROM customers WHERE ...)
+//! ```
+//!
+//! The first column of a name wins, and SQLite flattens the subquery. A column that is dropped or renamed therefore
+//! yields the placeholder, and no migration fails because of it.
+//!
+//! Two things change the names that `*` yields. SQLite calls a column named `true` or `false` by its position, as in
+//! `column2`. And with `PRAGMA full_column_names = 1` and `short_column_names = 0`, it calls `fax` `x.fax`. Triggers that
+//! accept both names are longer, so a file gets them only once its log has shown the need.
+//!
+//! OR REPLACE fires no DELETE trigger. A BEFORE trigger logs the rows that conflict with the new one, and the AFTER
+//! trigger lists those that are gone in the column `replaced`.
+
+use std::collections::BTreeSet;
+
+use super::TABLE;
+use super::layout::{Entry, Layout, logged_columns};
+use crate::capture::common::conflicts::UniqueConstraint;
+use crate::capture::common::plan::{Image, TriggerPlan, column};
+use crate::capture::common::row_json::DROPPED;
+use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
+
+/// The start of the name of every trigger that writes to the log.
+pub(crate) const PREFIX: &str = "outboxd_log_";
+
+/// The kind of the no-op trigger that lists all columns twice: as names, which RENAME COLUMN rewrites, and as text.
+const TRACKER: &str = "columns";
+
+/// The kinds without which changes are missed whatever the table's constraints are.
+pub(super) const ESSENTIAL: [&str; 3] = ["insert", "update", "delete"];
+
+/// It is the same throughout a statement.
+const NOW: &str = "julianday('now')";
+
+/// How many rows nested statements may log without hiding a conflict from the statement that has caused them.
+const NESTED_ROWS: u32 = 32;
+
+/// Returns whether `name` is that of a trigger of this kind, on whatever table.
+pub(super) fn is_of_kind(name: &str, kind: &str) -> bool {
+    name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(kind)).is_some_and(|rest| rest.starts_with('_'))
+}
+
+pub(crate) fn name(kind: &str, table: &str) -> String {
+    format!("{PREFIX}{kind}_{table}")
+}
+
+/// Refuses a table whose triggers would exceed SQLite's limit of 2,000 columns in a query.
+pub(crate) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()> {
+    // A query has the key, all columns, and again those that are logged.
+    const MAX_COLUMNS: usize = 1_990;
+    let names_per_column = if has_long_names { 2 } else { 1 };
+    let allowed = MAX_COLUMNS.saturating_sub(plan.all_columns.len()) / names_per_column;
+    if plan.columns.len() <= allowed {
+        return Ok(());
+    }
+    Err(StoreError::Refused(format!(
+        "at most {allowed} of its {} columns can be captured from another file; list them as columns in a \
+         [[capture.table]] with name = {:?}",
+        plan.all_columns.len(),
+        plan.table
+    )))
+}
+
+/// Returns the name that each column had when this trigger was created, and the one that it has had last.
+pub(crate) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
+    if !is_of_kind(name, TRACKER) {
+        return Vec::new();
+    }
+    let text = tokens(sql).into_iter().rfind(|token| token.text.starts_with('\''));
+    let original: Vec<String> =
+        text.and_then(|token| serde_json::from_str(&unquoted(token.text)).ok()).unwrap_or_default();
+    original.into_iter().zip(crate::capture::common::trigger_sql::tracked_columns(sql)).collect()
+}
+
+/// Returns the name and statement of each trigger. `has_triggers` is true if the application has its own on the table.
+pub(crate) fn generate(
+    plan: &TriggerPlan,
+    layout: &Layout,
+    has_triggers: bool,
+    has_long_names: bool,
+) -> Vec<(String, String)> {
+    let is_key_itself = |unique: &UniqueConstraint| match unique {
+        UniqueConstraint::Rowid(_) => matches!(&plan.key[..], [only] if only.is_rowid),
+        UniqueConstraint::Columns(columns) => {
+            let is_exact = |(name, collation): &(String, String)| {
+                collation.eq_ignore_ascii_case("BINARY") && plan.key_columns().contains(&name)
+            };
+            columns.len() == plan.key.len() && columns.iter().all(is_exact)
+        }
+        UniqueConstraint::Expression { .. } => false,
+    };
+    // The reader knows from its hashes whether a key existed, so it needs that row only for its old values.
+    let mut uniques = Vec::new();
+    for unique in plan.uniques.iter().filter(|unique| plan.image == Image::Both || !is_key_itself(unique)) {
+        // Some tools add the same constraint again in every migration.
+        if !uniques.contains(&unique) {
+            uniques.push(unique);
+        }
+    }
+    Generator { plan, layout, uniques, is_reentrant: has_triggers || plan.updates_itself, has_long_names }.triggers()
+}
+
+/// Returns the triggers of a plan in their longer form, for a check of their syntax.
+pub(crate) fn sample_triggers(plan: &TriggerPlan) -> Vec<(String, String)> {
+    generate(plan, &Layout::of(plan, false), true, true)
+}
+
+struct Generator<'a> {
+    plan: &'a TriggerPlan,
+    layout: &'a Layout,
+    /// The constraints whose conflicting rows are logged.
+    uniques: Vec<&'a UniqueConstraint>,
+    /// Other rows of the table can be written between the BEFORE and the AFTER trigger of a row.
+    is_reentrant: bool,
+    /// A connection of the application has SQLite put the table's name before those of result columns.
+    has_long_names: bool,
+}
+
+/// The rows `x` of the table that a statement logs.
+#[derive(Default)]
+struct RowQuery {
+    /// The result columns before those of `x`, and after their placeholders.
+    leading: Vec<String>,
+    trailing: Vec<String>,
+    /// FROM and WHERE.
+    rows: String,
+}
+
+impl Generator<'_> {
+    fn triggers(&self) -> Vec<(String, String)> {
+        let has_conflicts = !self.uniques.is_empty();
+        let old = self.plan.key_of("OLD");
+        let mut all = Vec::new();
+        if has_conflicts {
+            let conflicting = self.log_found(&self.op(Entry::Conflicting), &self.conflicts());
+            all.push(self.trigger("preinsert", "BEFORE INSERT", None, &conflicting));
+            all.push(self.before_update());
+        } else {
+            all.push(self.before_key_change());
+        }
+        let saved = self.log_row(&self.op(Entry::Saved), None, &old);
+        all.push(self.trigger("predelete", "BEFORE DELETE", None, &[saved]));
+        let replaced = has_conflicts.then(|| self.replaced());
+        let inserted = self.log_new_row(&self.op(Entry::Inserted), replaced.clone());
+        all.push(self.trigger("insert", "AFTER INSERT", None, &[inserted]));
+        all.push(self.after_update(replaced));
+        all.push(self.trigger("delete", "AFTER DELETE", None, &[self.log_deleted()]));
+        all.push(self.tracker());
+        all
+    }
+
+    fn trigger(&self, kind: &str, event: &str, condition: Option<String>, body: &[String]) -> (String, String) {
+        let name = name(kind, &self.plan.table);
+        let when = condition.map(|condition| format!(" WHEN {condition}")).unwrap_or_default();
+        let table = quote(&self.plan.table);
+        let body = body.join(";\n");
+        let sql = format!("CREATE TRIGGER {} {event} ON {table}{when} BEGIN\n{body};\nEND", quote(&name));
+        (name, sql)
+    }
+
+    fn op(&self, entry: Entry) -> String {
+        self.layout.op(entry).to_string()
+    }
+
+    fn keeps_key(&self) -> String {
+        same_key(&self.plan.key_of("OLD"), &self.plan.key_of("NEW"))
+    }
+
+    /// Logs the row itself as [`Entry::Saved`], and the others that conflict with its new values.
+    fn before_update(&self) -> (String, String) {
+        let old = self.plan.key_of("OLD");
+        let op = format!("{} + ({})", self.op(Entry::Conflicting), same_key(&self.found_key(), &old));
+        let is_itself = same_key(&self.plan.key_of("x"), &old);
+        let others = self.conflicts().into_iter().map(|conflict| format!("{conflict} AND NOT ({is_itself})"));
+        let rows = Vec::from_iter([self.plan.key_condition(&old)].into_iter().chain(others));
+        let body = self.log_found(&op, &rows);
+        // The condition also makes SQLite compute the generated columns of NEW, so it cannot be left out.
+        let condition = self.changes_a_unique_column();
+        if self.plan.image == Image::Both {
+            return self.trigger("preupdate", "BEFORE UPDATE", Some(format!("{condition} OR 1")), &body);
+        }
+        let has_rowid = self.plan.uniques.iter().any(|unique| matches!(unique, UniqueConstraint::Rowid(_)));
+        let event = self.before_update_of(&self.plan.unique_columns(), has_rowid || self.plan.key[0].is_rowid);
+        self.trigger("preupdate", &event, Some(condition), &body)
+    }
+
+    /// Logs a row before it gets another key, for the event that ends its id.
+    fn before_key_change(&self) -> (String, String) {
+        let body = [self.log_row(&self.op(Entry::Saved), None, &self.plan.key_of("OLD"))];
+        let event = self.before_update_of(&self.plan.key_columns(), self.plan.key[0].is_rowid);
+        let condition = self.plan.generator_inputs.is_empty().then(|| format!("NOT ({})", self.keeps_key()));
+        self.trigger("preupdate", &event, condition, &body)
+    }
+
+    /// Returns the event of a trigger that SQLite compiles only for an UPDATE which can change one of these columns.
+    fn before_update_of(&self, columns: &[&String], includes_rowid: bool) -> String {
+        // A generated column changes without being assigned.
+        if !self.plan.generator_inputs.is_empty() {
+            return "BEFORE UPDATE".into();
+        }
+        let columns = Vec::from_iter(columns.iter().map(|name| quote(name))).join(", ");
+        let aliases = if includes_rowid { ", rowid, _rowid_, oid" } else { "" };
+        format!("BEFORE UPDATE OF {columns}{aliases}")
+    }
+
+    fn changes_a_unique_column(&self) -> String {
+        let droppable = self.plan.droppable(self.plan.unique_columns());
+        null_if_dropped(self.plan.unique_column_change(), &["OLD", "NEW"], &droppable)
+    }
+
+    /// Logs [`Entry::Updated`], or a deletion and an insertion if the key has changed.
+    fn after_update(&self, replaced: Option<String>) -> (String, String) {
+        let keeps_key = self.keeps_key();
+        let deleted = format!("{} WHERE NOT ({keeps_key})", self.log_deleted());
+        let op = format!("{} + ({keeps_key})", self.op(Entry::Inserted));
+        let replaced = replaced.map(|list| format!("CASE WHEN {} THEN {list} END", self.changes_a_unique_column()));
+        self.trigger("update", "AFTER UPDATE", None, &[deleted, self.log_new_row(&op, replaced)])
+    }
+
+    fn tracker(&self) -> (String, String) {
+        let columns = Vec::from_iter(self.plan.all_columns.iter().map(|name| quote(name))).join(", ");
+        let names = literal(&serde_json::Value::from(self.plan.all_columns.clone()).to_string());
+        self.trigger(TRACKER, &format!("BEFORE UPDATE OF {columns}"), Some("0".into()), &[format!("SELECT {names}")])
+    }
+
+    /// Returns the statement that logs the key of `OLD` as deleted.
+    fn log_deleted(&self) -> String {
+        let key = self.plan.key_of("OLD");
+        format!("{} SELECT {}, {NOW}, {}", insert(false, key.len()), self.op(Entry::Deleted), key.join(", "))
+    }
+
+    /// Returns the published columns that are not in the key.
+    fn values(&self) -> Vec<&String> {
+        logged_columns(self.plan).split_off(self.plan.key.len())
+    }
+
+    /// Returns the statement that logs the row with this key.
+    fn log_row(&self, op: &str, replaced: Option<String>, key: &[String]) -> String {
+        self.log(op, replaced, key, &RowQuery { rows: self.plan.row(key), ..RowQuery::default() })
+    }
+
+    /// Returns the statement that logs the row `NEW`. If its key has a NULL, the values may be those of another such row,
+    /// but the reader only [counts](crate::capture::external::write::keyless) these rows.
+    fn log_new_row(&self, op: &str, replaced: Option<String>) -> String {
+        let key = self.plan.key_of("NEW");
+        if !self.plan.key.iter().any(|column| column.is_nullable) {
+            return self.log_row(op, replaced, &key);
+        }
+        let source = RowQuery { rows: self.plan.rows_with_nullable_key(&key), ..RowQuery::default() };
+        self.log(op, replaced, &key, &source) + " LIMIT 1"
+    }
+
+    /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
+    fn log_found(&self, op: &str, conditions: &[String]) -> Vec<String> {
+        // An expression may fail on the placeholder of a dropped column, which a single query would give it.
+        let has_expression = self.uniques.iter().any(|unique| matches!(unique, UniqueConstraint::Expression { .. }));
+        let sources = match conditions {
+            [only] if !has_expression => vec![self.single_query(only)],
+            _ => conditions.chunks(COMPOUND_TERMS).map(|conditions| self.union(conditions)).collect(),
+        };
+        sources.iter().map(|source| self.log(op, None, &self.found_key(), source)).collect()
+    }
+
+    fn single_query(&self, condition: &str) -> RowQuery {
+        let rows = format!("FROM {} AS x WHERE {condition}", quote(&self.plan.table));
+        let logged = self.values();
+        let unlogged = self.operands().into_iter().filter(|name| !logged.contains(name));
+        RowQuery { leading: self.selected_key(), trailing: unlogged.map(null_named).collect(), rows }
+    }
+
+    /// Each condition has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT
+    /// keeps it from compiling the rest of the statement once per query.
+    fn union(&self, conditions: &[String]) -> RowQuery {
+        let table = quote(&self.plan.table);
+        let found = self.found_key();
+        let mut columns = self.selected_key();
+        columns.extend(self.operands().into_iter().map(null_named));
+        let columns = columns.join(", ");
+        let queries =
+            conditions.iter().map(|condition| format!("SELECT {columns} FROM {table} AS x WHERE {condition}"));
+        let rows = format!(
+            "FROM ({} LIMIT -1) CROSS JOIN {table} AS x WHERE {}",
+            Vec::from_iter(queries).join(" UNION ALL "),
+            self.plan.key_condition(&found)
+        );
+        RowQuery { leading: found, trailing: Vec::new(), rows }
+    }
+
+    /// Returns the columns of the constraints that can be dropped. A condition then falls back on a result column of the
+    /// same name.
+    fn operands(&self) -> BTreeSet<&String> {
+        BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())))
+    }
+
+    /// Returns the key of `x` as result columns with the names of [`Self::found_key`].
+    fn selected_key(&self) -> Vec<String> {
+        let key = self.plan.key_of("x").into_iter().zip(self.found_key());
+        key.map(|(value, name)| format!("{value} {name}")).collect()
+    }
+
+    /// Returns the names under which [`Self::log_found`] selects the key, which must follow a rename.
+    fn found_key(&self) -> Vec<String> {
+        (1..=self.plan.key.len()).map(|i| format!("\"outboxd {i}\"")).collect()
+    }
+
+    /// Returns the statement that logs the rows of `source`.
+    fn log(&self, op: &str, replaced: Option<String>, key: &[String], source: &RowQuery) -> String {
+        let RowQuery { leading, trailing, rows } = source;
+        let head = insert(replaced.is_some(), self.layout.width());
+        let mut inner = leading.clone();
+        inner.push(if leading.is_empty() { "*" } else { "x.*" }.into());
+        let mut outer = vec![op.to_owned(), NOW.to_owned()];
+        outer.extend(replaced);
+        outer.extend_from_slice(key);
+        for name in self.values() {
+            let mut value = quote(&self.result_name(name, leading.len()));
+            inner.push(format!("{DROPPED} {value}"));
+            if self.has_long_names {
+                let long_name = quote(&format!("x.{name}"));
+                inner.push(format!("{DROPPED} {long_name}"));
+                value = format!("iif({long_name} IS {DROPPED}, {value}, {long_name})");
+            }
+            outer.push(self.logged_value(name, value));
+        }
+        inner.extend_from_slice(trailing);
+        format!("{head} SELECT {} FROM (SELECT {} {rows})", outer.join(", "), inner.join(", "))
+    }
+
+    /// Returns the name of a column in a subquery that selects `*` after this many other columns.
+    fn result_name(&self, name: &String, offset: usize) -> String {
+        let is_boolean = ["true", "false"].iter().any(|word| name.eq_ignore_ascii_case(word));
+        match self.plan.all_columns.iter().position(|column| is_boolean && column == name) {
+            Some(index) => format!("column{}", offset + index + 1),
+            None => name.clone(),
+        }
+    }
+
+    /// SQLite stores a generated real without a fraction as an integer if the target has no type. Arithmetic prevents that.
+    fn logged_value(&self, name: &String, value: String) -> String {
+        if self.plan.generated_reals.contains(name) {
+            format!("iif(typeof({value}) = 'real', {value} + 0.0, {value})")
+        } else {
+            value
+        }
+    }
+
+    /// Returns for each constraint a condition that is true for a row `x` that cannot exist beside `NEW`.
+    fn conflicts(&self) -> Vec<String> {
+        let is_key = |name: &String| self.plan.key_columns().contains(&name);
+        let stored = |name: &String| if is_key(name) { column("x", name) } else { quote(name) };
+        let new = |name: &String| match is_key(name) {
+            true => column("NEW", name),
+            false => null_if_dropped(format!("(SELECT {})", column("NEW", name)), &["NEW"], &[name]),
+        };
+        self.uniques.iter().map(|unique| unique.conflict_of(&stored, &new)).collect()
+    }
+
+    /// Returns the `seq` of each conflicting row that is gone or has the new key, separated by commas.
+    ///
+    /// The search goes back to the start of the statement or to the previous search, so that it is linear for a statement
+    /// with many rows. If that search may be one of a nested statement, it goes a little further.
+    fn replaced(&self) -> String {
+        let plan = self.plan;
+        let op = |entry| self.layout.op(entry);
+        let start = format!(
+            "SELECT seq FROM {TABLE} WHERE at IS NOT {NOW} OR replaced IS NOT NULL AND op IN ({}, {}) ORDER BY seq DESC LIMIT 1",
+            op(Entry::Inserted),
+            op(Entry::Updated)
+        );
+        let nested = if self.is_reentrant { format!(" - {NESTED_ROWS} AND at = {NOW}") } else { String::new() };
+        let key = Vec::from_iter((1..=plan.key.len()).map(|i| format!("r.v{i}")));
+        let overwritten = if plan.image == Image::Both {
+            format!(" OR {}", same_key(&key, &plan.key_of("NEW")))
+        } else {
+            String::new()
+        };
+        format!(
+            "(SELECT coalesce(group_concat(seq), '') FROM {TABLE} AS r WHERE seq > coalesce(({start}), 0){nested} \
+             AND op = {} AND (NOT EXISTS (SELECT 1 {}){overwritten}))",
+            op(Entry::Conflicting),
+            plan.row(&key)
+        )
+    }
+}
+
+fn insert(has_replaced: bool, values: usize) -> String {
+    let values: String = (1..=values).map(|i| format!(", v{i}")).collect();
+    format!("INSERT INTO {TABLE} (op, at{}{values})", if has_replaced { ", replaced" } else { "" })
+}
+
+fn null_named(name: impl AsRef<str>) -> String {
+    format!("NULL {}", quote(name.as_ref()))
+}
+
+/// Wraps a subquery so that each of these columns of the `rows` is NULL once it has been dropped. It works like
+/// [`with_placeholders`](crate::capture::common::row_json::with_placeholders), with fewer queries for SQLite to compile.
+fn null_if_dropped(subquery: String, rows: &[&str], columns: &[&String]) -> String {
+    if columns.is_empty() {
+        return subquery;
+    }
+    let nulls = Vec::from_iter(columns.iter().copied().map(null_named)).join(", ");
+    let rows = Vec::from_iter(rows.iter().map(|row| format!("(SELECT {nulls}) AS {row}")));
+    format!("(SELECT {subquery} FROM {})", rows.join(", "))
+}
+
+/// Keys that differ only in case are different aggregates, whatever the column's collation.
+fn same_key(one: &[String], other: &[String]) -> String {
+    Vec::from_iter(one.iter().zip(other).map(|(one, other)| format!("{one} IS {other} COLLATE BINARY"))).join(" AND ")
+}
+
+/// Returns how many value columns of the log an installed trigger writes. It quotes the names of the application.
+pub(super) fn logged_width(sql: &str) -> usize {
+    let numbers = tokens(sql).into_iter().filter_map(|token| token.text.strip_prefix('v')?.parse().ok());
+    numbers.max().unwrap_or(0)
+}

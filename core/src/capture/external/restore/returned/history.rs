@@ -1,0 +1,112 @@
+//! Computes the hashes that a row has had from the events in the outbox.
+
+use std::collections::BTreeMap;
+
+use rusqlite::Connection;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use crate::capture::common::plan::Image;
+use crate::capture::external::log::row;
+use crate::capture::external::store::READ;
+use crate::event::AggregateKey;
+use crate::limits;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
+use crate::text::from_hex;
+
+/// The states of one row that the outbox still has.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    pub(super) hashes: Vec<i64>,
+    /// The events go back to the row's first one, and carry its values.
+    pub(crate) is_complete: bool,
+}
+
+impl History {
+    /// Reads the events up to `version`.
+    pub(crate) fn read(conn: &Connection, aggregate: &AggregateKey, version: i64) -> Result<Self> {
+        const SQL: &str = "SELECT payload_json FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2
+            AND aggregate_version <= ?3 ORDER BY aggregate_version DESC LIMIT ?4";
+        let read = |row: &rusqlite::Row<'_>| Ok(Self::of_event(&text(row, 0)?));
+        let events =
+            conn.fetch_all(SQL, (&*aggregate.kind, &*aggregate.id, version, limits::ERASE_HASHED_EVENTS), read);
+        let mut history = Self::default();
+        for event in events.step(READ)?.into_iter().flatten() {
+            history.hashes.extend(event.hashes);
+            history.is_complete |= event.is_complete;
+        }
+        Ok(history)
+    }
+
+    /// Returns `None` unless the event is a captured change with the values of its row.
+    fn of_event(payload: &str) -> Option<Self> {
+        let event: CapturedEvent<'_> = serde_json::from_str(payload).ok()?;
+        let images: Vec<Members<'_>> = match event.capture.image {
+            Image::Key => return None,
+            Image::After => vec![event.data],
+            Image::Both => event.data.into_values().filter_map(|json| serde_json::from_str(json.get()).ok()).collect(),
+        };
+        let is_first_snapshot = event.aggregate_version == 1 && event.event_type.ends_with(".snapshot");
+        Some(Self {
+            hashes: images.iter().filter_map(|image| event.capture.hash(image)).collect(),
+            is_complete: is_first_snapshot || event.event_type.ends_with(".created"),
+        })
+    }
+}
+
+/// The members of a JSON object, unparsed, so that no number is rounded.
+type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+#[derive(Deserialize)]
+struct CapturedEvent<'a> {
+    event_type: String,
+    aggregate_version: i64,
+    #[serde(borrow)]
+    data: Members<'a>,
+    capture: CaptureMember,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct CaptureMember {
+    key: Vec<String>,
+    image: Image,
+    types: BTreeMap<String, String>,
+}
+
+impl CaptureMember {
+    /// Returns `None` if the row has only its key, which any new row with that id has too.
+    fn hash(&self, image: &Members<'_>) -> Option<i64> {
+        let mut values = Vec::new();
+        for (label, json) in image.iter().filter(|(_, json)| json.get() != "null") {
+            values.push((row::digest(0, label.as_bytes()), self.value(label, json.get())?));
+        }
+        if values.len() <= self.key.len() {
+            return None;
+        }
+        Some(row::hash(values.iter().map(|(seed, value)| (*seed, value.as_value()))))
+    }
+
+    fn value(&self, label: &str, json: &str) -> Option<OwnedValue> {
+        if json.starts_with(['[', '{']) {
+            // The nested member of a document.
+            return Some(OwnedValue::text(json.as_bytes()));
+        }
+        let Ok(string) = serde_json::from_str::<String>(json) else { return number(json) };
+        match self.types.get(label).map(String::as_str) {
+            None => Some(OwnedValue::Text(string.into())),
+            Some("blob") => from_hex(&string).map(OwnedValue::Blob),
+            Some(_) => number(&string),
+        }
+    }
+}
+
+fn number(text: &str) -> Option<OwnedValue> {
+    match text.parse() {
+        Ok(integer) => Some(OwnedValue::Integer(integer)),
+        Err(_) => text.parse().ok().map(OwnedValue::Real),
+    }
+}

@@ -1,0 +1,95 @@
+//! Lets a restored outbox continue the captures of the database that it replaces.
+
+use rusqlite::{Connection, Transaction};
+
+use super::restored;
+use super::returned::tombstone;
+use crate::capture::common::exclusion;
+use crate::capture::external::store::comparison::{Purpose, Repair};
+use crate::capture::external::store::{self, Cursor, READ, Source, State, read_sets};
+use crate::event::AggregateKey;
+use crate::outbox::rows;
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::transfer;
+
+/// The starts of the keys in `outboxd_meta` that belong with the row hashes.
+const STATE_KEYS: [&str; 3] = ["capture ", "declared", "erased row returned "];
+
+/// How the replaced database relates to the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kinship {
+    /// Both are states of one outbox.
+    SameOutbox,
+    /// The replaced database was created anew, for the same application.
+    SameApplication,
+}
+
+impl Kinship {
+    /// Returns `None` unless both capture from the same file.
+    pub(crate) fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
+        let (Some(older), Some(newer)) = (Source::read(backup)?, Source::read(replaced)?) else { return Ok(None) };
+        if older.owner == newer.owner {
+            return Ok(Some(Self::SameOutbox));
+        }
+        Ok((older.path == newer.path).then_some(Self::SameApplication))
+    }
+}
+
+/// Takes the captures of `replaced`, with their row hashes and their position in the log.
+///
+/// The emit table is read from its start again, which finds any custom event that was not carried over.
+pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    const HAS_ALL_HASHES: &str =
+        "SELECT 1 WHERE (SELECT total(known_rows) FROM outboxd_log_captures) = (SELECT count(*) FROM outboxd_log_rows)";
+    let incomplete = || StoreError::Refused("the state of the captures is incomplete".into());
+    let former = State::read(tx, None)?.ok_or_else(incomplete)?;
+    let doubted = doubted_rows(tx)?;
+    for table in ddl::LOG_TABLES {
+        transfer::replace_table(tx, replaced, table.name)?;
+    }
+    read_sets::take_state(tx, replaced)?;
+    for prefix in STATE_KEYS {
+        schema::meta_take(tx, replaced, prefix)?;
+    }
+    let State { mut cursor, records, layouts, .. } = State::read(tx, None)?.ok_or_else(incomplete)?;
+    let has_all_layouts = records.values().all(|record| layouts.contains_key(&record.layout));
+    if !has_all_layouts || !tx.exists(HAS_ALL_HASHES, []).step(READ)? {
+        return Err(incomplete());
+    }
+    // The events of the backup may have columns that were excluded since.
+    for old in former.records.values() {
+        if let Some(new) = records.values().find(|new| new.spec.aggregate_type == old.spec.aggregate_type) {
+            exclusion::begin(tx, &old.spec, &new.spec)?;
+        }
+    }
+    cursor.emitted = former.cursor.emitted;
+    cursor.lose_mark();
+    cursor.write(tx)?;
+    for row in doubted {
+        if tombstone::stored_hash(tx, &row)?.is_some() {
+            restored::doubt_published(tx, &row)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rows that are due to be checked, such as the erased ones that a restore of both files brings back.
+fn doubted_rows(conn: &Connection) -> Result<Vec<AggregateKey>> {
+    const SQL: &str =
+        "SELECT c.aggregate_type, r.id FROM outboxd_log_rows r JOIN outboxd_log_captures c ON c.id = r.capture
+        WHERE r.hash = ?1";
+    conn.fetch_all(SQL, [restored::DOUBTED], |row| rows::key(row, 0)).step(READ)
+}
+
+/// Moves past the changes that `replaced` has turned into events, and has all tables compared with the backup's hashes.
+pub(crate) fn take_position(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    let Some(State { mut cursor, records, .. }) = State::read(tx, None)? else { return Ok(()) };
+    for capture in records.keys() {
+        store::begin_comparison(tx, *capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))?;
+    }
+    cursor.position = Cursor::read(replaced)?.position;
+    cursor.require_new_plan();
+    cursor.write(tx)
+}

@@ -1,0 +1,228 @@
+//! The tables of captured queries in outboxd's file. See [`ddl::QUERY_STATE`].
+
+use rusqlite::{Connection, Transaction};
+
+use crate::capture::external::log::row;
+use crate::capture::external::query::read_set::{DocumentKey, Read};
+use crate::capture::external::store::{READ, WRITE};
+use crate::schema::{self, ddl};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::transfer;
+use crate::sqlite::values::lossy;
+use crate::text::count_with;
+
+/// It sorts before every key, so an entry of the backlog has it until its first document is evaluated.
+const BEFORE_ALL: OwnedValue = OwnedValue::Real(f64::NEG_INFINITY);
+
+fn tables() -> impl Iterator<Item = &'static str> {
+    ddl::QUERY_STATE[..4].iter().map(|table| table.name)
+}
+
+fn exists(conn: &Connection) -> Result<bool> {
+    Ok(schema::stored_sql(conn, ddl::QUERY_STATE[0].name)?.is_some())
+}
+
+pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+    if !exists(tx)? {
+        for object in &ddl::QUERY_STATE {
+            tx.execute_batch(object.sql).step(WRITE)?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes everything that these tables hold about a capture.
+pub(crate) fn forget(tx: &Transaction<'_>, capture: i64) -> Result<()> {
+    if exists(tx)? {
+        for table in tables() {
+            tx.execute(&format!("DELETE FROM {table} WHERE capture = ?1"), [capture]).step(WRITE)?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the tables by those of the database whose captures a restore takes over.
+pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+    for table in tables() {
+        tx.execute_batch(&format!("DROP TABLE IF EXISTS {table}")).step(WRITE)?;
+    }
+    if exists(replaced)? {
+        create_tables(tx)?;
+        for table in tables() {
+            transfer::replace_table(tx, replaced, table)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns up to `limit` of the documents after `after` that have this entry in their read sets, by segment and key.
+pub(crate) fn readers(
+    own: &Connection,
+    capture: i64,
+    read: Read,
+    after: Option<&DocumentKey>,
+    limit: usize,
+) -> Result<Vec<DocumentKey>> {
+    // The first row that does not match shows which segment is next.
+    const SQL: &str = "SELECT segment, search = ?3 AND value = ?4, document FROM outboxd_query_reads
+        WHERE capture = ?1 AND (segment, search, value, document) > (?2, ?3, ?4, coalesce(?5, ?6))
+        ORDER BY segment, search, value, document";
+    let mut statement = own.prepare_cached(SQL).step(READ)?;
+    let mut documents = Vec::new();
+    let mut start = Some((after.map_or(0, DocumentKey::segment), after));
+    while let Some((segment, after)) = start.take() {
+        let mut rows = statement.query((capture, segment, read.search, read.value, after, BEFORE_ALL)).step(READ)?;
+        while documents.len() < limit
+            && let Some(row) = rows.next().step(READ)?
+        {
+            let found_in: i64 = row.get(0).step(READ)?;
+            let is_match: bool = row.get(1).step(READ)?;
+            if found_in != segment || !is_match {
+                start = Some((found_in.max(segment + 1), None));
+                break;
+            }
+            documents.push(row.get(2).step(READ)?);
+        }
+    }
+    Ok(documents)
+}
+
+/// Returns the hash of the columns that a query reads from a row, if it is stored.
+pub(crate) fn row_hash(own: &Connection, capture: i64, row: Read) -> Result<Option<i64>> {
+    const SQL: &str = "SELECT hash FROM outboxd_query_rows WHERE capture = ?1 AND search = ?2 AND value = ?3";
+    own.fetch_optional(SQL, (capture, row.search, row.value), |row| row.get(0)).step(READ)
+}
+
+pub(crate) fn save_row_hash(tx: &Transaction<'_>, capture: i64, row: Read, hash: Option<i64>) -> Result<()> {
+    const SAVE: &str = "REPLACE INTO outboxd_query_rows (capture, search, value, hash) VALUES (?1, ?2, ?3, ?4)";
+    const DELETE: &str = "DELETE FROM outboxd_query_rows WHERE capture = ?1 AND search = ?2 AND value = ?3";
+    match hash {
+        Some(hash) => tx.execute_cached(SAVE, (capture, row.search, row.value, hash)).step(WRITE).map(drop),
+        None => tx.execute_cached(DELETE, (capture, row.search, row.value)).step(WRITE).map(drop),
+    }
+}
+
+/// Documents that wait for their evaluation.
+#[derive(Clone, Debug)]
+pub(crate) enum Stale {
+    Document(DocumentKey),
+    /// The documents after this key that have this entry in their read sets.
+    Readers(Read, Option<DocumentKey>),
+}
+
+/// Adds an entry to the end of the backlog, unless the backlog has it.
+pub(crate) fn enqueue(tx: &Transaction<'_>, capture: i64, stale: &Stale) -> Result<()> {
+    const SQL: &str =
+        "INSERT INTO outboxd_query_stale (capture, search, value, document) VALUES (?1, ?2, ?3, coalesce(?4, ?5))
+        ON CONFLICT DO NOTHING";
+    let values = match stale {
+        Stale::Document(key) => (capture, -1, 0, Some(key), BEFORE_ALL),
+        Stale::Readers(read, after) => (capture, i64::from(read.search), read.value, after.as_ref(), BEFORE_ALL),
+    };
+    tx.execute_cached(SQL, values).step(WRITE).map(drop)
+}
+
+/// Returns the oldest entry of the backlog after the id `after`, with its id.
+pub(crate) fn next_stale(own: &Connection, capture: i64, after: i64) -> Result<Option<(i64, Stale)>> {
+    const SQL: &str = "SELECT id, search, value, nullif(document, ?3) FROM outboxd_query_stale
+        WHERE capture = ?1 AND id > ?2 ORDER BY id LIMIT 1";
+    let read = |row: &rusqlite::Row<'_>| {
+        let stale = match u32::try_from(row.get::<_, i64>(1)?) {
+            Ok(search) => Stale::Readers(Read { search, value: row.get(2)? }, row.get(3)?),
+            Err(_) => Stale::Document(row.get(3)?),
+        };
+        Ok((row.get(0)?, stale))
+    };
+    own.fetch_optional(SQL, (capture, after, BEFORE_ALL), read).step(READ)
+}
+
+pub(crate) fn has_backlog(own: &Connection, capture: i64) -> Result<bool> {
+    own.exists("SELECT 1 FROM outboxd_query_stale WHERE capture = ?1", [capture]).step(READ)
+}
+
+pub(crate) fn fault(own: &Connection, capture: i64, id: &[u8]) -> Result<Option<String>> {
+    const SQL: &str = "SELECT reason FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
+    own.fetch_optional(SQL, (capture, row::text(id)), |row| row.get(0)).step(READ)
+}
+
+pub(crate) fn faulty_documents(own: &Connection, capture: i64) -> Result<Vec<DocumentKey>> {
+    own.fetch_all("SELECT document FROM outboxd_query_faults WHERE capture = ?1", [capture], |row| row.get(0))
+        .step(READ)
+}
+
+pub(crate) fn has_faults(own: &Connection, capture: i64) -> Result<bool> {
+    own.exists("SELECT 1 FROM outboxd_query_faults WHERE capture = ?1", [capture]).step(READ)
+}
+
+/// Says how many documents cannot be computed, for each of the first five reasons.
+pub(crate) fn describe_faults(own: &Connection, capture: i64) -> Result<Option<String>> {
+    const SQL: &str =
+        "SELECT count(*), min(id), reason FROM outboxd_query_faults WHERE capture = ?1 GROUP BY reason LIMIT 5";
+    let describe = |row: &rusqlite::Row<'_>| {
+        let documents = count_with(row.get::<_, i64>(0)?.unsigned_abs(), "document is", "documents are");
+        let id = lossy(row.get_ref(1)?.as_bytes()?);
+        Ok(format!("{documents} not sent, such as the one with the id {id}: {}", row.get::<_, String>(2)?))
+    };
+    let reasons = own.fetch_all(SQL, [capture], describe).step(READ)?;
+    Ok((!reasons.is_empty()).then(|| reasons.join(". ")))
+}
+
+/// Returns the number of documents that have a hash, but can no longer be computed.
+pub(crate) fn count_hashed_faults(own: &Connection, capture: i64) -> Result<i64> {
+    const SQL: &str =
+        "SELECT count(*) FROM outboxd_query_faults CROSS JOIN outboxd_log_rows USING (capture, id) WHERE capture = ?1";
+    own.fetch_one(SQL, [capture], |row| row.get(0)).step(READ)
+}
+
+/// What the evaluations of one chunk leave in these tables.
+#[derive(Debug, Default)]
+pub(crate) struct Evaluations {
+    pub(crate) documents: Vec<DocumentKey>,
+    /// Each entry with the index of its document. They are sorted, so that each page is visited once.
+    pub(crate) reads: Vec<(Read, usize)>,
+    /// The documents that have a new fault, or no longer have one.
+    pub(crate) faults: Vec<(DocumentKey, Option<String>)>,
+    /// The id of the last entry of the backlog that is done.
+    pub(crate) done: Option<i64>,
+    /// The id of an entry that is partly done, and its last document.
+    pub(crate) begun: Option<(i64, DocumentKey)>,
+    /// The chunk begins a comparison. Rows may have changed without being logged, so their hashes prove nothing.
+    pub(crate) begins_comparison: bool,
+}
+
+impl Evaluations {
+    pub(crate) fn changes_faults(&self) -> bool {
+        !self.faults.is_empty()
+    }
+
+    pub(crate) fn write(&self, tx: &Transaction<'_>, capture: i64) -> rusqlite::Result<()> {
+        const ADD_READ: &str = "INSERT OR IGNORE INTO outboxd_query_reads (capture, segment, search, value, document)
+            VALUES (?1, ?2, ?3, ?4, ?5)";
+        const ADD_FAULT: &str =
+            "REPLACE INTO outboxd_query_faults (capture, id, document, reason) VALUES (?1, ?2, ?3, ?4)";
+        const END_FAULT: &str = "DELETE FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
+        let mut add_read = tx.prepare_cached(ADD_READ)?;
+        for (read, document) in &self.reads {
+            let key = &self.documents[*document];
+            add_read.execute((capture, key.segment(), read.search, read.value, key))?;
+        }
+        for (key, reason) in &self.faults {
+            match reason {
+                Some(reason) => tx.execute_cached(ADD_FAULT, (capture, row::text(&key.id()), key, reason))?,
+                None => tx.execute_cached(END_FAULT, (capture, row::text(&key.id())))?,
+            };
+        }
+        if let Some(id) = self.done {
+            tx.execute_cached("DELETE FROM outboxd_query_stale WHERE capture = ?1 AND id <= ?2", (capture, id))?;
+        }
+        if let Some((id, last)) = &self.begun {
+            tx.execute_cached("UPDATE outboxd_query_stale SET document = ?2 WHERE id = ?1", (id, last))?;
+        }
+        if self.begins_comparison {
+            tx.execute_cached("DELETE FROM outboxd_query_rows WHERE capture = ?1", [capture])?;
+        }
+        Ok(())
+    }
+}

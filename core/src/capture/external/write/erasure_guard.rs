@@ -1,0 +1,167 @@
+//! Keeps the erased states of rows out of the events that the reader writes.
+
+use rusqlite::Transaction;
+
+use super::event::{Draft, EventWriter};
+use crate::capture::external::changes::Operation;
+use crate::capture::external::changes::compare::Chunk;
+use crate::capture::external::log::layout::Layout;
+use crate::capture::external::log::row::Row;
+use crate::capture::external::restore::restored::DOUBTED;
+use crate::capture::external::restore::returned::tombstone::{RowStatus, Tombstone};
+use crate::capture::external::restore::returned::{is_reported, report, report_by_id};
+use crate::capture::external::store;
+use crate::capture::external::store::comparison::Comparison;
+use crate::event::AggregateKey;
+use crate::sqlite::error::Result;
+use crate::sqlite::values::lossy;
+
+/// What becomes of a row that a comparison has nominated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Treatment {
+    Ordinary,
+    /// The row is in an erased state, and gets no event.
+    Withhold,
+    /// The row is unchanged, but an erasure has removed its events.
+    Snapshot,
+}
+
+/// Checks the rows of one transaction against their tombstones.
+pub(crate) struct ErasureGuard<'a> {
+    tx: &'a Transaction<'a>,
+    has_tombstones: bool,
+}
+
+impl<'a> ErasureGuard<'a> {
+    pub(crate) fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
+        Ok(Self { tx, has_tombstones: Tombstone::exist(tx)? })
+    }
+
+    fn find(&self, layout: &Layout, row: &Row) -> Result<Option<(AggregateKey, Tombstone)>> {
+        if !self.has_tombstones {
+            return Ok(None);
+        }
+        let aggregate = AggregateKey::new(layout.aggregate_type(), &lossy(&row.id));
+        Ok(Tombstone::read(self.tx, &aggregate)?.map(|tombstone| (aggregate, tombstone)))
+    }
+
+    /// Decides about a row of a comparison, given its previous hash, and reports the row if it has come back.
+    pub(crate) fn check(
+        &self,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+        has_new_columns: bool,
+    ) -> Result<Treatment> {
+        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        let is_doubted = stored == Some(DOUBTED);
+        if is_doubted && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
+            return Ok(Treatment::Snapshot);
+        }
+        let was_withheld = stored.is_some_and(|hash| tombstone.has_state(hash)) && is_reported(self.tx, &aggregate)?;
+        let is_only_migrated = was_withheld && has_new_columns;
+        if is_only_migrated || self.may_be_expired_state(&tombstone, chunk, row, stored, has_new_columns)? {
+            return self.withhold(&aggregate, &mut tombstone, chunk, row);
+        }
+        if !tombstone.matches(&chunk.layout, row) {
+            if is_doubted && tombstone.is_id_unused(self.tx, &aggregate)? {
+                report_by_id(self.tx, &aggregate)?;
+            }
+            return Ok(Treatment::Ordinary);
+        }
+        let is_already_sent = stored == Some(row.hash) && !is_reported(self.tx, &aggregate)?;
+        if is_already_sent {
+            return Ok(Treatment::Ordinary);
+        }
+        let has_changed = !is_doubted && stored != Some(row.hash);
+        let may_be_ordinary_update = has_changed && chunk.is_read_only && tombstone.status != RowStatus::Deleted;
+        if may_be_ordinary_update {
+            report(self.tx, &aggregate)?;
+            return Ok(Treatment::Ordinary);
+        }
+        self.withhold(&aggregate, &mut tombstone, chunk, row)
+    }
+
+    /// Like [`Self::check`], for a document. Without `comparison`, a logged change explains its state.
+    ///
+    /// A withheld document stays so until its next erasure, because a change to any of its rows gives it a new state.
+    pub(crate) fn check_document(
+        &self,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+        comparison: Option<&Comparison>,
+    ) -> Result<Treatment> {
+        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        if stored == Some(DOUBTED) && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
+            return Ok(Treatment::Snapshot);
+        }
+        let was_withheld = stored.is_some_and(|hash| tombstone.has_state(hash)) && is_reported(self.tx, &aggregate)?;
+        let is_still_withheld = was_withheld && tombstone.kept_hash() != Some(row.hash);
+        let is_erased_state = comparison.is_some() && tombstone.matches(&chunk.layout, row);
+        // A backup can have a state that has never had an event.
+        let may_be_earlier_state = comparison.is_some_and(|comparison| comparison.follows_restore)
+            && tombstone.differs_from_kept_state(&chunk.layout, row);
+        let has_changed = stored != Some(row.hash);
+        if is_still_withheld || has_changed && (is_erased_state || may_be_earlier_state) {
+            return self.withhold(&aggregate, &mut tombstone, chunk, row);
+        }
+        Ok(Treatment::Ordinary)
+    }
+
+    fn withhold(
+        &self,
+        aggregate: &AggregateKey,
+        tombstone: &mut Tombstone,
+        chunk: &Chunk,
+        row: &Row,
+    ) -> Result<Treatment> {
+        tombstone.add_state(self.tx, aggregate, &chunk.layout, row)?;
+        report(self.tx, aggregate)?;
+        Ok(Treatment::Withhold)
+    }
+
+    /// Returns whether an anonymized row has changed without a logged update, and retention had removed some of its states
+    /// before the erasure.
+    fn may_be_expired_state(
+        &self,
+        tombstone: &Tombstone,
+        chunk: &Chunk,
+        row: &Row,
+        stored: Option<i64>,
+        has_new_columns: bool,
+    ) -> Result<bool> {
+        let has_changed = stored.is_some_and(|hash| hash != row.hash && hash != DOUBTED);
+        if chunk.is_read_only || tombstone.is_complete || !has_changed {
+            return Ok(false);
+        }
+        let may_be_migration = has_new_columns && stored != tombstone.kept_hash();
+        let may_be_renumbered = store::record(self.tx, chunk.capture)?.spec.rowid_key().is_some();
+        Ok(!may_be_migration && !may_be_renumbered && tombstone.differs_from_kept_state(&chunk.layout, row))
+    }
+
+    /// Writes the event of a logged change without the erased states of its row.
+    ///
+    /// A restored log can have changes from before the erasure. Deleting or anonymizing a restored row logs its values too.
+    pub(crate) fn write(&self, events: &mut EventWriter<'_>, operation: Operation, event: Draft<'_>) -> Result<()> {
+        let Draft { layout, row, .. } = event;
+        let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event) };
+        let is_erased = tombstone.matches(layout, row);
+        if is_erased && operation == Operation::Delete {
+            let key = Row { id: row.id.clone(), hash: row.hash, values: row.values[..layout.key_len()].into() };
+            return events.write(&Draft { row: &key, ..event });
+        }
+        let predates_erasure = event.at < tombstone.erased_at;
+        if is_erased && predates_erasure {
+            return report(self.tx, &aggregate);
+        }
+        let is_new_row = operation == Operation::Insert && !predates_erasure;
+        if !is_new_row && tombstone.is_id_unused(self.tx, &aggregate)? {
+            report_by_id(self.tx, &aggregate)?;
+        }
+        let former = event.before.and_then(|values| Row::new(layout, values.into()));
+        let was_erased = former.is_some_and(|former| tombstone.matches(layout, &former));
+        let before = if was_erased { None } else { event.before };
+        events.write(&Draft { before, ..event })
+    }
+}

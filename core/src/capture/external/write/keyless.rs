@@ -1,0 +1,70 @@
+//! Handles the rows whose key is NULL, which cannot have events.
+//!
+//! A table without a primary key may get a unique constraint as its key because no row had a NULL in it. While no
+//! receiver knows an id of the table, the first NULL makes the next plan choose another key. Otherwise the row is reported.
+
+use rusqlite::Transaction;
+
+use crate::capture::external::changes::{Changes, KeylessRows};
+use crate::capture::external::notice::Notice;
+use crate::capture::external::store::comparison::{Findings, Pass};
+use crate::capture::external::store::verified::Verified;
+use crate::capture::external::store::{self, Cursor};
+use crate::outbox::versions;
+use crate::sqlite::error::Result;
+
+/// Replaces the keys or counts the rows for the keyless changes of a batch. Call it before the batch writes its events.
+pub(super) fn record_changes(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor) -> Result<Vec<Notice>> {
+    let mut notices = Vec::new();
+    for rows in changes.keyless.values() {
+        let Some((capture, _)) = store::find(tx, rows.layout.aggregate_type())? else { continue };
+        let record = store::record(tx, capture)?;
+        // A comparison follows each change of the layout, and counts the rows itself.
+        if record.layout != rows.layout.id || record.is_undeclared {
+            continue;
+        }
+        let needs_events = rows.inserted > 0 || rows.is_updated;
+        if needs_events && !rows.follows_keyed_change && replace_unused_key(tx, capture, cursor)? {
+            continue;
+        }
+        let known = update_count(tx, capture, rows)?;
+        if needs_events && known == 0 {
+            let findings = Findings { without_key: rows.inserted.max(1), ..Findings::default() };
+            notices.push(Notice::Compared { table: record.table, findings });
+        }
+    }
+    Ok(notices)
+}
+
+/// Updates the number of rows without a key, and returns the previous number.
+fn update_count(tx: &Transaction<'_>, capture: i64, rows: &KeylessRows) -> Result<u64> {
+    let verified = Verified::read(tx, capture)?;
+    Verified { without_key: rows.apply_to(verified.without_key), ..verified }.write(tx, capture)?;
+    // A comparison in this pass has counted the rows already, and records its number when it ends.
+    if let Some(mut comparison) = store::comparison(tx, capture)?
+        && matches!(comparison.pass, Pass::Hashes(_))
+    {
+        comparison.findings.without_key = rows.apply_to(comparison.findings.without_key);
+        store::save_comparison(tx, capture, Some(&comparison))?;
+    }
+    Ok(verified.without_key)
+}
+
+/// Makes the next plan choose another key, if outboxd has chosen this one and no event has used it. Returns whether the
+/// key will be replaced.
+pub(super) fn replace_unused_key(tx: &Transaction<'_>, capture: i64, cursor: &mut Cursor) -> Result<bool> {
+    let mut record = store::record(tx, capture)?;
+    if record.needs_new_key {
+        return Ok(true);
+    }
+    let spec = &record.spec;
+    let is_declared = spec.declared.as_ref().is_some_and(|options| options.key.is_some());
+    if is_declared || spec.key_is_primary || versions::exist(tx, &spec.aggregate_type)? {
+        return Ok(false);
+    }
+    record.needs_new_key = true;
+    store::save_record(tx, Some(capture), &record)?;
+    cursor.planned = cursor.revision;
+    cursor.require_new_plan();
+    Ok(true)
+}
