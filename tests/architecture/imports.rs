@@ -63,6 +63,27 @@ const DAEMON_LAYERS: Layers = &[
     ("main", &["cli"]),
 ];
 
+/// The modules of one directory in rows. A module may import only from the rows before its own.
+type Order = &'static [&'static [&'static str]];
+
+const CAPTURE_ORDER: Order = &[&["common"], &["inline", "external"], &["combined"]];
+
+const EXTERNAL_ORDER: Order = &[
+    &["log"],
+    &["query"],
+    &["store"],
+    &["application"],
+    &["emit"],
+    &["notice"],
+    &["changes"],
+    &["restore"],
+    &["plan"],
+    &["write"],
+    &["admin"],
+    &["erase"],
+    &["reader"],
+];
+
 /// External crates that only the listed files and directories may use.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("async_nats", &["src/nats"]),
@@ -106,6 +127,26 @@ fn layer_violations(source: &Source, layers: Layers) -> Vec<String> {
         |target: &str| target != layer && !allowed.contains(&target) && layers.iter().any(|(name, _)| *name == target);
     let forbidden = internal_imports(source).into_iter().filter(|(path, _)| is_forbidden(&path[0]));
     forbidden.map(|(path, line)| source.violation(line, format!("{layer} may not import {}", path[0]))).collect()
+}
+
+/// Reports the imports between the modules of `directory` that go against `order`. The re-exports of the directory
+/// itself are refused too, because they would hide the direction of an import.
+fn order_violations(source: &Source, directory: &[&str], order: Order) -> Vec<String> {
+    let directory: Vec<String> = directory.iter().map(ToString::to_string).collect();
+    let (_, module) = module_of(source);
+    let Some([own, ..]) = module.strip_prefix(directory.as_slice()) else { return Vec::new() };
+    let Some(row) = order.iter().position(|names| names.contains(&own.as_str())) else {
+        return vec![source.violation(1, format!("add {own} to the order in {}", file!()))];
+    };
+    let allowed = order[..row].concat();
+    let mut violations = Vec::new();
+    for (path, line) in internal_imports(source) {
+        let Some([target, ..]) = path.strip_prefix(directory.as_slice()) else { continue };
+        if target != own && !allowed.contains(&target.as_str()) {
+            violations.push(source.violation(line, format!("{own} may import only {allowed:?}, not {target}")));
+        }
+    }
+    violations
 }
 
 fn crate_violations(source: &Source) -> Vec<String> {
@@ -168,15 +209,31 @@ fn modules_import_only_their_listed_layers() {
 }
 
 #[test]
-fn the_two_kinds_of_capture_do_not_import_each_other() {
-    for (kind, other) in [("inline", "external"), ("external", "inline")] {
-        let sources = sources(&format!("core/src/capture/{kind}"));
-        assert!(!sources.is_empty());
-        for source in sources {
-            let imports = internal_imports(&source).into_iter();
-            let forbidden = imports.filter(|(path, _)| path.starts_with(&["capture".into(), other.into()]));
-            assert_none(forbidden.map(|(_, line)| source.violation(line, format!("{kind} may not import {other}"))));
-        }
+fn capture_imports_go_one_way() {
+    let sources = sources("core/src/capture");
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture"], CAPTURE_ORDER)));
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture", "external"], EXTERNAL_ORDER)));
+}
+
+#[test]
+fn order_check_refuses_every_other_direction() {
+    let cases = [
+        ("inline/x.rs", "use crate::capture::common::spec;", 0),
+        ("combined/x.rs", "use crate::capture::{external::log, inline::record};", 0),
+        ("common/x.rs", "use super::spec; use crate::sqlite;", 0),
+        ("mod.rs", "use crate::capture::combined;", 0),
+        ("common/x.rs", "use super::super::inline;", 1),
+        ("inline/x.rs", "use crate::capture::external::log;", 1),
+        ("external/x.rs", "fn f() { crate::capture::inline::list() }", 1),
+        ("external/x.rs", "use crate::capture::combined::kind;", 1),
+        ("common/x.rs", "use crate::capture::Captures;", 1),
+        ("common/x.rs", "use crate::capture::{self};", 1),
+        ("unlisted.rs", "", 1),
+    ];
+    for (path, text, expected) in cases {
+        let source = Source::new(format!("core/src/capture/{path}"), text);
+        let found = order_violations(&source, &["capture"], CAPTURE_ORDER);
+        assert_eq!(found.len(), expected, "{path}: {text}\n{found:?}");
     }
 }
 
