@@ -230,7 +230,8 @@ this command is run. A renamed file and a copy of an unused template do not need
 The daemon prunes continuously. Use this command for a database without a running daemon.
 
 ## db uninstall
-  outboxd db uninstall                           List the objects without removing them
+  outboxd db uninstall                           Show what would be removed and what is kept
+  outboxd db uninstall --json                    List every table, index, view, trigger and file
   outboxd db backup before.db
   outboxd db uninstall --yes
 

@@ -27,6 +27,7 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
+use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
@@ -199,7 +200,7 @@ pub(crate) fn text(status: &Status) -> String {
     }
     let leased = if status.nats.enabled { format!("{} leased", relay.leased) } else { String::new() };
     let rate = format!("{:.1} events/s", status.rates.published_per_second);
-    line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &relay.path]));
+    line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &rate_limit(&relay.path)]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
         line("", &format!("a relay on {twin} publishes under the same source; give the copy its own `source`"));
@@ -350,6 +351,15 @@ fn nats(status: &Status) -> String {
     join(&[&state, &nats.reason, &nats.server, &count(nats.reconnects, "reconnect")])
 }
 
+/// Returns the rate limit in `relay.path`, without the publishing mode, on which an operator cannot act.
+///
+/// The daemon's reply has no separate field for the limit.
+fn rate_limit(path: &str) -> String {
+    let modes = [PublishMode::Pipelined, PublishMode::BatchPerAggregate, PublishMode::SharedBatches];
+    let is_mode = |part: &str| modes.iter().any(|mode| mode.as_str() == part);
+    join(&Vec::from_iter(path.split(", ").filter(|part| !is_mode(part))))
+}
+
 fn describe_listener(listener: &ListenerStatus) -> &str {
     match (listener.listen.as_str(), listener.problem.as_str()) {
         ("", "") => "off",
@@ -374,7 +384,6 @@ mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-    use outboxd_core::publisher::batch_tuner::PublishMode;
     use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
 
     #[test]
@@ -395,7 +404,7 @@ mod tests {
             "running for 3m 20s (since 2027-01-15T08:00:00.000Z, pid ",
             "nats       connected, nats-server 2.15.1, 0 reconnects",
             "outbox     12 pending, oldest due 250ms; 0 failed; 5000 published",
-            "relay      active, 24 leased, 0.0 events/s, pipelined",
+            "relay      active, 24 leased, 0.0 events/s\n",
             "config     generation 2, last reload ok",
             "http       127.0.0.1:8787",
             "database   /srv/app.db, 1.5 MiB, write-ahead log 0 B",
@@ -404,6 +413,17 @@ mod tests {
             assert!(text.contains(part), "no {part:?} in\n{text}");
         }
         assert!(!text.contains("paused") && !text.contains("stuck") && !text.contains(" locked"), "{text}");
+    }
+
+    #[test]
+    fn relay_line_has_the_rate_limit_and_only_the_json_has_the_publishing_mode() {
+        let mut live = LiveStatus::healthy_leader();
+        live.database.publish_mode = Some(PublishMode::BatchPerAggregate);
+        live.database.rate_limit = Some("at most 20 events per second".into());
+        let json = serde_json::json!(Status::running(&live, &DatabaseStats::default(), vec![], 0));
+        assert_eq!(json["relay"]["path"], "pipelined + atomic runs, at most 20 events per second");
+        let text = text(&serde_json::from_value(json).unwrap());
+        assert!(text.contains("0.0 events/s, at most 20 events per second\n"), "{text}");
     }
 
     #[test]

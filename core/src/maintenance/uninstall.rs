@@ -36,6 +36,9 @@ pub struct UninstallPlan {
     pub undelivered: Vec<(String, u64)>,
     /// An external capture of the file has taken over the version counters.
     pub has_successor: bool,
+    /// The application's file of an external capture, if objects are removed from that file too. In `removes`, the
+    /// names of those objects end with ` in PATH`.
+    pub captured_file: Option<PathBuf>,
     pub done: bool,
 }
 
@@ -65,30 +68,25 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     upgrade::outdated(&tx, path)?;
     let mut plan = plan_uninstall(&tx)?;
     let own_objects = plan.removes.clone();
-    let captured = plan_captured_file(&tx, &mut plan)?;
+    plan.captured_file = plan_captured_file(&tx, &mut plan)?;
     let files = [lock_file::lock_path(path)].into_iter().chain(maintenance::session::files(path));
     let files: Vec<_> = files.filter(|file| file.exists()).collect();
     plan.removes.extend(files.iter().map(|file| (FILE.into(), file.display().to_string())));
     if !execute {
         return Ok(plan);
     }
-    let unpublished = (plan.unpublished > 0 && !force).then(|| {
-        let events = count_with(plan.unpublished, "event is", "events are");
-        format!("{events} not published yet; drain the outbox or discard its events first, or use --force")
-    });
-    let undelivered = plan.undelivered.iter().filter(|_| !force).map(|(name, events)| {
-        let events = count_with(*events, "event is", "events are");
-        format!("{events} not delivered to the webhook {name} yet; let the daemon finish, and retry or discard failed events, or use --force")
-    });
-    let reasons: Vec<String> = plan.blockers.iter().cloned().chain(unpublished).chain(undelivered).collect();
+    let mut reasons = plan.blockers.clone();
+    if !force {
+        reasons.extend(describe_undelivered(&plan));
+    }
     if !reasons.is_empty() {
         return Err(StoreError::Refused(format!("nothing was removed: {}", reasons.join("; "))));
     }
     // Without the outbox, nothing would record where the triggers are.
-    if let Some(path) = captured {
+    if let Some(path) = &plan.captured_file {
         // Another outbox would send these events again.
         prune::finished_events(&tx)?;
-        if let Some(writer) = prune::writer_if_owned(&tx, &path)? {
+        if let Some(writer) = prune::writer_if_owned(&tx, path)? {
             remove_log(writer)?;
         }
     }
@@ -106,6 +104,24 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     }
     plan.done = true;
     Ok(plan)
+}
+
+/// Describes the events that would be lost, which only `--force` allows.
+fn describe_undelivered(plan: &UninstallPlan) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if plan.unpublished > 0 {
+        let events = count_with(plan.unpublished, "event is", "events are");
+        reasons
+            .push(format!("{events} not published yet; drain the outbox or discard its events first, or use --force"));
+    }
+    for (name, events) in &plan.undelivered {
+        let events = count_with(*events, "event is", "events are");
+        reasons.push(format!(
+            "{events} not delivered to the webhook {name} yet; let the daemon finish, and retry or discard failed \
+             events, or use --force"
+        ));
+    }
+    reasons
 }
 
 /// Adds the objects in the file that this outbox captures from, and returns that file.

@@ -12,6 +12,9 @@ use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::{CaptureInfo, CaptureResult, CaptureState};
 use outboxd_core::suggest;
 
+/// The most unchanged tables that get a line of their own. More than these are only counted.
+const UNCHANGED_SHOWN: usize = 5;
+
 /// What a command did with each table. The text of a dry run of `add` is an SQL script.
 #[derive(Default, Serialize)]
 #[serde(transparent)]
@@ -91,8 +94,18 @@ impl CaptureReport {
         if self.tables.is_empty() {
             out.line("no tables are captured");
         }
+        let is_uneventful = |table: &CaptureResult| {
+            table.state == CaptureState::Unchanged && table.detail.is_empty() && table.sql.is_empty()
+        };
+        let unchanged = self.tables.iter().filter(|table| is_uneventful(table)).count();
+        let counts_unchanged = unchanged > UNCHANGED_SHOWN;
         for table in &self.tables {
-            self.describe(table, !table.sql.is_empty(), out);
+            if !(counts_unchanged && is_uneventful(table)) {
+                self.describe(table, !table.sql.is_empty(), out);
+            }
+        }
+        if counts_unchanged {
+            out.line(format!("{unchanged} tables unchanged"));
         }
         if !self.dry_run && self.tables.iter().filter(|table| table.missed).count() > 1 {
             out.line(format!("`{}` backfills all of these tables", suggest!(CaptureBackfill, "--missed")));
@@ -217,5 +230,14 @@ mod tests {
         let dry = json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["A", "B"]}]);
         assert_eq!(text(dry, true), "-- o: would be captured as o; why\nA;\n\nB;\n");
         assert_eq!(text(json!([]), false), "no tables are captured\n");
+    }
+
+    #[test]
+    fn many_unchanged_tables_are_counted() {
+        let table = |name: String, state| json!({"table": name, "type": name, "state": state, "detail": ""});
+        let mut tables = Vec::from_iter((0..40).map(|n| table(format!("t{n}"), "unchanged")));
+        tables.push(table("orders".into(), "refreshed"));
+        let report = CaptureReport { tables: serde_json::from_value(tables.into()).unwrap(), ..Default::default() };
+        assert_eq!(text_of(&report), "orders: refreshed as orders\n40 tables unchanged\n");
     }
 }

@@ -118,10 +118,24 @@ pub(super) struct CopyInitialized {
     advice: Advice,
 }
 
+impl CopyInitialized {
+    /// Writes the notes, with a count in place of a long list of created tables.
+    fn describe_changes(&self, out: &mut Output) {
+        const CREATED_SHOWN: usize = 5;
+        let (created, others): (Vec<_>, Vec<_>) = self.notes.iter().partition(|note| note.ends_with(": created"));
+        if created.len() > CREATED_SHOWN {
+            out.line(format!("{} tables created", created.len()));
+            out.lines(others);
+        } else {
+            out.lines(&self.notes);
+        }
+    }
+}
+
 impl Report for CopyInitialized {
     fn text(&self, out: &mut Output) {
         let Self { path, differences, advice: Advice { alter, resync, .. }, .. } = self;
-        out.lines(&self.notes);
+        self.describe_changes(out);
         out.lines(differences.iter().map(|TableDifference { table, difference }| format!("{table}: {difference}")));
         if differences.iter().any(|found| found.difference.prevents_equality()) {
             return out.line(format!("{path}: cannot become equal as it is; run `{alter}`, and then `{resync}`"));

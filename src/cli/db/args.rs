@@ -73,12 +73,12 @@ pub(in crate::cli) enum DbCommand {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// List outboxd's objects in the database, and remove them with --yes
+    /// Count outboxd's tables, triggers and files, and remove them with --yes
     Uninstall {
-        /// Remove the listed objects
+        /// Remove outboxd's tables, triggers and files; without this flag, nothing is changed
         #[arg(long)]
         yes: bool,
-        /// Remove them even if there are unpublished events
+        /// Uninstall even if there are undelivered events
         #[arg(long, requires = "yes")]
         force: bool,
         #[command(flatten)]

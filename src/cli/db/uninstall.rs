@@ -1,4 +1,6 @@
-//! `outboxd db uninstall`, which lists outboxd's objects and removes them with `--yes`.
+//! `outboxd db uninstall`, which counts outboxd's objects and removes them with `--yes`.
+
+use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
@@ -9,6 +11,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::uninstall::{self, UninstallPlan};
 use outboxd_core::schema::ddl;
 use outboxd_core::suggest;
+use outboxd_core::text::count_with;
 
 /// An [`UninstallPlan`] with named fields.
 #[derive(Serialize)]
@@ -21,6 +24,11 @@ pub(super) struct Uninstalled {
     done: bool,
     #[serde(skip)]
     has_successor: bool,
+    #[serde(skip)]
+    database: PathBuf,
+    /// See [`UninstallPlan::captured_file`].
+    #[serde(skip)]
+    captured_file: Option<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -38,21 +46,72 @@ struct OwedEvents {
 pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uninstalled, CliError> {
     crate::cli::capture::require_read_only_applied(context)?;
     let _lock = yes.then(|| super::exclude_daemon(context)).transpose()?;
-    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, has_successor, done } =
+    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, has_successor, captured_file, done } =
         uninstall::uninstall(context.database(), yes, force)?;
     let removes = removes.into_iter().map(|(kind, name)| RemovedObject { kind, name }).collect();
     let undelivered = undelivered.into_iter().map(|(webhook, events)| OwedEvents { webhook, events }).collect();
-    Ok(Uninstalled { removes, keeps, blockers, unpublished, undelivered, has_successor, done })
+    let database = context.database().to_owned();
+    Ok(Uninstalled { removes, keeps, blockers, unpublished, undelivered, done, has_successor, database, captured_file })
+}
+
+impl Uninstalled {
+    /// Counts the schema objects of each database, and names the files. Each captured table has several triggers, so a
+    /// list of the objects can have a thousand lines.
+    fn describe_removals(&self) -> Vec<String> {
+        let (files, mut objects): (Vec<_>, Vec<_>) = self.removes.iter().partition(|object| object.kind == "file");
+        let mut in_captured_file = None;
+        if let Some(path) = &self.captured_file {
+            let suffix = format!(" in {}", path.display());
+            let captured = Vec::from_iter(objects.extract_if(.., |object| object.name.ends_with(&suffix)));
+            in_captured_file = count_objects(&captured, path);
+        }
+        let files = files.iter().map(|file| format!("file {}", file.name));
+        count_objects(&objects, &self.database).into_iter().chain(in_captured_file).chain(files).collect()
+    }
+
+    /// Names the data in the removed tables that an operator may want to back up first.
+    fn lost_data(&self) -> Vec<&'static str> {
+        let tables = [
+            (ddl::OUTBOX.name, "all events in the outbox"),
+            ("inbox_events", "the inbox's messages"),
+            ("outboxd_audit", "the audit log"),
+            (ddl::ASSETS.name, "the rows of the example table assets"),
+        ];
+        tables.into_iter().filter(|(table, _)| self.removes_object(table)).map(|(_, data)| data).collect()
+    }
+
+    fn removes_object(&self, name: &str) -> bool {
+        self.removes.iter().any(|object| object.name == name)
+    }
+}
+
+/// Returns a text such as `1 table, 12 triggers in app.db`, or `None` if there are no objects.
+fn count_objects(objects: &[&RemovedObject], database: &Path) -> Option<String> {
+    let mut counts = Vec::new();
+    for (kind, plural) in [("table", "tables"), ("index", "indexes"), ("view", "views"), ("trigger", "triggers")] {
+        let number = objects.iter().filter(|object| object.kind == kind).count();
+        if number > 0 {
+            counts.push(count_with(number as u64, kind, plural));
+        }
+    }
+    (!counts.is_empty()).then(|| format!("{} in {}", counts.join(", "), database.display()))
 }
 
 impl Report for Uninstalled {
     fn text(&self, out: &mut Output) {
         let action = if self.done { "removed" } else { "would remove" };
-        out.lines(self.removes.iter().map(|RemovedObject { kind, name }| format!("{action}: {kind} {name}")));
+        out.lines(self.describe_removals().iter().map(|removal| format!("{action}: {removal}")));
+        let lost_data = self.lost_data();
+        if !lost_data.is_empty() {
+            let action = if self.done { "deleted" } else { "would delete" };
+            out.line(format!("{action} with the tables: {}", lost_data.join(", ")));
+        }
+        out.line("kept: the application's own tables and their rows");
         out.lines(self.keeps.iter().map(|kept| format!("kept: {kept}")));
-        if !self.has_successor && self.removes.iter().any(|object| object.name == ddl::EMIT_VIEW.name) {
+        if !self.has_successor && self.removes_object(ddl::EMIT_VIEW.name) {
             out.line(
-                "a new outbox starts its versions at 1 again, so give it a new `source`, or consumers drop its events",
+                "if you create another outbox, give it a new `source`: its versions start at 1 again, so consumers \
+                 would drop its events as already seen",
             );
         }
         if self.done {
@@ -66,6 +125,7 @@ impl Report for Uninstalled {
             let events = count(*events, "event");
             out.line(format!("blocked by: {events} not delivered to the webhook {webhook} (use --force to override)"));
         }
+        out.line("use --json to list every object");
         let backup = suggest!(DbBackup, "FILE");
         out.line(format!("nothing was changed; make a backup with `{backup}`, then run again with --yes"));
     }

@@ -1,4 +1,4 @@
-//! `outboxd events show`, which prints an event, its state at each webhook, and then the relay's columns.
+//! `outboxd events show`, which prints an event, its state at each webhook, and then the progress of its delivery.
 
 use serde::Serialize;
 
@@ -7,11 +7,13 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cell, cells};
 use crate::cli::report::{Output, Report};
+use crate::telemetry::humanize::count;
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventDetails, EventRef, WebhookDelivery};
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
+use outboxd_core::webhook::event_state::EventStatus;
 
 #[derive(Serialize)]
 pub(super) struct ShownEvent {
@@ -19,6 +21,9 @@ pub(super) struct ShownEvent {
     event: EventDetails,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     webhooks: Vec<WebhookDelivery>,
+    /// With `--webhook`, the event's status is its status at that webhook, but `holds` still describes the outbox's row.
+    #[serde(skip)]
+    is_at_webhook: bool,
 }
 
 pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEvent, CliError> {
@@ -27,7 +32,7 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
     let wanted = || options.seq.map_or(EventRef::Id(id), EventRef::Seq);
     let read = |conn: &_| browse::details_at(conn, wanted(), options.webhook.as_deref(), context::now());
     if let Some((event, webhooks)) = direct::read(path, read)? {
-        return Ok(ShownEvent { event, webhooks });
+        return Ok(ShownEvent { event, webhooks, is_at_webhook: options.webhook.is_some() });
     }
     let mut message = format!("event {} not found in {}", wanted(), path.display());
     if options.seq.is_none() {
@@ -84,13 +89,41 @@ impl Report for ShownEvent {
             ("failing_since", cell(&event.failing_since)),
             ("available_at", cell(&line.available_at)),
             ("seq", cell(&line.seq)),
-            ("holds", cell(&event.holds)),
-            ("lease", cell(&event.lease)),
-            ("lease_expires_at", cell(&event.lease_expires_at)),
-            ("crashes", cell(&event.crashes)),
-            ("payload_is_blob", cell(&event.payload_is_blob)),
         ];
         out.lines(progress.map(field));
+        let remarks = self.remarks();
+        if !remarks.is_empty() {
+            out.line("");
+            out.lines(remarks);
+        }
+    }
+}
+
+impl ShownEvent {
+    /// Explains the remaining fields of the JSON, each only when it affects this event.
+    fn remarks(&self) -> Vec<String> {
+        let event = &self.event;
+        let line = &event.line;
+        let mut remarks = Vec::new();
+        if line.status == EventStatus::Failed && event.holds && !self.is_at_webhook {
+            remarks.push(format!(
+                "this failed event blocks the later events of {}/{} until you retry or discard it",
+                line.aggregate_type, line.aggregate_id
+            ));
+        }
+        if line.status == EventStatus::Pending
+            && let Some(until) = &event.lease_expires_at
+        {
+            remarks.push(format!("a daemon has reserved this event for publishing until {until}"));
+        }
+        if event.crashes > 0 {
+            let times = count(event.crashes.unsigned_abs(), "time");
+            remarks.push(format!("the daemon crashed {times} while this event was in flight"));
+        }
+        if event.payload_is_blob {
+            remarks.push("payload_json is stored as a BLOB instead of as text".into());
+        }
+        remarks
     }
 }
 

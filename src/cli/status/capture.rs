@@ -122,7 +122,7 @@ fn skipped_tables(skipped: &[SkippedTable]) -> Vec<Line> {
     let mut lines = Vec::from_iter(tables.by_ref().take(TABLES_SHOWN).map(describe));
     let others = Vec::from_iter(tables.map(|skipped| skipped.table.as_str()));
     if !others.is_empty() {
-        lines.push(("skipped", format!("{}; `{}` says why", others.join(", "), suggest!(Doctor))));
+        lines.push(("skipped", format!("{}; `{}` says why", abridged(&others), suggest!(Doctor))));
     }
     lines
 }
