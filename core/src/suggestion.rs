@@ -73,7 +73,11 @@ impl Suggestion {
         let files = [("--config", &target.config), ("--database", &target.database)];
 
         let mut words = vec!["outboxd".to_owned(), self.command.name().to_owned()];
-        words.extend(tenant.filter(|_| is_missing("--tenant")).map(|name| shell::option("--tenant", name)));
+        if let Some(name) = tenant
+            && is_missing("--tenant")
+        {
+            words.push(shell::option("--tenant", name));
+        }
         words.extend(own.iter().map(|argument| shell::quote(argument)));
         for (option, path) in files.into_iter().filter(|(option, _)| is_missing(option)) {
             words.extend(path.as_deref().map(|path| shell::option(option, path)));

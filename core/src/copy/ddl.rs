@@ -244,7 +244,10 @@ impl Generator<'_> {
 
     /// Returns the start of an index's terms. In a merged table, values are unique only within one source.
     fn source_term(&self, index: &IndexDefinition) -> String {
-        self.copy.source_column.iter().filter(|_| index.is_unique).map(|name| format!("{}, ", quote(name))).collect()
+        match &self.copy.source_column {
+            Some(name) if index.is_unique => format!("{}, ", quote(name)),
+            _ => String::new(),
+        }
     }
 
     /// Returns the indexes that work on the table that `create_table` defines.

@@ -137,6 +137,9 @@ pub fn record_start(path: &Path, new: Additions, has_stream: bool) -> Result<Add
 /// Returns the directory of the private nats-server, if the database has published to it and has moved on since.
 pub fn abandoned_store(conn: &Connection) -> Result<Option<std::path::PathBuf>> {
     let has_moved_on = private_stream::used_until(conn)?.is_some();
-    let directory = conn.path().filter(|_| has_moved_on).map(|database| DevDirectory::of(database.as_ref()));
+    if !has_moved_on {
+        return Ok(None);
+    }
+    let directory = conn.path().map(|database| DevDirectory::of(database.as_ref()));
     Ok(directory.filter(DevDirectory::has_store).map(|directory| directory.path().to_owned()))
 }

@@ -95,7 +95,10 @@ impl InboundRow {
 
     /// Returns the event if it is a change that a table copy has yet to apply.
     fn unapplied_change(&self, conn: &Connection) -> Result<Option<InboundEvent<'_>>> {
-        let Some(event) = identify(&self.message).ok().filter(|_| !self.is_processed) else { return Ok(None) };
+        if self.is_processed {
+            return Ok(None);
+        }
+        let Ok(event) = identify(&self.message) else { return Ok(None) };
         Ok(handler::has_source(conn, &event.source, event.aggregate_type.as_deref())?.then_some(event))
     }
 

@@ -46,9 +46,11 @@ impl OutboxRow {
     /// Returns the destinations that are not done with the event.
     fn undelivered(&self, conn: &Connection, webhooks: &[StoredWebhook]) -> Result<Vec<Undelivered>> {
         let mut found = Vec::new();
-        for webhook in webhooks.iter().filter(|_| !self.is_emptied) {
-            if event_state::at(conn, webhook, self.seq, &self.event_type)?.is_unfinished() {
-                found.push(Undelivered::AtWebhook(webhook.name.clone()));
+        if !self.is_emptied {
+            for webhook in webhooks {
+                if event_state::at(conn, webhook, self.seq, &self.event_type)?.is_unfinished() {
+                    found.push(Undelivered::AtWebhook(webhook.name.clone()));
+                }
             }
         }
         // Without a stream, the status only repeats what the webhooks say.
@@ -96,8 +98,10 @@ pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory:
             if !event.is_emptied || !undelivered.is_empty() {
                 found.push(event.seq);
             }
-            for what in undelivered.into_iter().filter(|_| deletion.is_none()) {
-                inventory.add_undelivered(aggregate, what);
+            if deletion.is_none() {
+                for what in undelivered {
+                    inventory.add_undelivered(aggregate, what);
+                }
             }
         }
     }

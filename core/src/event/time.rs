@@ -425,7 +425,10 @@ mod tests {
         fn dates_agree_with_jiff(y in 0i16..=9998, m in 0i8..=13, d in 0i8..=32, h in 0i8..=24, min in 0i8..=60, s in 0i8..=60, oh in 0i64..=15, om in 0i64..=60, east: bool) {
             let sign = if east { '+' } else { '-' };
             let form = format!("{y:04}-{m:02}-{d:02}T{h:02}:{min:02}:{s:02}{sign}{oh:02}:{om:02}");
-            let expected = jiff::civil::DateTime::new(y, m, d, h, min, s, 0).ok().filter(|_| oh <= 14 && om <= 59).and_then(|dt| {
+            let expected = jiff::civil::DateTime::new(y, m, d, h, min, s, 0).ok().and_then(|dt| {
+                if oh > 14 || om > 59 {
+                    return None;
+                }
                 let east_s = (oh * 60 + om) * 60 * if east { 1 } else { -1 };
                 let millis = jiff::tz::TimeZone::UTC.to_timestamp(dt).ok()?.as_millisecond() - east_s * 1000;
                 RANGE.contains(&millis).then_some(millis)

@@ -592,7 +592,10 @@ impl<'a> ApplyJob<'a> {
         let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);
-        if let Some(event) = event.filter(|_| is_emptied && self.is_copy) {
+        if is_emptied
+            && self.is_copy
+            && let Some(event) = event
+        {
             let gap = Gap::Discarded { source: Some(&event.source), aggregate_type: event.aggregate_type.as_deref() };
             self.copies.note_gap(self.tx, gap)?;
         }

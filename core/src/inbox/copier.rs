@@ -111,5 +111,8 @@ pub enum CopyNotice {
 pub(super) fn announced_type(event: &InboundEvent<'_>) -> Option<String> {
     let is_marker =
         event.aggregate_type.as_deref() == Some(MARKER_TYPE) && matches!(&*event.event_type, STARTED | FINISHED);
-    event.aggregate_id.as_deref().filter(|_| is_marker).map(|aggregate_type| format!("{aggregate_type}.snapshot"))
+    if !is_marker {
+        return None;
+    }
+    event.aggregate_id.as_deref().map(|aggregate_type| format!("{aggregate_type}.snapshot"))
 }

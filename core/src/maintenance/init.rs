@@ -68,8 +68,10 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
         }
         Err(StoreError::NoTables { .. }) => {
             // A daemon that has outlived a reset goes on publishing under its source.
-            let running = lock_file::last_source(path).filter(|_| source.is_empty() && lock_file::has_relay(path));
-            schema::create(&tx, running.as_deref().unwrap_or(source))?;
+            match lock_file::last_source(path) {
+                Some(running) if source.is_empty() && lock_file::has_relay(path) => schema::create(&tx, &running)?,
+                _ => schema::create(&tx, source)?,
+            }
             (true, Vec::new())
         }
         Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => {

@@ -189,7 +189,10 @@ impl Leases {
 
     /// Returns when the first lease is half expired, or `None` while a renewal is being written.
     pub(super) fn next_renewal(&self, duration: Millis) -> Option<Millis> {
-        self.earliest_expiry().filter(|_| !self.is_renewing()).map(|expiry| expiry - duration / 2)
+        if self.is_renewing() {
+            return None;
+        }
+        self.earliest_expiry().map(|expiry| expiry - duration / 2)
     }
 
     pub(super) fn renewal_committed(&mut self) {

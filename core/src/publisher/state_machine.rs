@@ -493,16 +493,18 @@ impl PublisherStateMachine {
         // Include only deadlines that can be acted on when they expire. The others are rechecked after the next input.
         let idle = is_up && self.is_running() && self.fetcher.is_idle();
         let back_off = self.fetcher.backoff_deadline(now);
-        let next_unpark = self.queues.next_unpark().filter(|_| self.room_for_retries() > 0);
+        let next_unpark = if self.room_for_retries() > 0 { self.queues.next_unpark() } else { None };
+        let may_renew = is_up && back_off.is_none();
+        let has_rows_to_send = is_up && self.queues.ready_rows() > 0;
         let candidates = [
             self.queues.next_due().filter(|due| *due > now || (is_up && self.may_read(now))),
             self.results.next_due(),
-            self.health.next_deadline(next_unpark, now).filter(|_| idle),
-            self.leases.next_renewal(self.settings.lease_millis()).filter(|_| is_up && back_off.is_none()),
-            self.leases.closes_at().filter(|_| self.fetcher.is_idle()),
+            if idle { self.health.next_deadline(next_unpark, now) } else { None },
+            if may_renew { self.leases.next_renewal(self.settings.lease_millis()) } else { None },
+            if self.fetcher.is_idle() { self.leases.closes_at() } else { None },
             back_off,
-            self.fetcher.lingers_until(now).filter(|_| idle),
-            self.rate_limiter.blocked_until(now).filter(|_| is_up && self.queues.ready_rows() > 0),
+            if idle { self.fetcher.lingers_until(now) } else { None },
+            if has_rows_to_send { self.rate_limiter.blocked_until(now) } else { None },
         ];
         if let Some(due) = candidates.into_iter().flatten().min() {
             cx.push(PublisherEffect::WakeAt(now + (due - now).clamp(1, MAX_TIMER_DELAY)));

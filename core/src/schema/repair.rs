@@ -22,7 +22,11 @@ pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObje
         Some((_, sql)) => ddl::is_debezium_view(&sql),
         None => has_meta(conn)? && schema::meta_get(conn, DEBEZIUM_KEY)?.is_some(),
     };
-    Ok(ddl::objects().chain(webhooks::expected(conn)?).chain(ddl::DEBEZIUM.iter().filter(|_| has_debezium)).collect())
+    let mut objects: Vec<_> = ddl::objects().chain(webhooks::expected(conn)?).collect();
+    if has_debezium {
+        objects.extend(ddl::DEBEZIUM.iter());
+    }
+    Ok(objects)
 }
 
 fn has_meta(conn: &Connection) -> Result<bool> {

@@ -173,9 +173,9 @@ impl StoreError {
     /// Returns the error for a path that cannot be found: the file is missing, or this user has no access to it.
     pub fn missing_or_inaccessible(path: &Path) -> Self {
         let is_missing = matches!(std::fs::metadata(path), Err(e) if e.kind() == std::io::ErrorKind::NotFound);
-        match permissions::diagnose_permissions(path).filter(|_| !is_missing) {
-            Some(why) => Self::NoAccess { why },
-            None => Self::NoFile { path: path.into() },
+        match permissions::diagnose_permissions(path) {
+            Some(why) if !is_missing => Self::NoAccess { why },
+            _ => Self::NoFile { path: path.into() },
         }
     }
 

@@ -203,7 +203,10 @@ impl IntegrityReport {
     /// Verifies that each index of the table that is not partial has one entry for each row.
     fn compare_counts(&mut self, conn: &Connection, table: &str, cells: &HashMap<String, Cells>) -> Result<()> {
         const INDEXES: &str = "SELECT name FROM pragma_index_list(?1) WHERE NOT partial";
-        let Some(table_cells) = cells.get(table).filter(|_| self.corruption.is_empty()) else { return Ok(()) };
+        if !self.corruption.is_empty() {
+            return Ok(());
+        }
+        let Some(table_cells) = cells.get(table) else { return Ok(()) };
         let indexes: Vec<String> = conn.fetch_all(INDEXES, [table], |row| row.get(0)).step(STEP)?;
         // The primary key of a WITHOUT ROWID table has no b-tree of its own.
         let has_rowid = indexes.iter().all(|index| cells.contains_key(index));

@@ -145,9 +145,10 @@ impl RequestBuilder {
     /// # Errors
     /// The expression fails.
     pub fn apply_batch_body(&self, mut request: WebhookRequest) -> Result<WebhookRequest, String> {
-        let Some(template) = self.batch_body.as_ref().filter(|_| request.kind == RequestKind::Batch) else {
+        if request.kind != RequestKind::Batch {
             return Ok(request);
-        };
+        }
+        let Some(template) = &self.batch_body else { return Ok(request) };
         let batch = &String::from_utf8_lossy(&request.body);
         let (mut content_type, body) =
             template.render(&BatchParameters { batch, source: &self.source, tenant: self.tenant.as_deref() })?;

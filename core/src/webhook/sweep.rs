@@ -140,7 +140,8 @@ pub(super) fn repair(tx: &Transaction<'_>, webhook: &str, seq: Seq, now: Millis)
         }
         Some(_) if delivery.is_pending => {
             let is_valid = !delivery.is_from_the_future(now) && deliveries::head(tx, queue)? == Some(seq);
-            tx.execute_cached(SET_DUE, (webhook, seq, delivery.due_at.filter(|_| is_valid), now)).step(STEP)?;
+            let due_at = if is_valid { delivery.due_at } else { None };
+            tx.execute_cached(SET_DUE, (webhook, seq, due_at, now)).step(STEP)?;
         }
         Some(_) => {}
     }

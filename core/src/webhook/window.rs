@@ -218,7 +218,9 @@ impl Window {
         for origin in [Origin::Row(lane), Origin::Outbox] {
             let queue = &mut self.ready[origin.index()];
             let mut index = 0;
-            while let Some(next) = queue.events.get(index).filter(|_| events.len() < limit.min(ceiling)) {
+            while events.len() < limit.min(ceiling)
+                && let Some(next) = queue.events.get(index)
+            {
                 let total = bytes + next.request.body.len();
                 let fits = batch::body_size(events.len() + 1, total) <= limits::WEBHOOK_BATCH_BYTES;
                 // Equal limits keep the events of a failed batch apart from the others.

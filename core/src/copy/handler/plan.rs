@@ -188,8 +188,10 @@ impl WritePlan {
                 |words: &[&str]| words.iter().any(|word| self.table.columns[*target].declared.contains(word));
             let guess = if declared(&["BLOB"]) {
                 SqlValue::of_class(text, "blob")
+            } else if declared(&["REAL", "FLOA", "DOUB"]) {
+                SqlValue::of_class(text, "real")
             } else {
-                SqlValue::of_class(text, "real").filter(|_| declared(&["REAL", "FLOA", "DOUB"]))
+                None
             };
             if let Some(guess) = guess {
                 *value = guess;

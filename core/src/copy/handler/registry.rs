@@ -110,7 +110,7 @@ pub(crate) fn register(
         if let Some(column) = columns.iter().find(|name| state::contains(&copy.former_columns, name)) {
             copy.set_divergence(tx, &Divergence::ReturnedColumn { column: column.clone() })?;
         }
-        let unaltered_since = copy.shape.as_ref().filter(|_| !alters).map(Shape::typed_at);
+        let unaltered_since = if alters { None } else { copy.shape.as_ref().map(Shape::typed_at) };
         copy.set_shape(tx, &Shape { key, columns, at: now, unaltered_since }, &[])?;
     }
     tx.execute_batch(&script(tables, extent, now)).step(WRITE)?;
@@ -218,7 +218,10 @@ pub(crate) fn take_over(
                 .map(|source| format!("{}: the rows of the source {source} count as this one's", table.table)),
         );
     }
-    let Some(first) = tables.first().filter(|_| extent == Extent::All) else { return Ok(notes) };
+    if extent != Extent::All {
+        return Ok(notes);
+    }
+    let Some(first) = tables.first() else { return Ok(notes) };
     for copy in CopiedTable::select(tx, "source = ?1 AND aggregate_type <> ?2", [&first.source, OWN_CHANGES])? {
         if tables.iter().all(|table| table.aggregate_type != copy.aggregate_type) {
             copy.delete(tx)?;

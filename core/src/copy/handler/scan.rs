@@ -32,7 +32,9 @@ impl KeyScan {
     ) -> Result<Self, HandlerError> {
         let source_column = label.map(|(column, _)| column);
         let mut names = key.to_vec();
-        if let Some(found) = TargetTable::read(conn, table)?.filter(|_| key.is_empty()) {
+        if let Some(found) = TargetTable::read(conn, table)?
+            && key.is_empty()
+        {
             let primary = found.columns.into_iter().filter(|column| column.is_primary).map(|column| column.name);
             names.extend(primary.filter(|name| source_column.is_none_or(|column| !column.eq_ignore_ascii_case(name))));
         }

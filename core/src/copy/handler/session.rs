@@ -176,8 +176,10 @@ impl CopySession {
 
     /// Records a divergence. The first since the latest resync stays, unless only this one needs the table altered.
     pub(super) fn diverge(&self, tx: &Transaction<'_>, copy: &CopiedTable, divergence: Divergence) -> Result<()> {
-        let known = copy.divergence.as_ref().filter(|_| copy.is_recent);
-        if known.is_some_and(|known| known.needs_alter() || !divergence.needs_alter()) {
+        if copy.is_recent
+            && let Some(known) = &copy.divergence
+            && (known.needs_alter() || !divergence.needs_alter())
+        {
             return Ok(());
         }
         copy.set_divergence(tx, &divergence)?;

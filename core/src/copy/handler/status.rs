@@ -109,7 +109,7 @@ impl SourceConflict {
             name => Self::Reused { name: name.into(), earlier: rival.source },
         });
         let former = CopiedTable::select(conn, FORMER_NAME, [&copy.source, &copy.label])?.into_iter().next();
-        let renamed = former.filter(|_| !copy.label.is_empty());
+        let renamed = if copy.label.is_empty() { None } else { former };
         Ok(rival
             .into_iter()
             .chain(renamed.map(|old| Self::Renamed { from: old.label, to: copy.label.clone() }))
@@ -249,8 +249,9 @@ impl TableSummary {
 
     /// Returns `None` for a table that only this database writes.
     fn finish(self, table: String, displaced: u64) -> Option<CopiedTableStatus> {
+        let resynced_at = self.confirmed_at?;
         // A resync ends before its displaced rows return, and one that conflicts only in the copy never does.
-        let confirmed_at = self.confirmed_at?.filter(|_| displaced == 0).map(time::rfc3339);
+        let confirmed_at = if displaced == 0 { resynced_at.map(time::rfc3339) } else { None };
         Some(CopiedTableStatus { table, confirmed_at, displaced, is_shared: self.unlabelled > 1, ..self.status })
     }
 }

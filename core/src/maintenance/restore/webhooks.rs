@@ -34,9 +34,11 @@ pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<
     if notes.is_empty() {
         return Ok(notes);
     }
-    let advanced = match replaced.filter(|_| current.is_some()) {
-        Some(replaced) => direct::write(file, |tx| keep_counters(tx, replaced)).map_err(|error| chain(&error)),
-        None => Err("it is missing, unreadable or has no webhooks".into()),
+    let advanced = match replaced {
+        Some(replaced) if current.is_some() => {
+            direct::write(file, |tx| keep_counters(tx, replaced)).map_err(|error| chain(&error))
+        }
+        _ => Err("it is missing, unreadable or has no webhooks".into()),
     };
     match advanced {
         Ok(0) => {}

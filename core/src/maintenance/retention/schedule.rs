@@ -105,7 +105,8 @@ fn oldest(conn: &Connection, class: RetentionClass) -> Result<Option<Millis>> {
             break;
         }
     }
-    Ok(oldest.or(inserted.filter(|_| seen == SCAN_ROWS)))
+    let has_reached_limit = seen == SCAN_ROWS;
+    Ok(if has_reached_limit { oldest.or(inserted) } else { oldest })
 }
 
 #[cfg(test)]

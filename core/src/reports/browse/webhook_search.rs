@@ -119,7 +119,7 @@ pub(super) fn add_errors(conn: &Connection, lines: &mut [EventSummary]) -> Resul
         // A summary repeats one of these errors.
         let is_summary =
             is_summarizing && line.status == EventStatus::Pending || line.stream.as_deref() == Some(SUMMARY_MARKER);
-        let stream_error = line.last_error.take().filter(|_| !is_summary);
+        let stream_error = if is_summary { None } else { line.last_error.take() };
         line.last_error = Some(Vec::from_iter(stream_error.into_iter().chain(errors)).join("; "));
     }
     Ok(())

@@ -56,7 +56,10 @@ impl Inspector<'_> {
         } else if checks.registered != hash {
             add_task(state, Task::Housekeeping, Some(0), now);
         }
-        for name in settings.webhooks.iter().map(|webhook| webhook.name.as_str()).filter(|_| !is_paused) {
+        if is_paused {
+            return Ok(());
+        }
+        for name in settings.webhooks.iter().map(|webhook| webhook.name.as_str()) {
             let due_at = match stored.iter().find(|stored| stored.name == name) {
                 Some(stored) if stored.paused_until == Some(Millis::MAX) => None,
                 Some(stored) => {

@@ -310,7 +310,7 @@ impl Tenant {
         self.stalled_until = 0;
         self.refusals = if outcome == CloseOutcome::Refused { self.refusals.saturating_add(1) } else { 0 };
         // A lock has a backoff of its own.
-        let class = self.work_class(clocks, unavailable).filter(|_| self.locked_since.is_none());
+        let class = if self.locked_since.is_none() { self.work_class(clocks, unavailable) } else { None };
         self.stalls = match class {
             _ if outcome == CloseOutcome::Progress => 0,
             None => self.stalls,
@@ -354,7 +354,10 @@ impl Tenant {
 
     /// Returns what a closed file waits for. Opening comes first, because a busy file always needs another inspection.
     fn queue(&self, class: Option<WorkClass>, right: &SourceRight, now: Millis, plan: &mut Plan) -> Option<Queue> {
-        if let Some(class) = class.filter(|_| !self.is_outdated && self.locked_since.is_none()) {
+        if let Some(class) = class
+            && !self.is_outdated
+            && self.locked_since.is_none()
+        {
             let not_before = self.failed_until.max(if self.is_requested { 0 } else { self.stalled_until });
             if *right == SourceRight::Undecided {
                 plan.has_reached(now + MAX_POLL_INTERVAL, now);
@@ -388,7 +391,10 @@ impl Tenant {
     }
 
     fn should_close(&self, idle_since: Option<Millis>, right: &SourceRight, now: Millis, plan: &mut Plan) -> bool {
-        let Some(state) = self.state().filter(|_| !matches!(right, SourceRight::TakenBy(_))) else { return true };
+        if matches!(right, SourceRight::TakenBy(_)) {
+            return true;
+        }
+        let Some(state) = self.state() else { return true };
         let is_busy = matches!(self.phase, Phase::Open { since, .. } if since - self.active_since >= BUSY_AFTER);
         let linger = if state.is_shared && is_busy { LINGER } else { 0 };
         self.locked_since.is_some_and(|since| plan.has_reached(since + GRACE, now))

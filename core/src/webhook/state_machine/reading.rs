@@ -223,7 +223,7 @@ impl WebhookStateMachine {
         for lane in Lane::ALL {
             let is_low = self.is_low(Origin::Row(lane)) && (lane != Lane::Retry || wants_retries);
             if self.reader.next_due.of(lane).take_if(|at| is_low && step.has_reached_system(*at)).is_some() {
-                let after = self.window.newest().filter(|_| lane == Lane::Newest).unwrap_or(0);
+                let after = if lane == Lane::Newest { self.window.newest().unwrap_or(0) } else { 0 };
                 job.due.push(DueRead { lane, limit: self.capacity(Origin::Row(lane)), after });
             }
         }

@@ -178,7 +178,7 @@ impl WebhookStateMachine {
         let was_failing = health.is_failing();
         let created = events.iter().map(|sent| sent.delivery.created).collect();
         // A success proves that the endpoint works only if it was sent after the event's previous failure.
-        let failure = events[0].delivery.failure.filter(|_| is_alone);
+        let failure = if is_alone { events[0].delivery.failure } else { None };
         let others_succeed = failure.is_some_and(|failure| *last_success >= Some(failure.at));
         let now = step.monotonic;
         let random = (step.random)();

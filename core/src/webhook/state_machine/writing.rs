@@ -63,7 +63,10 @@ impl Writer {
         let pause = self.pause.take().or_else(|| failed.as_ref()?.pause.clone());
         *self = Self { pause, ..Self::default() };
         let is_valid = control.is_some_and(|control| control.revision == revision);
-        failed.filter(|_| is_valid).map(|job| job.results).unwrap_or_default()
+        match failed {
+            Some(job) if is_valid => job.results,
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn is_pausing(&self) -> bool {
