@@ -1,0 +1,214 @@
+//! What commands read about a capture from another file, and what they change in it.
+//!
+//! outboxd's file records the path of the application's, so none of this needs the configuration.
+
+mod application_file;
+mod listing;
+mod requests;
+mod summary;
+
+use std::path::Path;
+
+use rusqlite::Connection;
+
+use super::read_only::Unattended;
+use crate::capture::common::identity::Hold;
+use crate::capture::common::spec::CaptureSpec;
+use crate::capture::external::application;
+use crate::capture::external::log::emit_table::LOG_OP;
+use crate::capture::external::log::install::Schema;
+use crate::capture::external::log::{self, Continuity, layout};
+use crate::capture::external::restore::restored;
+use crate::capture::external::store::comparison::{Comparison, Priority};
+use crate::capture::external::store::{Record, State};
+use crate::sqlite::connection::FileIdentity;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::{Locking, Snapshot};
+use crate::suggest;
+use crate::suggestion::spelling::did_you_mean;
+use application_file::file_of;
+pub use application_file::{
+    describe_failure, drop_triggers, has_pending_events, outbox_path, recorded_outbox, require_only_emit_table,
+};
+pub(crate) use application_file::{objects, uninstall};
+pub use requests::request_backfill;
+pub(crate) use requests::{continue_resync, request_verification};
+pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count_captures};
+
+/// The state for the views of a database that captures from another file.
+pub struct Report {
+    state: State,
+}
+
+impl Report {
+    pub(crate) fn read(own: &Connection) -> Result<Option<Self>> {
+        Ok(State::read(own, None)?.map(|state| Self { state }))
+    }
+
+    pub fn application_path(&self) -> &Path {
+        &self.state.source.path
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.state.source.is_read_only()
+    }
+
+    /// Returns the path at which the outbox of a read-only capture was last used.
+    pub fn read_only_outbox(&self) -> Option<&Path> {
+        self.state.source.read_only_outbox.as_deref()
+    }
+
+    pub fn locking(&self) -> Locking {
+        self.state.source.locking()
+    }
+
+    /// See [`application::read`].
+    pub fn read_application<T>(&self, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
+        application::read(self.application_path(), self.locking(), job)
+    }
+
+    pub fn unattended(&self, application: &Connection) -> Result<Unattended> {
+        Unattended::read(application, &Schema::read(application)?, &self.state.source)
+    }
+
+    pub(crate) fn has_unattended_triggers(&self) -> Result<bool> {
+        if application::is_missing_or_empty(self.application_path()) {
+            return Ok(false);
+        }
+        Ok(self.read_application(|snapshot| self.unattended(snapshot))?.has_triggers)
+    }
+
+    /// Returns the tables, and the types of the queries, whose triggers are in place.
+    pub fn tables(&self) -> Vec<String> {
+        self.captured().map(|record| record.table.clone()).collect()
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Record> {
+        self.state.sorted().into_iter().map(|(_, record)| record)
+    }
+
+    /// Returns the records whose triggers are in place.
+    fn captured(&self) -> impl Iterator<Item = &Record> {
+        self.records().filter(|record| record.definition.is_some())
+    }
+
+    /// Returns the captured tables whose webhooks may have later events than the restored outbox.
+    pub(crate) fn receivers_ahead(&self, own: &Connection) -> Result<Vec<String>> {
+        restored::unsettled(own, self.captured())
+    }
+
+    /// Returns the tables that need a backfill.
+    pub fn missed(&self) -> Vec<String> {
+        self.captured().filter(|record| record.has_missed).map(|record| record.table.clone()).collect()
+    }
+
+    /// Returns each captured table with its record, as in `outboxd_captures`.
+    pub(crate) fn records_as_json(&self) -> impl Iterator<Item = (String, String)> {
+        self.captured().map(|record| (record.table.clone(), record.spec.to_json()))
+    }
+
+    /// Returns each captured table with its options.
+    pub(crate) fn specs(&self) -> Vec<(String, CaptureSpec)> {
+        let tables = self.captured().filter(|record| record.query.is_none());
+        tables.map(|record| (record.table.clone(), record.spec.clone())).collect()
+    }
+
+    fn fault(&self, record: &Record) -> Option<String> {
+        const GONE: &str = "the table is gone; if it comes back, it is compared with what it had";
+        let why = if record.query.is_some() { "its tables are getting their triggers" } else { GONE };
+        let gone = record.definition.is_none().then_some(why);
+        self.skip_reason(record).or(gone).map(String::from)
+    }
+
+    /// Returns whether a table waits because it may be part of a rebuild.
+    pub fn is_held_as_temporary(&self, table: &str) -> bool {
+        let hold = self.state.survey.as_ref().and_then(|survey| survey.held.get(table));
+        matches!(hold, Some(Hold::Temporary { .. }))
+    }
+
+    fn skip_reason(&self, record: &Record) -> Option<&str> {
+        let mut skipped = self.state.survey.iter().flat_map(|survey| &survey.skipped);
+        let skipped = skipped.find(|skipped| skipped.table.eq_ignore_ascii_case(&record.label()))?;
+        Some(&skipped.reason)
+    }
+
+    fn find_table(&self, table: &str) -> Result<(i64, &Record)> {
+        let (id, record) = self.find(table)?;
+        if record.query.is_some() {
+            return Err(StoreError::Refused(format!("{table} is a query, and only tables can be copied")));
+        }
+        Ok((id, record))
+    }
+
+    /// Finds a table by its name, or a query by its type. The two may differ only in case.
+    fn find(&self, table: &str) -> Result<(i64, &Record)> {
+        let named = self.state.sorted().into_iter().filter(|(_, record)| record.table.eq_ignore_ascii_case(table));
+        let found = named.min_by_key(|(_, record)| record.table != table);
+        let (id, record) = found.ok_or_else(|| {
+            let similar = did_you_mean(table, self.records().map(|record| &record.table));
+            StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
+        })?;
+        match self.fault(record).filter(|_| record.definition.is_none()) {
+            Some(reason) => Err(StoreError::Refused(format!("{table}: {reason}"))),
+            None => Ok((id, record)),
+        }
+    }
+
+    /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
+    pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
+        if self.is_read_only() && !self.state.cursor.follows_log() {
+            return Ok(Some(0));
+        }
+        let position = self.state.cursor.position;
+        Ok(match (log::continuity(application, position)?, position) {
+            (Continuity::Missing, _) if Schema::read(application)?.is_blank() => Some(0),
+            (Continuity::Intact { last, .. }, Some(position)) => Some(last.abs_diff(position.seq)),
+            _ => None,
+        })
+    }
+
+    /// Returns at most how many rows of a table are about to get an event, or `None` if any of them may.
+    pub(crate) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
+        let sends_rows = |comparison: &Comparison| {
+            comparison.priority == Priority::Urgent && comparison.unknown.or(comparison.backfill).is_some()
+        };
+        let (id, record) = self.find(table)?;
+        if self.state.comparison(id).is_some_and(sends_rows) {
+            return Ok(None);
+        }
+        let unread = self.unread(application)?;
+        let (Some(1..), Some(position)) = (unread, self.state.cursor.position) else { return Ok(unread) };
+        let is_of_other_table = |op: i64| {
+            let layout = self.state.layouts.get(&layout::split(op).0);
+            op == LOG_OP || layout.is_some_and(|layout| layout.aggregate_type() != record.spec.aggregate_type)
+        };
+        let counts = log::count_by_op(application, position)?.into_iter();
+        Ok(Some(counts.filter(|(op, _)| !is_of_other_table(*op)).map(|(_, rows)| rows.unsigned_abs()).sum()))
+    }
+
+    /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
+    /// the log of the original.
+    pub(crate) fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
+        let is_elsewhere =
+            |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
+        let marker = log::marker(application)?;
+        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.source.owner && !is_elsewhere(&marker.outbox)))
+    }
+
+    /// Returns the captured tables that the application has changed since the daemon last looked.
+    pub fn outdated(&self, application: &Connection) -> Result<Vec<String>> {
+        let schema = Schema::read(application)?;
+        let has_changed =
+            |record: &&Record| record.definition.is_some() && record.definition != record.definition_in(&schema);
+        let changed = self.records().filter(has_changed).chain(self.awaiting_triggers(&schema));
+        Ok(changed.map(|record| record.table.clone()).collect())
+    }
+
+    /// Returns the records of the tables that the daemon has planned new triggers for, which are not in place yet.
+    fn awaiting_triggers<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = &'a Record> {
+        self.records().filter(|record| {
+            let is_wanted = !record.is_undeclared && record.query.is_none() && self.skip_reason(record).is_none();
+            is_wanted && record.definition.is_none() && schema.definition(&record.table).is_some()
+        })
+    }
+}
