@@ -1,0 +1,72 @@
+//! The state of the captures that a plan writes to outboxd's file.
+
+use std::sync::Arc;
+
+use rusqlite::Transaction;
+
+use crate::capture::common::declared::Survey;
+use crate::capture::external::log::Position;
+use crate::capture::external::log::layout::Layout;
+use crate::capture::external::restore::restored;
+use crate::capture::external::store::comparison::Comparison;
+use crate::capture::external::store::{self, Record, Source, read_sets};
+use crate::sqlite::error::Result;
+
+/// A new state of the captures.
+#[derive(Clone, Debug)]
+pub(crate) struct Revision {
+    pub(super) source: Source,
+    pub(super) survey: Survey,
+    pub(super) captures: Vec<Capture>,
+    pub(super) removed: Vec<i64>,
+    /// The layouts of the tables that are logged for queries alone.
+    pub(super) layouts: Vec<Arc<Layout>>,
+    /// The tables that were captured after the backup from which the outbox was restored.
+    pub(super) resumed: Vec<String>,
+    pub(crate) position: Position,
+    /// The fingerprint of the schema for which it holds. `None` until the triggers are in place.
+    pub(crate) schema: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Capture {
+    /// `None` for a new one.
+    pub(super) id: Option<i64>,
+    pub(super) record: Record,
+    pub(super) layout: Option<Arc<Layout>>,
+    pub(super) comparison: Option<Comparison>,
+}
+
+impl Revision {
+    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        self.source.write(tx)?;
+        Survey::write(tx, Some(&self.survey))?;
+        for id in &self.removed {
+            store::delete(tx, *id)?;
+        }
+        for layout in &self.layouts {
+            store::save_layout(tx, layout)?;
+        }
+        for Capture { id, record, layout, comparison } in &self.captures {
+            // A revision is written twice if it installs triggers.
+            let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
+            let id = store::save_record(tx, id, record)?;
+            if let Some(layout) = layout {
+                store::save_layout(tx, layout)?;
+            }
+            store::save_comparison(tx, id, comparison.as_ref())?;
+            match &record.query {
+                Some(_) if record.is_undeclared => read_sets::forget(tx, id)?,
+                Some(_) => read_sets::create_tables(tx)?,
+                None => {}
+            }
+            if self.resumed.contains(&record.table) {
+                restored::resume_capture(tx, id, record)?;
+            }
+        }
+        if self.schema.is_some() {
+            restored::record_plan(tx)?;
+        }
+        Ok(())
+    }
+}

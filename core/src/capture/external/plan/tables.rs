@@ -1,0 +1,245 @@
+//! Matches each declared table with its record, and applies the table's options to its current columns.
+
+use super::{Planner, renames};
+use crate::capture::common::columns::{self, ColumnPolicy};
+use crate::capture::common::declared::{Setting, SkippedTable};
+use crate::capture::common::identity::{self, Hold};
+use crate::capture::common::plan::TriggerPlan;
+use crate::capture::common::secrets::{related, rows};
+use crate::capture::common::spec::{CaptureOptions, CaptureSpec, contains};
+use crate::capture::common::table::{self, split_rejection};
+use crate::capture::external::changes::compare::Scanner;
+use crate::capture::external::log::triggers::{self, sample_triggers};
+use crate::capture::external::store::comparison::{Comparison, Purpose};
+use crate::capture::external::store::{self, RULES, Record};
+use crate::outbox::versions;
+use crate::sqlite::error::{Result, StoreError};
+use crate::suggest;
+
+impl<'a> Planner<'a> {
+    /// Returns the record of a table: the one of its name, or that of a table which is gone or undeclared and has left
+    /// it its triggers or its aggregate type.
+    pub(super) fn previous(&self, name: &str, options: &CaptureOptions) -> Option<(i64, &'a Record)> {
+        let find = |matches: &dyn Fn(&Record) -> bool| {
+            self.unmatched
+                .iter()
+                .filter(|(_, record)| matches(record))
+                .map(|(id, record)| (*id, *record))
+                .min_by_key(|(id, _)| *id)
+        };
+        let is_gone = |record: &Record| !contains(self.tables, &record.table);
+        let has_left = |record: &Record| is_gone(record) || self.given.declarations.options_of(&record.table).is_none();
+        let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));
+        let aggregate_type = options.aggregate_type.as_deref().unwrap_or(name);
+        find(&|record| record.table.eq_ignore_ascii_case(name))
+            .or_else(|| find(&|record| is_gone(record) && has_triggers(record)))
+            .or_else(|| find(&|record| has_left(record) && record.spec.aggregate_type == aggregate_type))
+    }
+
+    pub(super) fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
+        self.give_way_to_former_type(name, options);
+        let previous = match self.previous(name, options) {
+            None => self.newcomers.recognize(name, &self.unmatched)?,
+            known => known,
+        };
+        if let Some((id, _)) = previous {
+            self.unmatched.remove(&id);
+        } else if let Some(hold) = self.newcomers.hold(name, &self.unmatched)? {
+            self.hold(name, hold);
+            return Ok(());
+        }
+        if self.is_changing(name, previous.map(|(_, record)| record)) {
+            self.defer(name);
+            if let Some((id, record)) = previous {
+                self.keep(id, record.clone());
+            }
+            return Ok(());
+        }
+        let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
+        let followed = split_rejection(followed)?.unwrap_or_default();
+        let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
+        let needs_new_key = previous.is_some_and(|(_, record)| record.needs_new_key);
+        let mut wanted = followed.clone();
+        if needs_new_key && let Some(spec) = &mut wanted {
+            spec.key = table::replacement_key(self.conn, name, spec)?;
+        }
+        let Some((spec, plan)) = self.resolve_or_skip(name, options, wanted.as_ref(), has_begun)? else {
+            // The triggers go, so the record must keep what they record about renamed columns.
+            if let Some((id, record)) = previous {
+                let spec = followed.unwrap_or_else(|| record.spec.clone());
+                self.keep(id, Record { spec, definition: None, ..record.clone() });
+            }
+            return Ok(());
+        };
+        self.report_lost_columns(name, &spec);
+        let changes_key = followed.is_some_and(|followed| followed.key != spec.key);
+        match previous {
+            Some((id, record)) if record.spec.aggregate_type != spec.aggregate_type => {
+                self.removed.push(id);
+                self.capture(None, spec, &plan, changes_key);
+            }
+            Some((id, _)) if needs_new_key && changes_key && self.has_only_baseline(id, &spec)? => {
+                self.restart_with_backfill(id, spec, &plan);
+            }
+            _ => self.capture(previous, spec, &plan, changes_key),
+        }
+        Ok(())
+    }
+
+    /// Returns whether a capture has hashes, but no row has had an event.
+    fn has_only_baseline(&self, id: i64, spec: &CaptureSpec) -> Result<bool> {
+        let own = self.newcomers.own;
+        Ok(store::known_rows(own, id)? > 0 && !versions::exist(own, &spec.aggregate_type)?)
+    }
+
+    /// Replaces a capture whose ids no receiver knows, so that they get no `deleted` events. Under the new key, old rows
+    /// cannot be distinguished from new ones, so each gets a snapshot.
+    fn restart_with_backfill(&mut self, id: i64, spec: CaptureSpec, plan: &TriggerPlan) {
+        self.removed.push(id);
+        self.capture(None, spec, plan, true);
+        if let Some(capture) = self.captures.last_mut() {
+            capture.comparison = Some(Comparison::begin(Purpose::Baseline { backfill: true }, None));
+        }
+    }
+
+    /// Ends the capture of a table that is now declared with the type of one that is gone, so that it continues that.
+    fn give_way_to_former_type(&mut self, name: &str, options: &CaptureOptions) {
+        let Some(wanted) = &options.aggregate_type else { return };
+        let is_free = |record: &&Record| record.spec.aggregate_type == *wanted && !contains(self.tables, &record.table);
+        let own = self.unmatched.iter().find(|(_, record)| record.table.eq_ignore_ascii_case(name));
+        if let Some((&id, _)) = own
+            && self.unmatched.values().any(is_free)
+        {
+            self.unmatched.remove(&id);
+            self.removed.push(id);
+        }
+    }
+
+    /// Leaves a table to a later plan. If it has been skipped, it stays reported until then.
+    fn defer(&mut self, name: &str) {
+        self.deferred.push(name.into());
+        let reported = self.state.survey.iter().flat_map(|survey| &survey.skipped);
+        self.skipped.extend(reported.filter(|skipped| skipped.table == name).cloned());
+    }
+
+    pub(super) fn hold(&mut self, name: &str, hold: Hold) {
+        self.skipped.push(hold.describe(name));
+        self.held.insert(name.into(), hold);
+    }
+
+    /// Returns whether a table may be in the middle of a migration.
+    fn is_changing(&self, name: &str, record: Option<&Record>) -> bool {
+        let is_unchanged = record.is_some_and(|record| record.definition == self.schema.definition(name));
+        let is_captured = record.is_some_and(|record| record.has_begun);
+        !is_unchanged && !(self.given.is_stable)(name, is_captured)
+    }
+
+    /// Records a table as skipped if its options cannot be applied. A mistake in new options does not end a capture, so
+    /// it may still have a plan.
+    fn resolve_or_skip(
+        &mut self,
+        name: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+        has_begun: bool,
+    ) -> Result<Option<(CaptureSpec, TriggerPlan)>> {
+        match split_rejection(self.resolve(name, options, previous))? {
+            Ok(resolved) => return Ok(Some(resolved)),
+            Err(reason) => {
+                let mut skipped = self.given.declarations.skip(name, reason);
+                skipped.is_named |= has_begun;
+                // Consumers take the events of a renamed table for those of this one.
+                skipped.is_named |=
+                    self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
+                self.skipped.push(skipped);
+            }
+        }
+        match previous.and_then(|spec| spec.declared.as_deref()) {
+            Some(applied) if applied != options => Ok(split_rejection(self.resolve(name, applied, previous))?.ok()),
+            _ => Ok(None),
+        }
+    }
+
+    /// Brings a record up to date with the columns of its table.
+    pub(super) fn follow(&self, name: &str, spec: &CaptureSpec) -> Result<CaptureSpec> {
+        let objects = self.schema.of(name);
+        let renamed = objects.renamed_columns();
+        let last_name =
+            |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
+        let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
+        let integer_ids = &table::integer_ids(self.conn, name, spec)?;
+        let is_rebuilt = self.state.cursor.follows_log() && !objects.is_captured();
+        let current = table::column_names(self.conn, name)?;
+        let mut suspects = related::after_migration(self.conn, name, spec, &current)?;
+        // A table that is gone may have been renamed to this one.
+        for gone in self.state.records.values().filter(|other| identity::is_restricted(&other.spec)) {
+            if !contains(self.tables, &gone.table) {
+                suspects.extend(identity::hidden_by(&gone.spec, &current));
+            }
+        }
+        let policy =
+            ColumnPolicy { accepts: spec.follow || is_rebuilt, screens: true, integer_ids, suspects: &suspects };
+        let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
+        if !self.state.cursor.follows_log() {
+            for column in renames::possibly_hidden(spec, &current) {
+                if followed.publishes(&column) {
+                    followed.withheld.push(column);
+                }
+            }
+        }
+        let is_upgrade = self.state.source.rules < RULES;
+        if is_upgrade || followed.partly_withheld().next().is_some() {
+            rows::withhold_columns(self.conn, name, &mut followed);
+        }
+        Ok(followed)
+    }
+
+    fn resolve(
+        &self,
+        name: &str,
+        options: &CaptureOptions,
+        previous: Option<&CaptureSpec>,
+    ) -> Result<(CaptureSpec, TriggerPlan)> {
+        if self.schema.of(name).has_inline_capture() {
+            return Err(StoreError::Refused(format!(
+                "it is captured into an outbox in its own file; to move it, stop the application, let that outbox \
+                 drain, and run `{}`",
+                suggest!(CaptureRemove, "--database", self.state.source.path.display(), name)
+            )));
+        }
+        let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
+        let setting = Setting::External(&others);
+        let (spec, plan) =
+            self.given.declarations.resolve(self.conn, name, options, previous, setting, sample_triggers)?;
+        let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
+        if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
+            return Err(StoreError::Refused(format!(
+                "the type {} is already used by the captured table {}; set another type in a [[capture.table]] with name \
+                 = {name:?}",
+                spec.aggregate_type, other.table
+            )));
+        }
+        let aggregate_type = &spec.aggregate_type;
+        if self.given.declarations.query(aggregate_type).is_some() && self.previous_query(aggregate_type).is_some() {
+            return Err(StoreError::Refused(format!(
+                "the type {aggregate_type} is already used by a query; set another type in a [[capture.table]] with name = {name:?}"
+            )));
+        }
+        if !self.state.source.is_read_only() {
+            triggers::check_width(&plan, self.state.source.has_long_names)?;
+        }
+        Scanner::new(self.conn, plan.clone())?;
+        Ok((spec, plan))
+    }
+
+    /// Reports the columns of an allow-list that a rebuild may have renamed, which nothing else would show.
+    fn report_lost_columns(&mut self, name: &str, spec: &CaptureSpec) {
+        let lost =
+            Vec::from_iter(spec.only.iter().flatten().filter(|listed| !contains(&spec.columns, listed)).cloned());
+        let has_unlisted = spec.columns.iter().any(|column| !spec.publishes(column));
+        if !lost.is_empty() && has_unlisted {
+            let reason = format!("it no longer has {}; correct `columns` in its [[capture.table]]", lost.join(", "));
+            self.skipped.push(SkippedTable { table: name.into(), reason, is_named: true, is_query: false });
+        }
+    }
+}
