@@ -1,7 +1,7 @@
 //! Measures the time that the triggers of captures add to each new connection, which parses the whole schema.
 //!
-//! The triggers are copied to a database in memory. Each table is timed separately and the fastest round counts: most
-//! rounds are then too short to be preempted on a busy machine.
+//! The triggers are copied to a database in memory. Each table is timed separately, so that most rounds are too short
+//! to be preempted on a busy machine. Only the fastest round counts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,9 +22,9 @@ const ROUNDS: usize = 7;
 /// What the triggers of all captures in a file cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionCost {
-    /// The captured tables. The emit table is not one of them, although its trigger is timed.
+    /// The number of captured tables. The emit table is not counted, although its trigger is timed.
     pub tables: u64,
-    /// The time that they add to a connection.
+    /// The time that the triggers add to each new connection.
     pub time: Duration,
 }
 
@@ -56,7 +56,10 @@ fn triggers_by_table(conn: &Connection) -> Result<BTreeMap<String, Vec<String>>>
     Ok(tables)
 }
 
-/// SQLite resolves no name in a trigger until it fires, so the copy of the table needs none of its columns.
+/// Returns the time that the triggers of one table add to the parsing of the schema.
+///
+/// SQLite resolves no name in a trigger until the trigger fires, so the copy of the table does not need the real
+/// columns.
 fn added_time(table: &str, triggers: &[String]) -> rusqlite::Result<Duration> {
     let copy = Connection::open_in_memory()?;
     copy.execute(&format!("CREATE TABLE {} (x)", quote(table)), [])?;

@@ -10,7 +10,8 @@ use crate::sqlite::error::Result;
 
 /// The columns that declarations will hide once they are applied, by aggregate type.
 ///
-/// A daemon applies them only after its relay has started, which is too late for the pending events.
+/// A daemon applies the declarations only after its relay has started. By then the relay may already have sent pending
+/// events that contain these columns, so the exclusion has to begin earlier.
 #[derive(Clone, Debug, Default)]
 pub struct DeclaredExclusions(Vec<(String, Vec<String>)>);
 
@@ -21,8 +22,14 @@ impl DeclaredExclusions {
         }
         let external = State::read(conn, None)?.into_iter().flat_map(|state| state.records.into_values());
         let records = record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec)));
-        let hidden = records.map(|(table, spec)| (about_to_be_hidden(&spec, &table, declarations), spec));
-        Ok(Self(hidden.filter(|(all, _)| !all.is_empty()).map(|(all, spec)| (spec.aggregate_type, all)).collect()))
+        let mut exclusions = Vec::new();
+        for (table, spec) in records {
+            let columns = about_to_be_hidden(&spec, &table, declarations);
+            if !columns.is_empty() {
+                exclusions.push((spec.aggregate_type, columns));
+            }
+        }
+        Ok(Self(exclusions))
     }
 
     pub fn is_empty(&self) -> bool {

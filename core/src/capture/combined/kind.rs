@@ -17,10 +17,11 @@ use crate::capture::inline;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggest;
 
-/// The captures of an outbox. In all methods, `outbox` is the database from which this was read.
+/// The captures of an outbox. In all methods, `outbox` must be the database that was passed to [`Captures::read`].
 pub enum Captures {
-    /// Those of the outbox's own file, which may have none.
+    /// The inline setup: the captured tables, if there are any, are in the same file as the outbox.
     Inline,
+    /// The external setup: the captured tables are in the application's file, and the outbox is in outboxd's file.
     External(Box<Report>),
 }
 
@@ -44,8 +45,8 @@ impl Captures {
         }
     }
 
-    /// Returns the named captures, or all of them if `tables` is empty. In that case, a capture that no longer fits its
-    /// table is skipped. `source` is the database that has the tables.
+    /// Returns the captures of `tables`, or all captures if `tables` is empty. When all captures are requested, a
+    /// capture that no longer fits its table is skipped. `source` is the database that has the tables.
     pub(crate) fn published(&self, source: &Connection, tables: &[String]) -> Result<PublishedTables> {
         match self {
             Self::Inline => inline::views::published(source, tables),
@@ -61,7 +62,7 @@ impl Captures {
         }
     }
 
-    /// Returns each warning about what the wanted tables publish, with its table.
+    /// Returns the warnings about the published columns of each table for which `is_wanted` is true.
     pub fn warnings(
         &self,
         outbox: &Connection,
@@ -69,10 +70,10 @@ impl Captures {
     ) -> Result<Vec<(String, ColumnWarning)>> {
         let mut all = match self {
             Self::Inline => Vec::new(),
-            // Other checks report an application's file that cannot be read.
+            // If the application's file cannot be read, other checks report the error.
             Self::External(report) => report.warnings(&is_wanted).unwrap_or_default(),
         };
-        // The outbox may have inline captures from before it began to capture another file.
+        // The outbox may still have inline captures from before it was used for an external capture.
         all.extend(inline::warnings(outbox, is_wanted)?);
         Ok(all)
     }
@@ -96,18 +97,20 @@ pub fn overviews(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureO
     }
 }
 
-/// Returns the application's file, if this database captures from one. This is cheaper than [`Captures::read`].
+/// Returns the path of the application's file, if this outbox has an external capture. This is cheaper than
+/// [`Captures::read`].
 pub fn application_path(outbox: &Connection) -> Result<Option<PathBuf>> {
     Ok(Source::read(outbox)?.map(|source| source.path))
 }
 
-/// Rejects a command that would change a capture from another file.
+/// Rejects a command that would change an external capture.
 pub fn require_inline(outbox: &Connection) -> Result<()> {
     match application_path(outbox)? {
         None => Ok(()),
         Some(path) => Err(StoreError::Refused(format!(
-            "the captures of {} are declared, and the daemon keeps them up to date; change capture.tables, \
-             [[capture.table]] or [[capture.query]] and run `{}`, or restart the daemon with other --capture flags",
+            "this command cannot change an external capture: the captures of {} come from the daemon's configuration; \
+             change capture.tables, [[capture.table]] or [[capture.query]] and run `{}`, or restart the daemon with \
+             other --capture flags",
             path.display(),
             suggest!(Reload)
         ))),

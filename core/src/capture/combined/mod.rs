@@ -1,4 +1,4 @@
-//! What reads both kinds of capture. Neither kind imports these modules.
+//! Code that reads both inline and external captures. Neither `inline` nor `external` imports these modules.
 //!
 //! | Module | Purpose |
 //! |---|---|

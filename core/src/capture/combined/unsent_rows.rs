@@ -15,18 +15,21 @@ use crate::sqlite::statements::CachedStatements;
 /// The number of rows that are looked up one by one among the aggregates that have had an event.
 const SAMPLED_ROWS: usize = 1_000;
 
-/// Returns the number of its rows if it has more than have had an event or are about to get one. `outbox` is the table's own
-/// database, unless that is captured from outside.
+/// Returns the table's total number of rows, if some of the rows have had no event and are not about to get one.
+///
+/// `conn` is the database that has the table. In the inline setup `outbox` is the same database, and in the external
+/// setup it is outboxd's file.
 pub(crate) fn count_if_some_have_no_event(
     table: &PublishedTable,
     conn: &Connection,
     outbox: &Connection,
 ) -> Result<Option<u64>> {
     const STEP: &str = "count the rows that have had an event";
-    let rows = format!("SELECT count(*) FROM {} NOT INDEXED", quote(&table.name));
+    let count_sql = format!("SELECT count(*) FROM {} NOT INDEXED", quote(&table.name));
     cursor::substitute_collations(conn).step(STEP)?;
-    // In this order, a row that gets its event meanwhile is counted at least once.
-    let rows: i64 = conn.query_row(&rows, [], |row| row.get(0)).step(STEP)?;
+    // The rows are counted first, then the upcoming events, then the past events. In this order, an event that is
+    // written between the counts is counted at least once.
+    let rows: i64 = conn.query_row(&count_sql, [], |row| row.get(0)).step(STEP)?;
     let upcoming = match Captures::read(outbox)? {
         Captures::External(report) => report.upcoming_events(conn, &table.name)?,
         Captures::Inline if inline::declared::is_backfill_owed(conn, &table.name)? => None,
@@ -37,7 +40,8 @@ pub(crate) fn count_if_some_have_no_event(
     if rows > published.saturating_add_unsigned(upcoming) {
         return Ok(Some(rows.unsigned_abs()));
     }
-    // Deleted rows have had events too, and can outnumber the rows that have had none.
+    // The count of past events includes deleted rows, which can outnumber the rows without an event. Therefore a
+    // sample of the rows is also looked up one by one.
     let mut without_event = 0;
     for id in first_ids(table, conn).step(STEP)? {
         without_event += u64::from(!versions::has_counter(outbox, &table.aggregate_type, &id)?);
@@ -45,7 +49,8 @@ pub(crate) fn count_if_some_have_no_event(
     Ok((without_event > upcoming).then(|| rows.unsigned_abs()))
 }
 
-/// Returns the aggregate ids of its first rows whose keys consist of integers and text.
+/// Returns the aggregate ids of the table's first rows. Only rows whose keys consist of integers and text are
+/// considered.
 fn first_ids(table: &PublishedTable, conn: &Connection) -> rusqlite::Result<Vec<OwnedValue>> {
     let columns = Vec::from_iter(table.key.iter().map(|key| format!("x.{}", quote(&key.name))));
     let escaped = |column: &String| format!("replace(replace({column}, '~', '~0'), '/', '~1')");

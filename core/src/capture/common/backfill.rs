@@ -45,13 +45,14 @@ pub enum BackfillPosition {
         kind: BackfillKind,
         /// Null if counting took too long.
         rows: Option<BackfillRows>,
-        /// Without `rows`, this is estimated from the range of an integer key, and unknown for other keys.
+        /// If `rows` is null, the percentage is estimated from the range of an integer key. It is null for any other
+        /// key.
         percent: Option<u8>,
     },
     Finished,
 }
 
-/// The rows of a table up to the cursor, and in total.
+/// The number of rows that have been backfilled, and the total number of rows in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct BackfillRows {
     pub done: i64,

@@ -1,32 +1,32 @@
 //! Decides what a capture publishes after the columns of its table have changed.
 //!
-//! A column that was excluded or withheld stays so under a new name. If such a column disappears while others appear,
-//! the new ones are withheld, because any of them may hold its values.
+//! A column that was excluded or withheld stays excluded or withheld after a rename. If such a column disappears while
+//! other columns appear, the new columns are withheld, because any of them may hold the values of the old column.
 
 use super::secrets::{extends, may_be_secret, suggests_secret};
 use super::spec::{CaptureSpec, contains, lookup};
 
-/// Which changes reach the events.
+/// The rules that decide which changes of columns reach the events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ColumnPolicy<'a> {
-    /// Publish added columns, and renamed ones under their new names.
+    /// Whether added columns are published, and renamed columns are published under their new names.
     pub(crate) accepts: bool,
-    /// Withhold those whose name suggests a secret.
+    /// Whether an added or renamed column is withheld if its name suggests a secret.
     pub(crate) screens: bool,
-    /// The columns whose names do not count.
+    /// The integer ids, which are not withheld even if their names suggest a secret.
     pub(crate) integer_ids: &'a [String],
     /// The columns that are withheld if they are new, whatever their names.
     pub(crate) suspects: &'a [String],
 }
 
-/// How the events differ from those before.
+/// How the columns of the events differ before and after the migration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ColumnChanges {
     pub(crate) added: Vec<String>,
-    /// Old and new name.
+    /// The old and the new name of each renamed column.
     pub(crate) renamed: Vec<(String, String)>,
     pub(crate) dropped: Vec<String>,
-    /// Newly withheld.
+    /// The columns that are withheld and were not withheld before.
     pub(crate) withheld: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ impl ColumnRole {
 /// A column as the record knows it.
 struct KnownColumn<'a> {
     name: &'a str,
-    /// Its name after any RENAME COLUMN. If it was dropped, the last name that it had.
+    /// The column's name after any RENAME COLUMN. For a dropped column, this is the last name that the column had.
     last_name: &'a str,
     role: ColumnRole,
 }
@@ -148,7 +148,7 @@ pub(crate) fn follow(
     next.secrets.retain(|name, _| contains(current, name));
     next.retired.retain(|name| !contains(current, name));
     if let Some(only) = &mut next.only {
-        // A listed column that is gone is published again if it comes back.
+        // A dropped column stays in the allow-list, so that the column is published again if it comes back.
         only.extend(spec.only.iter().flatten().filter(|name| !contains(current, &last_name(name))).cloned());
     }
     (next, changes)
@@ -168,7 +168,7 @@ fn role(spec: &CaptureSpec, column: &str) -> ColumnRole {
     }
 }
 
-/// Returns the role that a current column takes over from the known ones.
+/// Returns the role that a current column takes over from the columns that the record knows.
 fn inherited_role(
     spec: &CaptureSpec,
     known: &[KnownColumn<'_>],
@@ -178,15 +178,16 @@ fn inherited_role(
 ) -> ColumnRole {
     let is_same = |name: &str| name.eq_ignore_ascii_case(column);
     let hidden = known.iter().find(|old| old.role.is_hidden() && (is_same(old.last_name) || is_same(old.name)));
-    if let Some(old) = hidden.filter(|_| !is_key) {
+    if !is_key && let Some(old) = hidden {
         return old.role.clone();
     }
     if contains(&spec.retired, column) && !is_key {
         return ColumnRole::Excluded;
     }
-    // If two columns end with one name, the one that was renamed replaced the other.
+    // If two known columns have the same last name, the renamed column has replaced the other column.
     let renamed = known.iter().find(|old| is_same(old.last_name) && !is_same(old.name));
-    // A column that was renamed, added again under its name and dropped is the usual way to change its type.
+    // The usual way to change a column's type is to rename the column, add a new column with the original name, and
+    // drop the renamed column. The new column then takes over the role of the old column.
     let same =
         known.iter().find(|old| is_same(old.name) && (is_same(old.last_name) || !contains(current, old.last_name)));
     match renamed.or(same) {

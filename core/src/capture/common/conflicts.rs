@@ -25,12 +25,12 @@ impl UniqueConstraint {
         }
     }
 
-    /// Returns a condition that is true for a row `x` that cannot exist beside `NEW`.
+    /// Returns a condition that is true if the stored row `x` conflicts with `NEW` under this constraint.
     fn conflict(&self) -> String {
         self.conflict_of(&|name| column("x", name), &|name| column("NEW", name))
     }
 
-    /// Like [`Self::conflict`], given the expressions for a column of the stored row and of the new one.
+    /// Like [`Self::conflict`]. `stored` and `new` return the SQL for a column of the stored row and of the new row.
     pub(crate) fn conflict_of(&self, stored: &dyn Fn(&String) -> String, new: &dyn Fn(&String) -> String) -> String {
         match self {
             Self::Columns(columns) => {
@@ -41,7 +41,8 @@ impl UniqueConstraint {
             }
             Self::Rowid(name) => format!("x.{name} = NEW.{name}"),
             Self::Expression { terms, filter, columns } => {
-                // An expression is evaluated for NEW by selecting it from a copy of that row, so it needs no rewriting.
+                // To evaluate an expression for NEW, the query selects the expression from a copy of that row. The
+                // expression then needs no rewriting.
                 let row: Vec<String> = columns.iter().map(|c| format!("{} AS {}", new(c), quote(c))).collect();
                 let from = if row.is_empty() { String::new() } else { format!(" FROM (SELECT {})", row.join(", ")) };
                 let terms = terms.iter().map(|term| format!("({term}) = (SELECT {term}{from})"));
@@ -83,8 +84,8 @@ impl TriggerPlan {
         columns
     }
 
-    /// Returns a subquery that is true if an UPDATE changes the rowid or one of the [`Self::unique_columns`]. The caller
-    /// adds the placeholders for those that can be dropped.
+    /// Returns a subquery that is true if an UPDATE changes the rowid or one of the [`Self::unique_columns`]. The
+    /// caller adds the placeholders for the columns that can be dropped.
     pub(crate) fn unique_column_change(&self) -> String {
         let columns = self.unique_columns();
         let changed =

@@ -1,4 +1,4 @@
-//! SQL that reads a captured table in parts. The cursor is the last row that was read, in the order of a unique index.
+//! SQL that reads a captured table in chunks. The cursor is the last row that was read, in the order of a unique index.
 
 use rusqlite::{Connection, params_from_iter};
 
@@ -8,9 +8,10 @@ use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
-/// Returns the columns of the cursor, for the table `x`. They are those of a unique index within the key, so
-/// their order is total and stable. Without such an index the key contains an alias of the rowid, which VACUUM does not
-/// change.
+/// Returns the columns of the cursor, qualified with the table alias `x`.
+///
+/// The cursor uses a unique index whose columns are all in the key, so the order is total and stable. If there is no
+/// such index, the key contains an alias of the rowid, which VACUUM does not change.
 pub(crate) fn key_order(plan: &TriggerPlan) -> KeyOrder {
     if plan.is_logged && !plan.has_binary_key() {
         return independent_of_index(plan);
@@ -32,8 +33,10 @@ pub(crate) fn key_order(plan: &TriggerPlan) -> KeyOrder {
     KeyOrder::of_index(terms)
 }
 
-/// Returns a cursor for a key whose index may not be in the order that this program expects. VACUUM keeps the rowids of a
-/// table that has an index. Without a rowid, each part takes a scan of the whole table.
+/// Returns the cursor for a key whose index may not be in the order that outboxd expects.
+///
+/// The cursor is the rowid, which is stable because VACUUM keeps the rowids of a table that has an index. If the table
+/// has no rowid, reading each chunk takes a scan of the whole table.
 fn independent_of_index(plan: &TriggerPlan) -> KeyOrder {
     if let Some(UniqueConstraint::Rowid(name)) = plan.uniques.first() {
         return KeyOrder::of_index(vec![(format!("x.{name}"), String::new())]);
@@ -42,13 +45,14 @@ fn independent_of_index(plan: &TriggerPlan) -> KeyOrder {
     KeyOrder { columns: columns.collect(), indexed_columns: 0 }
 }
 
-/// Lets a connection read the tables that need a collation of the application, with a substitute for it. The connection must
-/// not write to them, nor rely on the order of their indexes.
+/// Lets a connection read tables that need a collation which only the application defines, by registering a substitute
+/// collation. The connection must not write to those tables, and must not rely on the order of their indexes.
 pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
     conn.collation_needed(|conn, name| conn.create_collation(name, str::cmp))
 }
 
-/// Returns the condition that the row `x` has no NULL in its key. Such a row has no events; the inbox may have written it.
+/// Returns a condition that is true if the row `x` has no NULL in its key. A row with NULL in its key has no events.
+/// The inbox may have written such a row.
 pub(crate) fn has_key(plan: &TriggerPlan) -> String {
     Vec::from_iter(plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")))).join(" AND ")
 }

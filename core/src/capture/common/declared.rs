@@ -1,7 +1,7 @@
 //! Declared captures: the tables that the configuration names, and the record that each of them should have.
 //!
-//! [`inline`](crate::capture::inline::declared) applies them to the database that has the outbox, and
-//! [`external`](crate::capture::external) to another file.
+//! [`inline`](crate::capture::inline::declared) applies the declarations in the inline setup, and
+//! [`external`](crate::capture::external) applies them in the external setup.
 
 use std::collections::BTreeMap;
 
@@ -22,15 +22,15 @@ use crate::text::matches_pattern;
 /// The key in `outboxd_meta` of the [`Survey`].
 const SURVEY_KEY: &str = "declared";
 
-/// Why a declared name is skipped if a view has it.
-pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select from it \
-    in a [[capture.query]], as docs/capture/queries.md describes";
+/// The reason for skipping a declared name that belongs to a view.
+pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select \
+    from it in a [[capture.query]], as docs/capture/queries.md describes";
 
 /// The kind of capture for which a declaration is resolved.
 #[derive(Clone, Copy)]
 pub(crate) enum Setting<'a> {
     Inline,
-    /// With the records of the captures so far.
+    /// Holds the records of the existing external captures.
     External(&'a [&'a CaptureSpec]),
 }
 
@@ -55,14 +55,14 @@ pub struct QueryDeclaration {
     #[serde(rename = "type")]
     pub aggregate_type: String,
     pub sql: String,
-    /// Result columns. If empty, the first one.
+    /// The result columns that form the key. If the list is empty, the first result column is the key.
     pub key: Vec<String>,
-    /// The withheld or excluded columns that it may read, each as `table.column`.
+    /// The withheld or excluded columns that the query may read, each as `table.column`.
     pub include: Vec<String>,
 }
 
 impl QueryDeclaration {
-    /// Returns its name in lists that also have tables.
+    /// Returns the name of the query for lists that also contain tables, such as `query orders`.
     pub fn label(&self) -> String {
         format!("query {}", self.aggregate_type)
     }
@@ -90,7 +90,8 @@ impl Declarations {
         self.tables.iter().any(|name| name.contains('*'))
     }
 
-    /// Returns the options of a declared table, without its name.
+    /// Returns the options of a table, or `None` if the table is not declared. The field `table` of the result is
+    /// empty.
     pub fn options_of(&self, table: &str) -> Option<CaptureOptions> {
         if let Some(options) = self.options.iter().find(|options| options.table.eq_ignore_ascii_case(table)) {
             return Some(CaptureOptions { table: String::new(), ..options.clone() });
@@ -117,18 +118,23 @@ impl Declarations {
         self.named().any(|name| name.eq_ignore_ascii_case(table))
     }
 
-    /// Like [`Self::options_of`], for a table that is captured as `spec`. One that was renamed, and that only a pattern
-    /// declares now, keeps the `[[capture.table]]` of its aggregate type, so that its columns stay excluded.
+    /// Like [`Self::options_of`], for a table that is captured as `spec`.
+    ///
+    /// A renamed table that has no `[[capture.table]]` under its new name keeps the `[[capture.table]]` of its
+    /// aggregate type, so that its columns stay excluded. For example, after `users` is renamed to `people`, which the
+    /// pattern `*` declares, the options for `users` still apply.
     pub(crate) fn options_of_captured(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
         self.options_of(table).map(|options| self.inherited_options(table, spec).unwrap_or(options))
     }
 
     fn inherited_options(&self, table: &str, spec: &CaptureSpec) -> Option<CaptureOptions> {
-        let has_own = self.has_options(table);
+        if self.has_options(table) {
+            return None;
+        }
         let has_type = |options: &&CaptureOptions| {
             options.aggregate_type.as_ref().unwrap_or(&options.table).eq_ignore_ascii_case(&spec.aggregate_type)
         };
-        let former = self.options.iter().find(has_type).filter(|_| !has_own)?;
+        let former = self.options.iter().find(has_type)?;
         Some(CaptureOptions { table: String::new(), ..former.clone() })
     }
 
@@ -142,7 +148,7 @@ impl Declarations {
         SkippedTable { table: table.into(), reason, is_named: self.is_named(table), is_query: false }
     }
 
-    /// Returns the named tables that are not among the `existing` ones.
+    /// Returns the tables that are declared by name but are not among the `existing` tables.
     pub(crate) fn missing(&self, conn: &Connection, existing: &[String]) -> Result<Vec<SkippedTable>> {
         let describe = |name: &String| {
             if table::is_view(conn, name)? {
@@ -154,9 +160,13 @@ impl Declarations {
         self.named().filter(|name| !contains(existing, name)).map(describe).collect()
     }
 
-    /// Returns the columns that the table's original does not publish, if it may have one. It may be a copy, by its name, as
-    /// `users_backup`, or by its columns if it `is_undecided`. It may also have replaced a table that does not exist.
-    fn hidden_in_originals(
+    /// Returns the columns that `table` must withhold because it may hold the data of another declared table, which
+    /// hides those columns. For example, if `users` excludes `phone`, then `users_backup` withholds `phone` too.
+    ///
+    /// `table` may hold the data of the other table in three cases: its name is derived from the other table's name; it
+    /// has mostly the same columns, and `is_undecided` is true; or the other table does not exist, so that `table` may
+    /// have replaced it.
+    fn withheld_as_look_alike(
         &self,
         conn: &Connection,
         table: &str,
@@ -167,14 +177,15 @@ impl Declarations {
         let key = table::default_key(conn, table)?;
         let mut hidden = Vec::new();
         for options in self.options.iter().filter(|options| !options.table.eq_ignore_ascii_case(table)) {
-            let theirs = schema::columns(conn, &options.table).step("read the columns of a table")?;
-            let is_missing = theirs.is_empty();
+            let other_columns = schema::columns(conn, &options.table).step("read the columns of a table")?;
+            let is_missing = other_columns.is_empty();
             let is_copy = identity::has_derived_name(&options.table, table)
-                || is_undecided && identity::are_similar(&theirs, columns);
+                || is_undecided && identity::are_similar(&other_columns, columns);
             if is_copy || is_missing {
                 hidden.extend(options.exclude.iter().flatten().cloned());
             }
-            // Many tables have the columns of a short allow-list, so one that is missing is not evidence enough.
+            // Many unrelated tables have all the columns of a short allow-list. The absence of the other table is
+            // therefore not enough evidence by itself: this table must have had an allow-list too.
             if let Some(listed) = &options.columns
                 && (is_copy || is_missing && previous.only.is_some())
                 && listed.iter().all(|name| contains(columns, name))
@@ -185,8 +196,8 @@ impl Declarations {
         Ok(hidden)
     }
 
-    /// Returns the record and the plan of a declared table. `previous` is its record so far, which must have followed the
-    /// table's columns.
+    /// Returns the record and the plan of a declared table. `previous` is the table's existing record, which the caller
+    /// must have brought up to date with the table's columns.
     ///
     /// # Errors
     /// [`StoreError::Refused`] with the reason why the table cannot be captured with these options.
@@ -209,21 +220,22 @@ impl Declarations {
                 spec
             }
         };
-        let with_own_key = || {
-            let key = own_key(conn, table, &spec)?;
+        let with_automatic_key = || {
+            let key = automatic_key(conn, table, &spec)?;
             table::resolve(conn, table, &CaptureSpec { key, ..spec.clone() }, generate)
         };
         let has_outgrown_rowid = spec.rowid_key().is_some() && table::has_primary_key(conn, table)?;
         let (mut spec, plan) = match &options.key {
             Some(_) => table::resolve(conn, table, &spec, generate)?,
-            None if spec.key_is_primary || spec.key.is_empty() || has_outgrown_rowid => with_own_key()?,
-            None => table::resolve(conn, table, &spec, generate).or_else(|_| with_own_key())?,
+            None if spec.key_is_primary || spec.key.is_empty() || has_outgrown_rowid => with_automatic_key()?,
+            None => table::resolve(conn, table, &spec, generate).or_else(|_| with_automatic_key())?,
         };
-        if let Some(key) =
-            plan.key.iter().find(|key| options.key.is_none() && !key.is_rowid && contains(&spec.withheld, &key.name))
+        if options.key.is_none()
+            && let Some(key) = plan.key.iter().find(|key| !key.is_rowid && contains(&spec.withheld, &key.name))
         {
             return Err(StoreError::Refused(format!(
-                "its key {0} may be a secret; to publish it, set include = [{0:?}] in a [[capture.table]] with name = {table:?}",
+                "its key {0} may be a secret; to publish it, set include = [{0:?}] in a [[capture.table]] with name = \
+                 {table:?}",
                 key.name
             )));
         }
@@ -231,8 +243,8 @@ impl Declarations {
         Ok((spec.clone(), TriggerPlan { record: spec.to_json(), ..plan }))
     }
 
-    /// Returns a record that says which columns a query may read from a table that is not captured. `previous` is that
-    /// record so far, which must have followed the table's columns.
+    /// Returns a record that says which columns a query may read from a table that is not captured. `previous` is the
+    /// existing record of this kind, which the caller must have brought up to date with the table's columns.
     pub(crate) fn for_query(
         &self,
         conn: &Connection,
@@ -251,7 +263,8 @@ impl Declarations {
         }
     }
 
-    /// Builds a record from the options alone, except that no column which `previous` hides is published by accident.
+    /// Builds a record from the options. A column that `previous` hides is not published by accident: for example, an
+    /// excluded column that was renamed is withheld under its new name.
     fn new_spec(
         &self,
         conn: &Connection,
@@ -262,18 +275,19 @@ impl Declarations {
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
         spec.is_logged = matches!(setting, Setting::External(_));
-        // Similar columns count only until somebody has decided about the table.
+        // Similar columns make a table a look-alike only until the table has a record or its own `[[capture.table]]`.
         let is_undecided = previous.is_none() && spec.is_logged && !self.has_options(table);
-        let none = CaptureSpec::default();
+        let empty_record = CaptureSpec::default();
         let former = previous.and_then(|previous| previous.declared.as_deref());
-        let previous = previous.unwrap_or(&none);
-        let named = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
-        let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(named, column);
-        let mut hidden = self.hidden_in_originals(conn, table, &spec.columns, previous, is_undecided)?;
+        let previous = previous.unwrap_or(&empty_record);
+        let formerly_excluded = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
+        let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(formerly_excluded, column);
+        let mut hidden = self.withheld_as_look_alike(conn, table, &spec.columns, previous, is_undecided)?;
         if let Setting::External(others) = setting
             && is_undecided
         {
-            // The records also know the originals that were renamed, and the columns that have left them.
+            // Unlike the declarations, the records also cover tables that were renamed, and excluded columns that were
+            // dropped.
             let key = table::default_key(conn, table)?;
             let inherited = others.iter().flat_map(|other| identity::hidden_by(other, &spec.columns));
             hidden.extend(inherited.filter(|name| !contains(&key, name)));
@@ -282,7 +296,8 @@ impl Declarations {
         let related = related::secret_columns(conn, table)?;
         let has_secret_name =
             |column: &String| may_be_secret(table, column) && !integer_ids.contains(column) || related.contains(column);
-        // Its name has passed the rules of the release that first published it.
+        // A column that was published without being named in the options has passed the rules for secret names of the
+        // release that first published it. The rules of a later release do not withhold the column.
         let was_screened = |column: &str| {
             let is_listed = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| contains(list, column));
             let is_by_default = |former: &CaptureOptions| {
@@ -301,8 +316,8 @@ impl Declarations {
         } else {
             spec.only.clone_from(&previous.only);
         }
-        spec.retired =
-            previous.retired.iter().chain(named).filter(|name| !contains(&spec.columns, name)).cloned().collect();
+        let ever_excluded = previous.retired.iter().chain(formerly_excluded);
+        spec.retired = ever_excluded.filter(|name| !contains(&spec.columns, name)).cloned().collect();
         spec.retired.sort();
         spec.retired.dedup();
         spec.former_names.clone_from(&previous.former_names);
@@ -310,7 +325,7 @@ impl Declarations {
         if former.is_some_and(|former| former.aggregate_type.is_none()) {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
         }
-        // A key that depends on the rows is not chosen again for new options.
+        // A fallback key was chosen by looking at the rows, which may have changed since. New options keep that key.
         if spec.is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
             spec.key.clone_from(&previous.key);
         }
@@ -325,16 +340,16 @@ fn matches_any(patterns: &[String], table: &str) -> bool {
     patterns.iter().any(|pattern| matches_pattern(&pattern.to_ascii_lowercase(), &lowercase))
 }
 
-/// Returns the key for a table whose declaration names none. It is empty for the default key.
-fn own_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
+/// Returns the key for a table whose declaration names no key. An empty result means the table's default key.
+fn automatic_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
     if !table::default_key(conn, table)?.is_empty() {
         return Ok(Vec::new());
     }
     let key = if spec.is_logged { table::fallback_key(conn, table, spec)? } else { Vec::new() };
     if key.is_empty() {
         return Err(StoreError::Refused(
-            "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add it \
-             to capture.skip_tables"
+            "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add \
+             it to capture.skip_tables"
                 .into(),
         ));
     }
@@ -347,28 +362,30 @@ fn own_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<Str
 pub struct SkippedTable {
     /// The name of the table, or `query` and the type of the query.
     pub table: String,
-    /// Why, and what to do.
+    /// Why the table is skipped, and what to do.
     pub reason: String,
-    /// False if only a pattern declares the table, and its name has had no events. It is then not reported as a problem.
+    /// Whether the skipped table is reported as a problem. False if only a pattern declares the table, and no table
+    /// with this name has had events.
     #[serde(rename = "named")]
     pub is_named: bool,
-    /// It is a query. Absent if false.
+    /// True for a query. Absent for a table.
     #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
     pub is_query: bool,
 }
 
-/// What the daemon found when it last applied the declarations.
+/// The result of the last time that the daemon applied the declarations: which tables existed, and which declared
+/// tables were skipped. The survey is stored in `outboxd_meta`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// The application's tables. Any other has appeared since.
+    /// The application's tables at the time of the survey. A table that is not listed here counts as new.
     pub(crate) seen: Vec<String>,
     pub skipped: Vec<SkippedTable>,
-    /// Those of the skipped tables that did not take their triggers.
+    /// The skipped tables on which the triggers could not be installed.
     pub(crate) refused: Vec<String>,
-    /// Those that a capture from another file holds back.
+    /// The tables that an external capture holds back, each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) held: BTreeMap<String, Hold>,
-    /// Tables are declared by a pattern.
+    /// Whether any tables are declared by a pattern.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_pattern: bool,
 }
@@ -379,7 +396,8 @@ impl Survey {
         Ok(schema::meta_get(conn, SURVEY_KEY)?.and_then(|text| serde_json::from_str(&text).ok()))
     }
 
-    /// Stores a survey or deletes it. After the default one, every table counts as new.
+    /// Stores a survey, or deletes the stored survey if `survey` is `None`. After `Survey::default()` has been stored,
+    /// every table counts as new.
     pub fn write(tx: &Transaction<'_>, survey: Option<&Self>) -> Result<()> {
         schema::meta_set_json(tx, SURVEY_KEY, survey)
     }
@@ -389,7 +407,8 @@ impl Survey {
         survey.is_some_and(|survey| !contains(&survey.seen, table))
     }
 
-    /// Returns the next survey. A new table stays new while it `is_waiting` for its capture.
+    /// Returns the survey that follows `previous`. A new table stays new while it is skipped, or while `is_waiting`
+    /// says that its capture has not begun.
     pub(crate) fn next(
         previous: Option<&Self>,
         tables: &[String],

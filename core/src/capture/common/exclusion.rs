@@ -1,7 +1,8 @@
 //! Records that columns are no longer published, so that they get removed from the events that have not been sent.
 //!
-//! That can take many transactions, which [`erase::columns`](crate::erase::columns) performs. The
-//! record commits together with the new options, and stays afterwards as the result.
+//! The removal can take many transactions, which [`erase::columns`](crate::erase::columns) performs. An [`Exclusion`]
+//! commits together with the capture's new options. It tracks the progress of the removal, and afterwards holds the
+//! result.
 
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,8 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "record which columns were excluded";
 
-/// Followed by an aggregate type, the key in `outboxd_meta` of its latest [`Exclusion`].
+/// The prefix of the key in `outboxd_meta` that holds the latest [`Exclusion`] of an aggregate type. The type follows
+/// the prefix.
 const KEY: &str = "exclusion ";
 
 /// The removal of columns from the earlier events of a table.
@@ -25,13 +27,13 @@ const KEY: &str = "exclusion ";
 pub struct Exclusion {
     #[serde(rename = "type")]
     pub aggregate_type: String,
-    /// Their names in events.
+    /// The names that the columns have in events.
     pub columns: Vec<String>,
-    /// The events that have lost them.
+    /// The number of events from which the columns have been removed.
     pub removed_from: u64,
-    /// The events in the outbox that keep them, because a destination may have these.
+    /// The number of events in the outbox that keep the columns, because a destination may already have those events.
     pub still_in: u64,
-    /// The events after the first `seq`, up to the second, have yet to be examined.
+    /// The range of `seq` that has yet to be examined. The range excludes its start and includes its end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remaining: Option<(Seq, Seq)>,
 }
@@ -45,15 +47,17 @@ impl Exclusion {
         schema::meta_set_json(tx, &format!("{KEY}{}", self.aggregate_type), Some(self))
     }
 
-    /// Returns one that has events to examine.
+    /// Returns an exclusion that still has events to examine.
     pub fn unfinished(conn: &Connection) -> Result<Option<Self>> {
         const SQL: &str = "SELECT value FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || char(1114111)";
         let all: Vec<String> = conn.fetch_all(SQL, [KEY], |row| row.get(0)).step(STEP)?;
-        Ok(all.iter().filter_map(|json| serde_json::from_str::<Self>(json).ok()).find(|one| one.remaining.is_some()))
+        let mut exclusions = all.iter().filter_map(|json| serde_json::from_str::<Self>(json).ok());
+        Ok(exclusions.find(|exclusion| exclusion.remaining.is_some()))
     }
 }
 
-/// Returns all names that events have had for the columns that `old` publishes, and that `new` has but does not.
+/// Finds the columns that `old` publishes and `new` hides, and returns every name that these columns have had in
+/// events. A column that was dropped from the table does not count as hidden.
 fn newly_hidden(old: &CaptureSpec, new: &CaptureSpec) -> Vec<String> {
     let mut names = Vec::new();
     for column in new.columns.iter().filter(|column| !new.publishes(column)) {
@@ -86,7 +90,7 @@ pub(crate) fn about_to_be_hidden(spec: &CaptureSpec, table: &str, declarations: 
     new.map_or_else(Vec::new, |new| newly_hidden(spec, &new))
 }
 
-/// Begins an exclusion if the record of a capture changes from `old` to `new` and that hides columns.
+/// Begins an exclusion if the change of a capture's record from `old` to `new` hides columns.
 pub(crate) fn begin(tx: &Transaction<'_>, old: &CaptureSpec, new: &CaptureSpec) -> Result<()> {
     let aggregate_type = if old.key.is_empty() { &new.aggregate_type } else { &old.aggregate_type };
     begin_for(tx, aggregate_type, newly_hidden(old, new))

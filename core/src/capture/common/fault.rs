@@ -1,4 +1,4 @@
-//! What can be wrong with a capture, and its wording.
+//! The faults that a capture can have, and the messages that describe them.
 
 use std::fmt;
 
@@ -9,18 +9,19 @@ use crate::suggest;
 pub enum CaptureFault {
     /// An update of the capture resolves these differences.
     Differs(Vec<Difference>),
-    /// A reset of the database has erased both its record and its triggers.
+    /// A reset of the database has erased both the record and the triggers of the capture.
     Lost { table: String },
     /// The table was dropped.
     NoTable { table: String },
-    /// Its record is not valid, for this reason. No capture is updated until that is corrected.
+    /// The capture's record is not valid. No capture is updated until the record is corrected.
     Unreadable { table: String, why: String },
-    /// The table cannot be captured with these options anymore. `name` is that of the record.
+    /// The table can no longer be captured with these options. `name` is the table name in the record, and `table` is
+    /// the table's current name.
     Rejected { name: String, table: String, why: String },
 }
 
 impl CaptureFault {
-    /// Returns true if `capture refresh` is the only remedy. The text of other faults names theirs.
+    /// Returns true if `capture refresh` is the only remedy. The text of any other fault names its own remedy.
     pub fn is_refreshable(&self) -> bool {
         matches!(self, Self::Differs(_))
     }
@@ -55,8 +56,8 @@ impl fmt::Display for CaptureFault {
             ),
             Self::Unreadable { table, why } => write!(
                 f,
-                "the record of the captured table {table} cannot be read: {why}; delete its row from outboxd_captures, \
-                 and the capture is registered again from its triggers"
+                "the stored options of the captured table {table} cannot be read: {why}; delete its row from \
+                 outboxd_captures, and outboxd recovers the options from the table's triggers"
             ),
             Self::Rejected { name, table, why } => write!(
                 f,
@@ -74,15 +75,15 @@ pub enum Difference {
     MissingTriggers,
     TableRenamed(String),
     ColumnsAdded(Vec<String>),
-    /// The old and the new name of each.
+    /// The old and the new name of each column.
     ColumnsRenamed(Vec<(String, String)>),
     ColumnsDropped(Vec<String>),
-    /// They were dropped and added again.
+    /// Columns that were dropped and added again.
     ColumnsReplaced(Vec<String>),
     ColumnsWithheld(Vec<String>),
-    /// Triggers of the application that run before those of the capture.
+    /// Triggers of the application that run before the capture's triggers.
     NewerTriggers(Vec<String>),
-    /// The triggers differ for none of the other reasons.
+    /// The installed triggers differ from the wanted triggers, and none of the other differences explains why.
     OutdatedTriggers,
 }
 
@@ -91,7 +92,7 @@ impl Difference {
     fn found(&self) -> String {
         let list = |what: &str, names: &[String]| format!("{what}: {}", names.join(", "));
         match self {
-            Self::MissingTriggers => "its triggers are gone, nothing is captured (was the table re-created?)".into(),
+            Self::MissingTriggers => "its triggers are gone, so nothing is captured (was the table re-created?)".into(),
             Self::TableRenamed(table) => format!("table renamed to: {table}"),
             Self::ColumnsAdded(columns) => list("columns added", columns),
             Self::ColumnsRenamed(columns) => {
@@ -101,7 +102,7 @@ impl Difference {
             Self::ColumnsReplaced(columns) => list("columns dropped and added again", columns),
             Self::ColumnsWithheld(columns) => list("withheld as possible secrets", columns),
             Self::NewerTriggers(triggers) => {
-                list("newer triggers that run before the capture's and can reorder or prevent events", triggers)
+                list("newer triggers run before the capture triggers, and can reorder or prevent events", triggers)
             }
             Self::OutdatedTriggers => {
                 "its triggers do not match the table's constraints or this version of outboxd".into()
@@ -112,18 +113,23 @@ impl Difference {
     /// Describes the difference after the capture was updated.
     pub(crate) fn resolved(&self) -> String {
         match self {
-            Self::MissingTriggers => "triggers were missing and are back".into(),
+            Self::MissingTriggers => "missing triggers reinstalled".into(),
+            Self::ColumnsAdded(columns) => {
+                let noun = if columns.len() == 1 { "column" } else { "columns" };
+                format!("now capturing {noun} {}", columns.join(", "))
+            }
             Self::OutdatedTriggers => "triggers updated".into(),
             other => other.found(),
         }
     }
 }
 
-/// Describes an update of the capture of `table`. The parts are empty if it changes nothing in the events.
+/// Describes an update of the capture of `table`, as a list of phrases. The list is empty if the update changes nothing
+/// in the events.
 pub(crate) fn describe_update(table: &str, differences: &[Difference], missed: bool) -> Vec<String> {
     let shown = differences.iter().filter(|difference| !missed || **difference != Difference::OutdatedTriggers);
     let advice = missed.then(|| {
-        format!("readers may have missed changes, and `{}` sends them every row", suggest!(CaptureBackfill, table))
+        format!("consumers may have missed changes; to send them every row, run `{}`", suggest!(CaptureBackfill, table))
     });
     shown.map(Difference::resolved).chain(advice).collect()
 }

@@ -1,7 +1,8 @@
-//! Decides from names whether a new table may be a captured one, and says why such a table is held back. Pure.
+//! Decides from the names of tables and columns whether a new table may be a captured table under another name, and
+//! explains why such a table is not captured. Pure.
 //!
-//! A migration that renames and rebuilds a table leaves no trace of what it was. Publishing it as a new table would
-//! change the type of its events, and reveal the columns that were left out.
+//! After a migration has renamed and rebuilt a table, nothing in the schema shows which table it was. Publishing the
+//! table as a new table would change the type of its events, and reveal the columns that were left out.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,13 +14,13 @@ use super::spec::{CaptureSpec, contains};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Hold {
-    /// An earlier release skipped it, and an upgrade publishes nothing new.
+    /// An earlier release skipped the table, and an upgrade must not start to publish more tables.
     Upgrade,
-    /// It may be a captured table that is gone.
+    /// The table may be the captured table `of`, which has disappeared, under a new name.
     Successor { of: String, aggregate_type: String, is_restricted: bool },
-    /// It may be the temporary table with which a migration rebuilds this one.
+    /// The table may be the temporary table with which a migration rebuilds the captured table `of`.
     Temporary { of: String },
-    /// A captured table was given this name, which is not declared.
+    /// The captured table `of` was renamed, and its new name is not declared.
     Undeclared { of: String },
 }
 
@@ -38,7 +39,7 @@ impl Hold {
         }
     }
 
-    /// Returns whether it says what has become of a table that is gone.
+    /// Returns whether this hold explains why `table` has disappeared.
     pub(crate) fn explains_absence_of(&self, table: &str) -> bool {
         matches!(self, Self::Successor { of, .. } | Self::Undeclared { of } if of.eq_ignore_ascii_case(table))
     }
@@ -50,12 +51,14 @@ impl Hold {
 
     fn reason(&self, table: &str) -> String {
         match self {
-            Self::Upgrade => "an earlier release could not capture it; to capture it, name it in capture.tables".into(),
+            Self::Upgrade => "an earlier release of outboxd could not capture this table, and an upgrade does not \
+                              start capturing it; to capture the table, name it in capture.tables"
+                .into(),
             Self::Successor { of, aggregate_type, is_restricted } => {
                 let columns = if *is_restricted { ", and choose its columns there" } else { "" };
                 format!(
-                    "it may be the captured table {of} under a new name; add a [[capture.table]] with name = \
-                     {table:?}{columns}, with type = {aggregate_type:?} if it is the same table"
+                    "it may be the captured table {of} under a new name; to capture it, add a [[capture.table]] with \
+                     name = {table:?}{columns}; if it is the same table, also set type = {aggregate_type:?}"
                 )
             }
             Self::Temporary { of } => format!(
@@ -63,8 +66,8 @@ impl Hold {
                  or once you name it in capture.tables"
             ),
             Self::Undeclared { of } => format!(
-                "the captured table {of} was renamed to it, and its events have stopped; add it to capture.tables, or \
-                 to capture.skip_tables"
+                "the captured table {of} was renamed to {table}, and its events have stopped because the new name is \
+                 not declared; add {table} to capture.tables to resume the events, or to capture.skip_tables"
             ),
         }
     }
@@ -83,40 +86,47 @@ fn is_distinctive(column: &&String) -> bool {
     !is_id && !words(column).iter().any(|word| HISTORY.contains(&word.as_str()))
 }
 
-/// Returns whether each of two tables has most distinctive columns of the other.
+/// Returns whether two tables are similar: each table has more than half of the other table's distinctive columns.
 pub(crate) fn are_similar(one: &[String], other: &[String]) -> bool {
     let (shared, most) = overlap(one, other);
     2 * shared > most
 }
 
-/// Like [`are_similar`], but half of them are enough if the others may have been renamed.
+/// Like [`are_similar`], but exactly half of the distinctive columns are enough if both tables have the same number of
+/// columns. The remaining columns may have been renamed.
 pub(crate) fn may_be_same(one: &[String], other: &[String]) -> bool {
     let (shared, most) = overlap(one, other);
     2 * shared > most || one.len() == other.len() && shared > 0 && 2 * shared == most
 }
 
-/// Returns the number of distinctive columns that two tables share, and that of the one which has more.
+/// Returns two counts of distinctive columns: how many the two tables share, and how many the table with more
+/// distinctive columns has.
 fn overlap(one: &[String], other: &[String]) -> (usize, usize) {
     let shared = one.iter().filter(is_distinctive).filter(|name| contains(other, name)).count();
     let [one, other] = [one, other].map(|columns| columns.iter().filter(is_distinctive).count());
     (shared, one.max(other))
 }
 
-/// Returns the `columns` of a new table that may have values which a captured one does not publish: those that it
-/// excludes, and if the tables are similar, those that its allow-list lacks.
+/// Returns the `columns` of a new table that may hold values which the capture `spec` does not publish.
+///
+/// A column that `spec` excludes is always returned. A column that is missing from the allow-list of `spec` is returned
+/// only if the two tables are similar.
 pub(crate) fn hidden_by(spec: &CaptureSpec, columns: &[String]) -> Vec<String> {
     let has_list = spec.only.is_some() && are_similar(&spec.columns, columns);
     let is_excluded = |name: &str| contains(&spec.exclude, name) || contains(&spec.retired, name);
     columns.iter().filter(|name| is_excluded(name) || has_list && !spec.publishes(name)).cloned().collect()
 }
 
-/// Returns whether `name` is like those that tools give to a copy of `table`: `new_users`, `_alembic_tmp_users`.
+/// Returns whether `name` is like the names that tools give to a copy of `table`, such as `new_users` or
+/// `_alembic_tmp_users` for `users`.
 pub(crate) fn has_derived_name(table: &str, name: &str) -> bool {
     name.to_ascii_lowercase().contains(&table.to_ascii_lowercase())
 }
 
-/// Returns whether a similar table may be meant to replace the captured `table`. `endpoint_tags` beside `tags`
-/// is not, if each has a column that the other lacks. Nor is `visits_2027` beside `visits`.
+/// Returns whether the similar table `name` may be meant to replace the captured `table`.
+///
+/// For example, `endpoint_tags` is not a replacement for `tags` if each table has a column that the other lacks.
+/// `visits_2027` is not a replacement for `visits` either, because its name suggests a partition.
 pub(crate) fn looks_temporary(table: &str, spec: &CaptureSpec, name: &str, columns: &[String]) -> bool {
     const WORDS: [&str; 9] = ["altered", "backup", "bak", "copy", "new", "next", "old", "temp", "tmp"];
     let own_words = words(table);

@@ -58,7 +58,7 @@ fn expression(tokens: &[Token<'_>], columns: &[String], used: &mut Vec<String>) 
             continue;
         }
         let name = unquoted(token.text);
-        let column = lookup(columns, &name).filter(|_| is_word(token));
+        let column = if is_word(token) { lookup(columns, &name) } else { None };
         used.extend(column.filter(|column| !used.contains(column)).cloned());
         // SQLite takes an unknown name in double quotes for a string, but some builds refuse that in a trigger.
         let is_value = tokens.get(at + 1).is_none_or(|next| next.text != "(")

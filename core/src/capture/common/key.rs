@@ -1,4 +1,4 @@
-//! Finds the columns that identify the rows of a table, and checks that they can. Pure.
+//! Finds the key of a table, and checks that the key can identify each row. Pure.
 
 use super::conflicts::UniqueConstraint;
 use super::plan::KeyColumn;
@@ -12,8 +12,8 @@ use crate::suggestion::spelling::did_you_mean;
 /// The number of key columns in `outboxd_capture_rows`, which limits the key of an inline capture.
 const KEY_MAX: usize = 8;
 
-/// What the key of a table depends on.
-pub(super) struct Shape<'a> {
+/// The parts of a table's definition from which its key is chosen.
+pub(super) struct KeyFinder<'a> {
     pub(crate) info: &'a TableInfo,
     pub(crate) columns: &'a [ColumnInfo],
     pub(crate) uniques: &'a [UniqueConstraint],
@@ -21,11 +21,13 @@ pub(super) struct Shape<'a> {
     pub(super) has_rowid_alias: bool,
 }
 
-impl Shape<'_> {
-    /// Returns the `requested` key, or the default one if that is empty. A table that `is_logged`, for a capture from
-    /// another file, may also have the rowid as its key.
+impl KeyFinder<'_> {
+    /// Returns the `requested` key, or the table's default key if `requested` is empty.
+    ///
+    /// `is_logged` is true for an external capture. Only an external capture may have the rowid as its key.
     pub(crate) fn key(&self, requested: &[String], is_logged: bool) -> Result<Vec<KeyColumn>> {
-        let rowid = rowid_name(self.columns).filter(|_| is_logged && !self.info.is_without_rowid);
+        let allows_rowid_key = is_logged && !self.info.is_without_rowid;
+        let rowid = if allows_rowid_key { rowid_name(self.columns) } else { None };
         if let (Some(rowid), [only]) = (rowid, requested)
             && only.eq_ignore_ascii_case(rowid)
         {
@@ -36,7 +38,9 @@ impl Shape<'_> {
         if !is_logged && found.len() > KEY_MAX {
             let table = &self.info.name;
             let length = found.len();
-            return refused(format!("the key of {table} has {length} columns, and at most {KEY_MAX} are possible"));
+            return refused(format!(
+                "the key of {table} has {length} columns, but an inline capture allows at most {KEY_MAX}"
+            ));
         }
         let names = Vec::from_iter(found.iter().map(|column| column.name.clone()));
         self.check_unique(&names, rowid)?;
@@ -87,7 +91,8 @@ impl Shape<'_> {
         Ok(found)
     }
 
-    /// `rowid` is its name, if it can be the key instead.
+    /// Checks that a unique constraint covers `key`. `rowid` is the name of the rowid, if the error message can offer
+    /// the rowid as an alternative key.
     fn check_unique(&self, key: &[String], rowid: Option<&str>) -> Result<()> {
         // An INTEGER PRIMARY KEY has no index.
         let primary = self.primary_key();
@@ -110,7 +115,8 @@ pub(crate) fn rowid_name(columns: &[ColumnInfo]) -> Option<&'static str> {
     ["rowid", "_rowid_", "oid"].into_iter().find(|name| !columns.iter().any(|c| c.name.eq_ignore_ascii_case(name)))
 }
 
-/// Returns the columns of the shortest unique constraint that allows no NULL, or nothing.
+/// Returns the columns of the shortest unique constraint that allows no NULL. The result is empty if there is no such
+/// constraint.
 pub(super) fn unique_key<'a>(columns: &'a [ColumnInfo], uniques: &[UniqueConstraint]) -> Vec<&'a ColumnInfo> {
     let find = |name: &String| columns.iter().find(|column| column.name == *name && column.is_not_null);
     let plain = uniques.iter().filter(|unique| matches!(unique, UniqueConstraint::Columns(_)));
@@ -118,7 +124,7 @@ pub(super) fn unique_key<'a>(columns: &'a [ColumnInfo], uniques: &[UniqueConstra
     keys.min_by_key(Vec::len).unwrap_or_default()
 }
 
-/// Returns the columns and collations of a unique constraint within the key.
+/// Returns the columns and collations of a unique constraint whose columns are all in `key`.
 fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a [(String, String)]> {
     uniques.iter().find_map(|unique| match unique {
         UniqueConstraint::Columns(columns) if columns.iter().all(|(name, _)| contains(key, name)) => {
@@ -128,13 +134,15 @@ fn key_index<'a>(key: &[String], uniques: &'a [UniqueConstraint]) -> Option<&'a 
     })
 }
 
-/// The triggers of an inline capture cannot give every value an id of its own.
+/// Rejects a key column that has no type or holds real numbers. The triggers of an inline capture cannot give each
+/// value of such a column its own aggregate id.
 fn check_inline_type(table: &str, column: &ColumnInfo, strict: bool) -> Result<()> {
     let declared = column.declared.to_ascii_uppercase();
     let name = &column.name;
     if declared.is_empty() || (strict && declared == "ANY") {
         return refused(format!(
-            "the key column {name} of {table} has no type, so 1 and '1' would be two rows with one id; give it a type"
+            "the key column {name} of {table} has no type, so two rows with the keys 1 and '1' would get the same id \
+             in events; give the column a type"
         ));
     }
     if Affinity::of(&declared, strict) == Affinity::Real {

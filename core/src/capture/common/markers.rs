@@ -1,6 +1,6 @@
 //! The two events that enclose the rows of a [resync](crate::copy::resync).
 //!
-//! They have an aggregate type of their own, and the table's aggregate type as their id.
+//! These *markers* have the aggregate type [`MARKER_TYPE`]. Their aggregate id is the aggregate type of the table.
 
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
@@ -14,12 +14,13 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "write the events of a resync";
 
-/// No table can have this aggregate type by default, because the prefix is that of outboxd's own tables.
+/// No captured table has this aggregate type by default, because the prefix `outboxd_` is reserved for outboxd's own
+/// tables.
 pub(crate) const MARKER_TYPE: &str = "outboxd_resync";
 pub(crate) const STARTED: &str = "outboxd_resync.started";
 pub(crate) const FINISHED: &str = "outboxd_resync.finished";
 
-/// The data of the first marker. All names are those in events.
+/// The data of the first marker. The key and the columns have the names that events use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Start {
     pub(crate) table: String,
@@ -40,7 +41,7 @@ pub(crate) struct End {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Scan {
     pub(crate) id: String,
-    /// Counts the events that have been written.
+    /// The data of the second marker. Its `rows` counts the events that have been written so far.
     pub(crate) end: End,
 }
 
@@ -51,8 +52,8 @@ impl Scan {
 
     /// Writes the second marker.
     pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-        const SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
-        tx.execute_cached(SETTLED, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
+        const CLEAR_RESYNC_DUE: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
+        tx.execute_cached(CLEAR_RESYNC_DUE, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
         stream_gaps::clear(tx, aggregate_type)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
     }
@@ -83,7 +84,8 @@ fn write_marker(
     tx.execute_cached(SQL, (event_id, MARKER_TYPE, aggregate_type, event_type, data, headers(id))).step(STEP).map(drop)
 }
 
-/// Returns the number of rows in the second marker, which the log reader has written.
+/// Returns the number of rows that the second marker of the resync `id` reports. The log reader has written that
+/// marker.
 pub(crate) fn marked_rows(conn: &Connection, id: &str) -> Result<u64> {
     const SQL: &str = "SELECT payload_json ->> '$.data.rows' FROM outbox_events
         WHERE aggregate_type = ?1 AND event_type = ?2 AND headers_json = ?3";

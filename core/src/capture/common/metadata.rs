@@ -4,9 +4,10 @@
 //! "capture":{"table":"staff","key":["id"],"image":"both","types":{"photo":"blob"}}
 //! ```
 //!
-//! `types` has the storage class of each value that JSON may represent as a string. For a row that exists, it is
-//! aggregated by the query that renders the row, so that SQLite compiles and reads the columns only once. The
-//! expressions here therefore yield `data` and the member as one text, which ends the envelope.
+//! `types` has the storage class of each value that JSON may represent as a string. For a row that exists, the query
+//! that renders the row also aggregates `types`, so that SQLite compiles and reads the columns only once. The
+//! expressions here therefore yield `data` and the `capture` member as one text, which is the last part of the
+//! envelope.
 
 use serde_json::Value;
 
@@ -19,7 +20,8 @@ fn needs_type(value: &str) -> String {
     format!("typeof({value}) <> 'text' AND {value} NOT BETWEEN -9007199254740991 AND 9007199254740991")
 }
 
-/// Returns an aggregate over the `k` and `v` of [`TriggerPlan::json`]: the members of `types`, or NULL.
+/// Returns an aggregate expression that yields the members of `types`, or NULL. The expression reads the names `k` and
+/// the values `v` of [`TriggerPlan::json`].
 pub(crate) fn row_types() -> String {
     format!(
         "group_concat(CASE WHEN {} AND v IS NOT {DROPPED} THEN k || '\"' || typeof(v) || '\"' END)",
@@ -28,7 +30,8 @@ pub(crate) fn row_types() -> String {
 }
 
 impl TriggerPlan {
-    /// Returns the data of an event whose row exists. `render` renders that row, given the end of its object.
+    /// Returns the data of an event whose row exists. `render` renders that row. Its argument is the SQL for the text
+    /// that closes the row's JSON object.
     pub(crate) fn written_data(&self, before: &str, render: impl Fn(&str) -> String) -> String {
         if !self.has_metadata {
             let after = render(OBJECT_END);
@@ -66,7 +69,7 @@ impl TriggerPlan {
         self.key.iter().map(|key| self.labels.get(&key.name).unwrap_or(&key.name)).collect()
     }
 
-    /// Returns the text `prefix`, a comma and the member.
+    /// Returns an expression that yields the text `prefix`, a comma and the `capture` member.
     pub(crate) fn metadata(&self, prefix: &str, types: &str) -> String {
         let table = Value::from(self.table.as_str());
         let key = Value::from_iter(self.key_labels().into_iter().map(String::as_str));

@@ -1,4 +1,8 @@
-//! What both kinds of capture use. No module here imports either kind.
+//! Code that both inline and external captures use. No module here imports `inline` or `external`.
+//!
+//! Three terms recur. The *record* of a capture is its stored definition, a [`spec::CaptureSpec`]. A column is
+//! *excluded* if the operator has left it out of the events. A column is *withheld* if outboxd leaves it out because it
+//! may hold a secret.
 //!
 //! | Module | Purpose |
 //! |---|---|

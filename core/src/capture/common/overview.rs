@@ -51,7 +51,8 @@ pub enum ColumnState {
     Pending,
 }
 
-/// Why a column is withheld. Unless a row has shown it, the reason is derived from the names.
+/// Why a column is withheld. The reason is derived from the names of the column and its table, unless a secret was
+/// found in a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum WithheldReason {
@@ -59,7 +60,7 @@ pub enum WithheldReason {
     /// A value has had the form of a private key or a password hash.
     SecretValue,
     ResemblesExcluded,
-    /// It may hold the values of another column, which is excluded or withheld.
+    /// The column may hold the values of another column, which is excluded or withheld.
     ReplacesHidden,
 }
 
@@ -67,7 +68,7 @@ pub enum WithheldReason {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CaptureDrift {
     pub detail: String,
-    /// Whether `capture refresh` fixes it. Otherwise `detail` says what to do.
+    /// Whether `capture refresh` resolves the difference. Otherwise `detail` says what to do.
     #[serde(skip)]
     pub is_refreshable: bool,
 }

@@ -1,4 +1,5 @@
-//! What the triggers of a captured table are generated from, and the SQL for the key and the aggregate id of a row.
+//! The plan from which the triggers of a captured table are generated, and the SQL for the key and the aggregate id of
+//! a row.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,8 @@ use crate::sqlite::sql_text::quote;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyColumn {
     pub(crate) name: String,
-    /// The rowid or an `INTEGER PRIMARY KEY`, which holds only integers. Any other column can hold any storage class.
+    /// Whether the column is the rowid or an `INTEGER PRIMARY KEY`, which holds only integers. Any other column can
+    /// hold any storage class.
     pub(crate) is_rowid: bool,
     pub(crate) is_nullable: bool,
     /// The collation of the index that finds a row by its key.
@@ -43,8 +45,9 @@ pub(crate) struct TriggerPlan {
     pub(crate) uniques: Vec<UniqueConstraint>,
     /// The unique indexes that are not in `uniques`, because they are [too deep](super::sqlite_limits) for a trigger.
     pub(crate) omitted_indexes: Vec<String>,
-    /// The ordinary columns, if a unique constraint uses a generated one. In a BEFORE UPDATE trigger SQLite computes
-    /// generated columns of `NEW` only from the columns that the statement assigns or the trigger mentions.
+    /// All columns that are not generated, if a unique constraint uses a generated column. Otherwise the list is empty.
+    /// In a BEFORE UPDATE trigger, SQLite computes the generated columns of `NEW` only from the columns that the
+    /// statement assigns or the trigger mentions.
     pub(crate) generator_inputs: Vec<String>,
     /// The generated columns with REAL affinity.
     pub(crate) generated_reals: Vec<String>,
@@ -60,7 +63,7 @@ pub(crate) struct TriggerPlan {
     pub(crate) by_name: bool,
     /// Events have the [`capture` member](super::metadata). False only to recognize triggers that predate it.
     pub(crate) has_metadata: bool,
-    /// The triggers write to a change log.
+    /// True for an external capture, whose triggers write to a change log.
     pub(crate) is_logged: bool,
     /// The record of the capture, as JSON.
     pub(crate) record: String,
@@ -73,7 +76,7 @@ pub(crate) const EMPTY_KEY: &str = "(empty)";
 pub(crate) type TriggerGenerator = fn(&TriggerPlan) -> Vec<(String, String)>;
 
 impl TriggerPlan {
-    /// Returns FROM and WHERE for the row `x` with exactly this key.
+    /// Returns the FROM and WHERE clauses that select the row with exactly this key, under the alias `x`.
     pub(crate) fn row(&self, key: &[String]) -> String {
         format!("FROM {} AS x WHERE {}", quote(&self.table), self.key_condition(key))
     }
@@ -93,15 +96,15 @@ impl TriggerPlan {
             if key.collation.eq_ignore_ascii_case("BINARY") {
                 return equal("BINARY");
             }
-            // Only a comparison with the collation of the index can use it.
+            // SQLite can use the index only for a comparison that has the collation of the index.
             format!("{} AND {}", equal(&quote(&key.collation)), equal("BINARY"))
         };
         let equal: Vec<String> = key.iter().zip(&self.key).map(equal).collect();
         equal.join(" AND ")
     }
 
-    /// Returns whether the index of the key is in the same order for every program. An application can replace any other
-    /// collation, even a built-in one.
+    /// Returns whether all key columns have the collation BINARY, so that the key's index has the same order in every
+    /// program. An application can replace any other collation, even a built-in collation.
     pub(crate) fn has_binary_key(&self) -> bool {
         self.key.iter().all(|key| key.collation.eq_ignore_ascii_case("BINARY"))
     }
@@ -120,7 +123,7 @@ impl TriggerPlan {
         format!("{} IS NOT NULL", column(row, &key.name))
     }
 
-    /// Returns the aggregate id of a row, which is NULL if a part of its key is.
+    /// Returns the SQL for the aggregate id of a row. The id is NULL if any part of the key is NULL.
     pub(crate) fn id(&self, row: &str) -> String {
         self.id_of(&self.key_of(row))
     }

@@ -8,7 +8,7 @@ use crate::sqlite::key_order::KeyOrder;
 /// The captured tables that a command has asked for.
 pub(crate) struct PublishedTables {
     pub(crate) tables: Vec<PublishedTable>,
-    /// Why each of the others was skipped.
+    /// A message for each table that was skipped, with the reason.
     pub(crate) skipped: Vec<String>,
 }
 
@@ -20,12 +20,12 @@ pub(crate) struct PublishedTable {
     pub(crate) key: Vec<KeyColumn>,
     /// The name in the table and the name in events of each published column.
     pub(crate) columns: Vec<(String, String)>,
-    /// The columns of the table `x` by which it can be read in parts.
+    /// The order in which the table is read in chunks. The columns are qualified with the table alias `x`.
     pub(crate) order: KeyOrder,
 }
 
 impl PublishedTable {
-    /// Returns the names that its events have.
+    /// Returns the names that the table, its key and its columns have in events.
     pub(crate) fn names(&self) -> Start {
         Start {
             table: self.name.clone(),
@@ -34,7 +34,7 @@ impl PublishedTable {
         }
     }
 
-    /// Returns the name that events use for a column, or `None` if they do not carry it.
+    /// Returns the name that events use for a column, or `None` if events do not carry the column.
     pub(crate) fn label(&self, column: &str) -> Option<&str> {
         self.columns.iter().find(|(name, _)| name == column).map(|(_, label)| label.as_str())
     }

@@ -22,7 +22,7 @@ pub struct CaptureInfo {
     /// The allow-list, or empty.
     pub columns: Vec<String>,
     pub withheld: Vec<String>,
-    /// The published columns of which events have omitted private keys or password hashes.
+    /// The published columns in which private keys or password hashes have been omitted from events.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub withheld_values: Vec<String>,
     /// For a declared capture, the columns that its events have.
@@ -34,7 +34,7 @@ pub struct CaptureInfo {
     pub state: DriftState,
     /// What has drifted and what to do, or empty.
     pub detail: String,
-    /// When a capture from another file has last compared the table with its events.
+    /// For an external capture, when the table was last compared with its events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<String>,
     /// Present for a query, whose `table` is its type.
@@ -47,7 +47,7 @@ pub struct CaptureInfo {
 pub struct QueryInfo {
     /// The declared SELECT.
     pub sql: String,
-    /// The tables that it reads.
+    /// The tables that the query reads.
     pub tables: Vec<String>,
 }
 

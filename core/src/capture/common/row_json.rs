@@ -1,16 +1,18 @@
 //! SQL expressions that render a row as a JSON object, and that stay valid when a column is dropped.
 //!
-//! SQLite refuses DROP COLUMN if a trigger no longer resolves afterwards. A name resolves in the innermost scope that
-//! has it, so each reference to a column that can be dropped stands inside a query over a row of placeholders with the
-//! same alias:
+//! SQLite refuses DROP COLUMN if a name in a trigger would no longer resolve afterwards. SQLite resolves a name in the
+//! innermost scope that has the name. Each reference to a column that can be dropped is therefore wrapped in a query
+//! over a row of placeholders, which has the same alias. Once the column is gone, the reference resolves to the
+//! placeholder:
 //!
 //! ```sql
 //! SELECT (SELECT OLD.fax) FROM (SELECT NULL AS fax) AS OLD
 //! ```
 //!
 //! RENAME COLUMN rewrites the reference but not the placeholder, so a renamed column cannot be dropped until the
-//! triggers are replaced. A reference through `SELECT *` is not rewritten and avoids that, but loses the column at the
-//! rename instead. This is the choice that `by_name` makes.
+//! triggers are replaced. The option `by_name` avoids this restriction by reading the row through `SELECT *`, in which
+//! case SQLite does not rewrite the reference. The price is that events lack a renamed column until the triggers are
+//! replaced.
 
 use super::plan::{Image, TriggerPlan, column};
 use crate::sqlite::sql_text::{literal, quote};
@@ -18,7 +20,7 @@ use crate::sqlite::sql_text::{literal, quote};
 /// The value of a placeholder. A member with this value is omitted.
 pub(crate) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";
 
-/// The end of an object that nothing follows.
+/// The SQL for the closing brace of a JSON object that no `capture` member follows.
 pub(crate) const OBJECT_END: &str = "'}'";
 
 /// The value `v` as JSON text.
@@ -56,12 +58,12 @@ impl TriggerPlan {
         self.key.iter().map(|key| &key.name).collect()
     }
 
-    /// Returns those that SQLite may let a migration drop: all but the key.
+    /// Returns the `columns` that SQLite may allow a migration to drop, which are all except the key columns.
     pub(crate) fn droppable<'a>(&self, columns: impl IntoIterator<Item = &'a String>) -> Vec<&'a String> {
         columns.into_iter().filter(|name| !self.key.iter().any(|key| key.name == **name)).collect()
     }
 
-    /// Renders columns of the stored row that has this key. NULL if there is none.
+    /// Renders columns of the stored row that has this key. The expression yields NULL if there is no such row.
     pub(crate) fn stored_json(&self, columns: &[&String], key: &[String], end: &str) -> String {
         let json = self.json(columns, "x", end);
         let row = self.row(key);

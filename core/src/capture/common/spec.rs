@@ -47,12 +47,14 @@ pub struct CaptureOptions {
     pub by_name: Option<bool>,
 }
 
-/// The `spec` column of `outboxd_captures`. The defaults are the behavior of the releases that lack a field.
+/// The *record* of a capture: its stored definition, in the `spec` column of `outboxd_captures`.
+///
+/// The default of each field is the behavior of the releases that did not have the field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CaptureSpec {
     #[serde(rename = "type")]
     pub(crate) aggregate_type: String,
-    /// Empty until the table has been inspected, which means the primary key.
+    /// The key columns. The list is empty until the table has been inspected, and an empty list means the primary key.
     pub(crate) key: Vec<String>,
     pub(crate) image: Image,
     #[serde(default)]
@@ -61,7 +63,8 @@ pub(crate) struct CaptureSpec {
     pub(crate) inbound: bool,
     /// All columns of the table when the triggers were created.
     pub(crate) columns: Vec<String>,
-    /// The key is the primary key, so it changes when a rebuilt table has another one.
+    /// Whether the key is the table's primary key. If so, the key changes when the table is rebuilt with another
+    /// primary key.
     #[serde(default)]
     pub(crate) key_is_primary: bool,
     #[serde(default)]
@@ -70,13 +73,14 @@ pub(crate) struct CaptureSpec {
     pub(crate) skip_unchanged: bool,
     #[serde(default)]
     pub(crate) by_name: bool,
-    /// The allow-list.
+    /// The allow-list: if it is set, events carry only these columns and the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) only: Option<Vec<String>>,
     /// Columns that may hold a secret and wait for the operator's decision.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) withheld: Vec<String>,
-    /// The columns in which a row has had a secret. If such a column is not `withheld`, events omit only its secrets.
+    /// The columns in which a secret value has been found. If such a column is not `withheld`, events omit only its
+    /// secret values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secrets: BTreeMap<String, Evidence>,
     /// Excluded columns that no longer exist. They are excluded again if they come back.
@@ -94,7 +98,7 @@ pub(crate) struct CaptureSpec {
     /// The options in the configuration that the record was made from. `None` if `capture add` made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) declared: Option<Box<CaptureOptions>>,
-    /// The table is in another file, and its triggers write to a change log.
+    /// True for an external capture, whose triggers write to a change log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_logged: bool,
 }
@@ -139,7 +143,7 @@ impl CaptureSpec {
         lists.any(|list| self.names_of(column).any(|name| contains(list, name)))
     }
 
-    /// Adds a column to the withheld ones, which stay in the order of the table.
+    /// Adds a column to `withheld`, and keeps that list in the order of the table.
     pub(crate) fn withhold(&mut self, column: &str) {
         let is_withheld = |name: &&String| *name == column || self.withheld.contains(name);
         self.withheld = self.columns.iter().filter(is_withheld).cloned().collect();
@@ -148,12 +152,12 @@ impl CaptureSpec {
         }
     }
 
-    /// Returns the published columns of which events have omitted single values.
+    /// Returns the published columns in which single values have been omitted from events as secrets.
     pub(crate) fn partly_withheld(&self) -> impl Iterator<Item = &String> {
         self.secrets.keys().filter(|column| self.publishes(column))
     }
 
-    /// Returns the name of the rowid, if that is the key although no column is an alias of it.
+    /// Returns the name of the rowid, if the rowid is the key and no column is an alias of the rowid.
     pub(crate) fn rowid_key(&self) -> Option<&String> {
         self.key.first().filter(|name| self.is_logged && !contains(&self.columns, name))
     }
@@ -162,7 +166,7 @@ impl CaptureSpec {
         serde_json::to_string(self).expect("a spec has only strings as keys")
     }
 
-    /// Returns the options of `capture add` that give another file's `table` the same events.
+    /// Returns the flags of `capture add` that produce the same events for `table` in another file.
     pub(crate) fn flags(&self, table: &str) -> Vec<String> {
         let hidden = [&self.exclude[..], &self.withheld].concat();
         let image = match self.image {
@@ -189,7 +193,9 @@ impl CaptureSpec {
         let name = &self.aggregate_type;
         if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {
             return Err(StoreError::Refused(
-                "an aggregate type has 1 to 200 bytes and no control characters; give another one with --type".into(),
+                "the type is not valid: an aggregate type has 1 to 200 bytes and no control characters; choose another \
+                 type with --type"
+                    .into(),
             ));
         }
         self.key = options.key.clone().unwrap_or(self.key);
@@ -242,14 +248,15 @@ impl CaptureSpec {
         Ok(self.columns.iter().filter(|column| contains(names, column)).cloned().collect())
     }
 
-    /// Returns true if both produce the same events from the same table, now and after it changes.
+    /// Returns true if both records produce the same events from the same table, both as the table is and after a
+    /// migration.
     pub(crate) fn has_same_options(&self, other: &Self) -> bool {
         self.has_same_events(other)
             && (self.follow, self.by_name, self.only.is_some()) == (other.follow, other.by_name, other.only.is_some())
             && (&self.exclude, &self.withheld) == (&other.exclude, &other.withheld)
     }
 
-    /// Returns true if both produce the same events from the table as it is.
+    /// Returns true if both records produce the same events from the table's current columns.
     fn has_same_events(&self, other: &Self) -> bool {
         let options = |spec: &Self| (spec.aggregate_type.clone(), spec.key.clone(), spec.image, spec.inbound);
         let is_same = |column: &String| self.publishes(column) == other.publishes(column);

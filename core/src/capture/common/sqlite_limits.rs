@@ -1,8 +1,9 @@
 //! Keeps triggers within the limits of the oldest SQLite that an application may use, version 3.35.
 //!
-//! Before 3.46 the parser's stack has 100 entries. A trigger that overflows it makes the whole schema unreadable, although
-//! the bundled SQLite accepts it. Only the expressions of unique indexes can nest that deeply, and such an index is left
-//! out of the search for conflicting rows. Long lists are split instead, which loses nothing.
+//! Before version 3.46, the stack of SQLite's parser has 100 entries. A trigger that overflows the stack makes the
+//! whole schema unreadable for such a version, although the bundled SQLite accepts the trigger. Only the expressions of
+//! unique indexes can nest that deeply, and such an index is left out of the search for conflicting rows. A long list
+//! of conditions is split into groups instead, so that no condition is lost.
 
 use rusqlite::Connection;
 use rusqlite::limits::Limit;
@@ -17,14 +18,14 @@ const STEP: &str = "check the triggers against the limits of older SQLite versio
 /// Less than 100, because some rules of the older grammars are longer.
 const PARSER_DEPTH: i32 = 97;
 
-/// SQLite allows 1,000. When it compiles a trigger, it counts an expression again for each subquery around it, which is
-/// up to five times here.
+/// SQLite allows a depth of 1,000. When SQLite compiles a trigger, it counts an expression again for each enclosing
+/// subquery. In these triggers, an expression is counted up to five times.
 const EXPRESSION_DEPTH: i32 = 180;
 
 /// Each operand of a chain adds one to the depth of the expression.
 const CHAIN_OPERANDS: usize = 100;
 
-/// The number of queries in a compound SELECT.
+/// The maximum number of queries in a compound SELECT.
 pub(crate) const COMPOUND_TERMS: usize = 500;
 
 /// Joins conditions with AND or OR. A long chain is split into groups in parentheses.
@@ -57,7 +58,8 @@ pub(crate) fn omit_deep_indexes(
     Ok(())
 }
 
-/// Parses the triggers under the limits. SQLite resolves no name in a trigger until it fires, so any table will do.
+/// Returns whether the triggers can be parsed under the limits. SQLite resolves no name in a trigger until the trigger
+/// fires, so the test table does not need the real columns.
 fn fits(plan: &TriggerPlan, generate: TriggerGenerator) -> Result<bool> {
     let conn = Connection::open_in_memory().step(STEP)?;
     conn.execute_batch(&format!("CREATE TABLE {} (x)", quote(&plan.table))).step(STEP)?;

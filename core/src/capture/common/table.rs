@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::conflicts::UniqueConstraint;
-use super::key::{self, Shape};
+use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{index_sql, secrets, sqlite_limits};
@@ -50,14 +50,14 @@ pub(crate) fn resolve(
     let table = info.name.as_str();
     let columns = columns(conn, table)?;
     let names: Vec<String> = columns.iter().map(|column| column.name.clone()).collect();
-    let rowid = key::rowid_name(&columns).filter(|_| !info.is_without_rowid);
+    let rowid = if info.is_without_rowid { None } else { key::rowid_name(&columns) };
     let all_indexes = table_info::indexes(conn, table).step(STEP)?;
     let indexes = unique_constraints(conn, table, &all_indexes, &names)?;
     let mut uniques = Vec::from_iter(rowid.map(UniqueConstraint::Rowid));
     uniques.extend(indexes.iter().map(|(_, unique)| unique.clone()));
     let has_rowid_alias = table_info::rowid_alias(&columns, &all_indexes).is_some();
-    let shape = Shape { info: &info, columns: &columns, uniques: &uniques, has_rowid_alias };
-    let key = shape.key(&spec.key, spec.is_logged)?;
+    let finder = KeyFinder { info: &info, columns: &columns, uniques: &uniques, has_rowid_alias };
+    let key = finder.key(&spec.key, spec.is_logged)?;
     let key_names = Vec::from_iter(key.iter().map(|column| column.name.clone()));
     let rowid_key = key_names.first().filter(|name| !names.contains(name)).cloned();
     let is_primary = columns.iter().all(|column| (column.pk > 0) == key_names.contains(&column.name));
@@ -95,7 +95,8 @@ pub(crate) fn resolve(
     Ok((spec, plan))
 }
 
-/// Returns the plan of triggers that log only the key of a table. It has no aggregate type, so the rows get no events.
+/// Returns the plan for triggers that log only the key of a table. The plan has no aggregate type, so the rows get no
+/// events.
 pub(crate) fn plan_for_key(conn: &Connection, table: &str, generate: TriggerGenerator) -> Result<TriggerPlan> {
     let mut spec = CaptureSpec {
         columns: column_names(conn, table)?,
@@ -142,7 +143,8 @@ pub fn application_tables(conn: &Connection) -> Result<Vec<String>> {
 pub fn belongs_to_tool(table: &str) -> bool {
     const PREFIXES: [&str; 7] = ["_litestream_", "_litefs_", "_cf_", "libsql_", "crsql_", "__crsql_", "__marmot__"];
     let table = table.to_ascii_lowercase();
-    // sqlite-utils writes it from triggers on every table, ours included, so capturing it would recurse.
+    // sqlite-utils writes to `_counts` from triggers on every table, including outboxd's tables. Capturing `_counts`
+    // would therefore recurse.
     const ROW_COUNTS: &str = "_counts";
     // Django, Alembic and Prisma rebuild a table under its name with a prefix.
     let is_rebuilt_emit_table = table.ends_with("_outboxd_emit");
@@ -197,12 +199,12 @@ fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
             return refused(format!("{name} is a view, which has no rows of its own; capture its underlying tables"));
         }
         "virtual" => return refused(format!("{name} is a virtual table, which cannot be captured")),
-        "shadow" => return refused(format!("{name} belongs to a virtual table, which keeps its own data in it")),
+        "shadow" => return refused(format!("{name} belongs to a virtual table, which uses it as internal storage")),
         other => return refused(format!("{name} is of the kind {other}, which cannot be captured")),
     }
     let lower = name.to_ascii_lowercase();
     if is_outboxd_table(&lower) {
-        return refused(format!("{name} is a table of outboxd"));
+        return refused(format!("{name} is a table of outboxd, which cannot be captured"));
     }
     if lower.starts_with("sqlite_") {
         return refused(format!("{name} is a table of SQLite, which can have no triggers"));
@@ -214,14 +216,12 @@ fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
         return refused(format!("{name} is the example table of outboxd, whose commands write their own events"));
     }
     if let Some(owner) = unknown_owner(conn, &lower)? {
-        return refused(format!(
-            "{name} may belong to the virtual table {owner}, whose module this program does not know"
-        ));
+        return refused(format!("{name} may belong to the virtual table {owner}, whose module outboxd does not have"));
     }
     Ok(found)
 }
 
-/// Returns a virtual table with an unknown module for which this table could be a shadow table.
+/// Returns the name of a virtual table that has an unknown module, and that may use `table` as a shadow table.
 pub(crate) fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE%'";
     let names: Vec<String> = conn.fetch_all(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
@@ -263,7 +263,8 @@ pub(crate) fn has_primary_key(conn: &Connection, table: &str) -> Result<bool> {
     Ok(columns(conn, table)?.iter().any(|column| column.pk > 0))
 }
 
-/// Returns the columns that identify a row unless others are named, or nothing.
+/// Returns the key that is used if the options name no key: the primary key, or else the shortest unique constraint
+/// that allows no NULL. The result is empty if the table has neither.
 pub(crate) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>> {
     let columns = columns(conn, &capturable(conn, table)?.name)?;
     let mut key = Vec::from_iter(columns.iter().filter(|column| column.pk > 0));
@@ -277,24 +278,27 @@ pub(crate) fn default_key(conn: &Connection, table: &str) -> Result<Vec<String>>
     Ok(key.into_iter().map(|column| column.name.clone()).collect())
 }
 
-/// Rejects a table that a trigger on the outbox may write to. That write would happen inside the capture trigger, which
-/// SQLite does not fire recursively.
+/// Rejects a table that a trigger on the outbox may write to. Such a write would happen inside the capture trigger, and
+/// SQLite does not fire a trigger recursively, so the write would have no event.
 fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
     const SQL: &str =
         "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'outbox_events' COLLATE NOCASE";
     let triggers: Vec<(String, String)> = conn.fetch_all(SQL, [], |r| r.try_into()).step(STEP)?;
     match triggers.iter().find(|(name, sql)| !dependents::is_ours(name) && mentions(sql, table)) {
         Some((name, _)) => refused(format!(
-            "the trigger {name} on outbox_events names {table}: what it changes there would not be captured"
+            "the trigger {name} on outbox_events names {table}, and changes that this trigger makes to {table} would \
+             produce no events"
         )),
         None => Ok(()),
     }
 }
 
-/// Returns the key for a table in another file that has no [default key](default_key): the shortest unique constraint
-/// whose columns hold no NULL, or else the rowid. It is empty if columns have taken all names of the rowid.
+/// Returns the key of an external capture whose table has no [default key](default_key). The key is the shortest unique
+/// constraint whose columns hold no NULL, or else the rowid. The result is empty if the rowid is needed, but columns
+/// have taken all its names.
 ///
-/// A column that `spec` leaves out is never chosen, and one that it withholds only if no other constraint will do.
+/// A column that `spec` leaves out is never chosen. A column that `spec` withholds is chosen only if no other
+/// constraint qualifies.
 pub(crate) fn fallback_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
     let columns = columns(conn, table)?;
     let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
@@ -317,9 +321,10 @@ pub(crate) fn fallback_key(conn: &Connection, table: &str, spec: &CaptureSpec) -
     Ok(Vec::from_iter(key::rowid_name(&columns).map(String::from)))
 }
 
-/// Returns the key that replaces the [fallback key](fallback_key) of `spec`, in which a row has had a NULL.
+/// Returns the key that replaces the [fallback key](fallback_key) of `spec`, after a row has had NULL in that key.
 ///
-/// That row may be gone. Another constraint is chosen only if the table still has such a row to judge it by.
+/// Another unique constraint is chosen only if the table still has a row with NULL in the old key, because the
+/// candidates have to be checked against such a row. Otherwise the new key is the rowid.
 pub(crate) fn replacement_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
     let Some(rowid) = key::rowid_name(&columns(conn, table)?) else { return Ok(spec.key.clone()) };
     if has_null(conn, table, &spec.key)? == Some(true) {
@@ -331,8 +336,8 @@ pub(crate) fn replacement_key(conn: &Connection, table: &str, spec: &CaptureSpec
     Ok(vec![rowid.into()])
 }
 
-/// Returns whether a row has NULL in one of the columns, or `None` if they cannot be read. A generated column may need a
-/// function of the application.
+/// Returns whether a row has NULL in one of the columns. Returns `None` if the columns cannot be read, as when a
+/// generated column needs a function that only the application defines.
 fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option<bool>> {
     let is_null = Vec::from_iter(columns.iter().map(|name| format!("{} IS NULL", quote(name))));
     let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
@@ -340,8 +345,8 @@ fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option
     with_null.exists([]).step(STEP).map(Some)
 }
 
-/// Returns the columns that are no secrets whatever their names suggest, because they are integer ids. This applies only
-/// to a capture from another file.
+/// Returns the integer ids of a table, such as `session_id INTEGER`. They are not treated as secrets, whatever their
+/// names suggest. This exception applies only to an external capture.
 pub(crate) fn integer_ids(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
     if !spec.is_logged {
         return Ok(Vec::new());
@@ -369,7 +374,8 @@ pub(crate) fn differs_from_defaults(conn: &Connection, table: &str, names: &[Str
     };
     let any: Vec<String> = columns.iter().map(differs).collect();
     let sql = |condition: &str| format!("SELECT 1 FROM {} WHERE {condition}", quote(table));
-    // A default or a generated column may need a function of the application. Then any row counts.
+    // A default or a generated column may need a function that only the application defines. In that case, any row is
+    // assumed to differ.
     let statement = conn.prepare(&sql(&any.join(" OR "))).or_else(|_| conn.prepare(&sql("1")));
     statement.and_then(|mut statement| statement.exists([])).step(STEP)
 }

@@ -12,9 +12,9 @@ const STEP: &str = "change what is captured";
 /// Creates triggers, and checks that the table can still be written.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if it cannot. Some of the triggers may exist then.
+/// [`StoreError::Refused`] if the table cannot be written. Some of the triggers may have been created by then.
 pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(String, String)]) -> Result<()> {
-    // A statement may need a function or collation that only the application has. It cannot be checked then.
+    // A statement may need a function or collation that only the application has. Such a statement cannot be checked.
     let mut writes = table::sample_writes(tx, table)?;
     writes.retain(|sql| tx.prepare(sql).is_ok());
     let unwritable = |error: rusqlite::Error| {
@@ -23,8 +23,8 @@ pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(St
             other => other.to_string(),
         };
         StoreError::Refused(format!(
-            "{table} could not be written with capture triggers ({reason}); check the expressions of its unique indexes, \
-             and run `{check}`",
+            "capture triggers would make writes to {table} fail ({reason}); check the expressions of its unique \
+             indexes, and run `{check}`",
             check = suggest!(DbCheck)
         ))
     };

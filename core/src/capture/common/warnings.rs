@@ -49,7 +49,8 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
         return warnings;
     }
     let values: Vec<&str> = plan.droppable(&plan.columns).into_iter().map(String::as_str).collect();
-    // A generated column may need a function that only the application has. Sizes are not reported then.
+    // A generated column may need a function that only the application has. The query then fails, and no sizes are
+    // reported.
     for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
         if bytes >= LARGE_VALUE {
             warnings.push(ColumnWarning {
@@ -65,7 +66,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
     warnings
 }
 
-/// Names the unique indexes whose conflicts the triggers do not look for.
+/// Returns a warning for each unique index whose conflicts the triggers do not look for.
 pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let outcome = if plan.is_logged { "no event until the table is verified" } else { "no event" };
     let warn = |index: &String| ColumnWarning {
@@ -88,7 +89,8 @@ fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion
     suggest!(CaptureAdd, plan.table, "--refresh", "--exclude", all.join(","))
 }
 
-/// Names the published columns that may hold a secret, except for those that a declaration names.
+/// Returns warnings about the published columns that may hold a secret. A column that the declaration names gets no
+/// warning, because the operator has chosen to publish it.
 pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let table = &plan.table;
     let integer_ids = table::integer_ids(conn, table, spec).unwrap_or_default();
@@ -101,8 +103,11 @@ pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &Trigge
     let mut warnings = Vec::from_iter(keys.map(|key| about_secret_key(spec, table, &key.name)));
     warnings.extend(about_secret_columns(conn, spec, plan, &suspects));
     warnings.extend(spec.partly_withheld().map(|column| ColumnWarning {
-        what: format!("some values of {column} look like secrets, so their events lack that column"),
-        remedy: Some(format!("name it in exclude or include of a [[capture.table]] with name = {table:?}")),
+        what: format!("some values of {column} look like secrets, so outboxd leaves those values out of the events"),
+        remedy: Some(format!(
+            "in a [[capture.table]] with name = {table:?}, add the column to exclude to omit all its values, or to \
+             include to publish them all"
+        )),
     }));
     warnings
 }
@@ -114,7 +119,7 @@ fn about_secret_key(spec: &CaptureSpec, table: &str, key: &str) -> ColumnWarning
             "add the table to capture.skip_tables, or accept the key with include = [{key:?}] in a [[capture.table]] \
              with name = {table:?}"
         ),
-        None => format!("choose another with --key, or run `{}`", suggest!(CaptureRemove, table)),
+        None => format!("choose another key with --key, or run `{}`", suggest!(CaptureRemove, table)),
     };
     ColumnWarning { what, remedy: Some(remedy) }
 }
@@ -131,17 +136,24 @@ fn about_secret_columns(
     secrets.retain(|name| contains(suspects, name) || is_setting(name));
     secrets.retain(|name| !spec.is_chosen(name) && !spec.secrets.contains_key(*name));
     let mut what = format!("events carry possible secrets: {}", secrets.join(", "));
-    if let Some(settings) = settings.as_ref().filter(|_| secrets.iter().any(|name| is_setting(name))) {
+    if let Some(settings) = &settings
+        && secrets.iter().any(|name| is_setting(name))
+    {
         what += &format!(" (in the row named {:?})", settings.example);
     }
     let remedy = match spec.declared {
-        Some(_) => format!("name them in exclude or include of a [[capture.table]] with name = {:?}", plan.table),
+        Some(_) => format!(
+            "in a [[capture.table]] with name = {:?}, add these columns to exclude to omit them, or to include to \
+             keep publishing them",
+            plan.table
+        ),
         None => format!("to omit them, run `{}`", exclude(spec, plan, &secrets)),
     };
     (!secrets.is_empty()).then_some(ColumnWarning { what, remedy: Some(remedy) })
 }
 
-/// Returns the size in an event of each column's largest value. `typeof` and `octet_length` do not read the values.
+/// Returns, for each column, how many bytes its largest value takes in an event. `typeof` and `octet_length` do not
+/// read the values.
 fn largest_values(conn: &Connection, table: &str, columns: &[&str]) -> rusqlite::Result<Vec<i64>> {
     let size =
         |(i, name): (usize, &&str)| format!("octet_length({0}) * (1 + (typeof({0}) = 'blob')) AS c{i}", quote(name));

@@ -1,8 +1,8 @@
 //! Guesses from its name whether a column holds a secret.
 //!
-//! There are two sets of rules. [`suggests_secret`] decides which added columns a capture made with `capture add`
-//! withholds, and stays as it is so that an upgrade does not change that. [`may_be_secret`] extends it, for warnings
-//! and for declared captures.
+//! There are two sets of rules. [`suggests_secret`] decides which added columns are withheld by a capture that was made
+//! with `capture add`. Its rules must not change, so that an upgrade does not change what such a capture publishes.
+//! [`may_be_secret`] has further rules, and is used for warnings and for declared captures.
 
 /// Words that suggest a secret.
 const WORDS: &[&str] = &[
@@ -187,7 +187,8 @@ const TABLE_WORDS: &[&str] = &[
     "verificationcode",
 ];
 
-/// In such a table, a column whose name ends with one of these or of [`VALUE_WORDS`] holds the secret.
+/// In a table that stores secrets, a column holds the secret if its name ends with one of these words or with one of
+/// [`VALUE_WORDS`].
 const CONTENT_WORDS: &[&str] = &["checksum", "data", "dek", "hashed", "payload", "signature", "value"];
 
 /// Like [`KNOWN`], for Gitea, Laravel Passport and Web Push.

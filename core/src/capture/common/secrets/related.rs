@@ -1,4 +1,5 @@
-//! Finds the columns whose names are harmless by themselves, but which stand beside a salt or refer to a secret key.
+//! Finds the columns whose names are harmless by themselves, but which have a matching salt column or refer to a secret
+//! key.
 //!
 //! Only the schema is read. Values are not followed from one table to another.
 
@@ -15,13 +16,14 @@ const STEP: &str = "look for columns that refer to secrets";
 /// The last word of a column that holds a password hash if the table also has a salt.
 const HASH_WORDS: &[&str] = &["digest", "hash", "hashed", "verifier"];
 
-/// The names that a secret key can have without being recognized in every table.
+/// Column names that suggest a secret key only in certain tables, such as `id` in `sessions`.
 const KEY_NAMES: &[&str] = &["code", "digest", "hash", "id", "key", "sid"];
 
-/// The most foreign keys that are followed from a column. They can form a cycle.
+/// The maximum number of foreign keys that are followed from a column. A limit is needed because foreign keys can form
+/// a cycle.
 const MAX_DEPTH: usize = 4;
 
-/// Returns those columns of a table that may hold a secret because of another column.
+/// Returns the columns of a table that may hold a secret because of another column.
 pub(crate) fn secret_columns(conn: &Connection, table: &str) -> Result<Vec<String>> {
     let columns = table_info::columns(conn, table).step(STEP)?;
     let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
@@ -34,7 +36,8 @@ pub(crate) fn secret_columns(conn: &Connection, table: &str) -> Result<Vec<Strin
     Ok(found)
 }
 
-/// Like [`secret_columns`], but reads nothing unless a declared capture has to decide about one of the `current` columns.
+/// Like [`secret_columns`], but reads nothing unless a declared capture has to decide about one of the `current`
+/// columns.
 pub(crate) fn after_migration(
     conn: &Connection,
     table: &str,
@@ -49,7 +52,8 @@ fn is_integer(column: &ColumnInfo) -> bool {
     column.declared.to_ascii_uppercase().contains("INT")
 }
 
-/// Returns true for `hash` beside `salt`, and for `user_hash` beside `user_salt`.
+/// Returns whether `column` is a hash for which the table has a salt, such as `hash` and `salt`, or `user_hash` and
+/// `user_salt`.
 pub(crate) fn has_salt(column: &str, all: &[String]) -> bool {
     let mut salt = words(column);
     if !salt.pop().is_some_and(|last| HASH_WORDS.contains(&last.as_str())) {
@@ -83,7 +87,7 @@ fn parent_columns(conn: &Connection, table: &str, column: &str) -> rusqlite::Res
             Some(name) => key.name.eq_ignore_ascii_case(name),
             None => key.pk == position + 1,
         };
-        // SQLite accepts any name as a parent, even that of a view which no longer compiles.
+        // SQLite accepts any name as the parent table, even the name of a view that no longer compiles.
         let columns = table_info::columns(conn, &parent).unwrap_or_default();
         parents.extend(columns.into_iter().find(is_referenced).map(|key| (parent, key)));
     }
@@ -103,10 +107,10 @@ fn is_named_after_secret(conn: &Connection, table: &str, column: &ColumnInfo) ->
     let candidates: Vec<String> = conn.fetch_all(TABLES, [table, &prefix], |row| row.get(0))?;
     for parent in candidates {
         let is_reference = if prefix.is_empty() {
-            // `api_key_uses.key` beside `api_keys.key`, and `visits.sid` beside `session.sid`.
+            // For example, `api_key_uses.key` refers to `api_keys.key`, and `visits.sid` refers to `session.sid`.
             singular(table).starts_with(&singular(&parent)) || key_name == "sid" && !is_own_key(conn, table, column)?
         } else {
-            // `access_token_id` beside `oauth_access_tokens.id`.
+            // For example, `access_token_id` refers to `oauth_access_tokens.id`.
             singular(&parent).ends_with(&prefix)
         };
         if is_reference && has_secret_column(conn, &parent, &key_name)? {

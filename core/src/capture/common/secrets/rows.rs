@@ -1,7 +1,7 @@
 //! Finds the secrets of a declared capture that only a row reveals.
 //!
-//! [`RowRules`] judges the row of each event, and the event omits the values that are secrets. The record of the capture
-//! notes their columns, and [`withhold_columns`] then decides whether all events omit those columns.
+//! [`RowRules`] checks the row of each event, and the event omits the values that are secrets. The capture's record
+//! notes the columns of these values. [`withhold_columns`] then decides whether all events omit those columns.
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -12,7 +12,7 @@ use super::values;
 use crate::capture::common::plan::Image;
 use crate::capture::common::spec::{CaptureSpec, contains};
 
-/// What has shown that a column holds a secret. The stronger evidence is the greater.
+/// The evidence that a column holds a secret. The variants are ordered from the weakest evidence to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Evidence {
@@ -25,18 +25,19 @@ pub enum Evidence {
 /// A value that an event must omit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Secret {
-    /// The name of its column in the event.
+    /// The name of the value's column in the event.
     pub(crate) label: String,
     pub(crate) evidence: Evidence,
-    /// It is in the row before an update, so the column's new value may be sent.
+    /// Whether the value is in the row before an update. In that case, the column's new value may still be sent.
     pub(crate) is_former: bool,
 }
 
-/// Judges the rows of one capture. It knows each column by every name that the column has had in events.
+/// Checks the rows of one capture for secrets. The rules know each column by every name that the column has had in
+/// events.
 #[derive(Debug)]
 pub(crate) struct RowRules {
     settings: SettingColumns,
-    /// The key and the included columns.
+    /// The columns that are never omitted: the key, and the columns that the declaration names.
     exempt: Vec<String>,
 }
 
@@ -81,7 +82,8 @@ impl RowRules {
     }
 }
 
-/// An allow-list is the operator's decision about every column, and so is `capture add`.
+/// Returns whether the rows of a capture are checked for secrets. They are not checked if the capture has an allow-list
+/// or was made with `capture add`, because the operator has then decided about every column.
 fn has_judged_rows(spec: &CaptureSpec) -> bool {
     spec.image != Image::Key && spec.declared.as_ref().is_some_and(|options| options.columns.is_none())
 }
@@ -129,7 +131,8 @@ fn withhold_except(conn: &Connection, table: &str, spec: &mut CaptureSpec, kept:
     }
 }
 
-/// Returns the columns with the values of settings whose names are not published. No event of theirs can be judged.
+/// Returns the value columns of a table of settings, if a column with the names of the settings is not published.
+/// Without the name, an event does not show whether its value is a secret.
 fn values_without_names(table: &str, spec: &CaptureSpec) -> Vec<String> {
     let SettingColumns { names, values } = SettingColumns::of(table, &spec.columns);
     let lacks_name = names.iter().any(|name| !spec.publishes(name));
@@ -149,7 +152,7 @@ pub(crate) fn judge_new_record(conn: &Connection, table: &str, spec: &mut Captur
     withhold_except(conn, table, spec, &previous.key);
 }
 
-/// Returns whether events under the `old` record have omitted values because of a row, and `new` publishes them.
+/// Returns whether `new` publishes values that were omitted from events as secrets under the `old` record.
 pub(crate) fn reveals_values(old: &CaptureSpec, new: &CaptureSpec) -> bool {
     old.secrets.keys().any(|column| new.publishes(column) && new.is_chosen(column))
 }

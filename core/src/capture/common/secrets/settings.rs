@@ -1,4 +1,5 @@
-//! Finds secrets in a table of names and values, whose columns reveal nothing.
+//! Finds secrets in a table of settings, which has a name and a value in each row. The names of the columns reveal
+//! nothing there, but the name in a row, such as `smtp_password`, does.
 
 use rusqlite::Connection;
 
@@ -12,12 +13,14 @@ const SAMPLE_ROWS: u32 = 10_000;
 /// A longer text is not the name of a setting.
 const MAX_NAME_BYTES: usize = 100;
 
-/// The last word of a column that names a setting, and of one that holds its value.
+/// The possible last words in the name of a column that holds the names of settings.
 const NAME_WORDS: &[&str] =
     &["configkey", "k", "key", "name", "option", "param", "property", "setting", "var", "variable"];
+
+/// The possible last words in the name of a column that holds the values of settings.
 const VALUE_WORDS: &[&str] = &["configvalue", "val", "value"];
 
-/// A table with few columns can also have its values in one of these.
+/// In a table with few columns, a column with one of these names can also hold the values.
 const GENERAL_VALUES: &[&str] = &["content", "data", "v"];
 const FEW_COLUMNS: usize = 5;
 
@@ -54,15 +57,16 @@ impl SettingColumns {
     }
 }
 
-/// The values of a table in which the name of some row suggests a secret.
+/// The value columns of a table in which the name of at least one setting suggests a secret.
 pub(crate) struct SecretSettings {
     pub(crate) columns: Vec<String>,
-    /// One such name.
+    /// The name of one secret setting.
     pub(crate) example: String,
 }
 
 impl SecretSettings {
-    /// Returns `None` also if the rows cannot be read, as when a column needs a function of the application.
+    /// Returns `None` if the table has no secret setting, or if its rows cannot be read, as when a column needs a
+    /// function that only the application defines.
     pub(crate) fn find(conn: &Connection, table: &str, all_columns: &[String]) -> Option<Self> {
         let SettingColumns { names, values } = SettingColumns::of(table, all_columns);
         let value = values.first()?;

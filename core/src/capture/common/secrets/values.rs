@@ -1,6 +1,7 @@
 //! Recognizes private keys and password hashes by their form.
 //!
-//! A form is listed only if nothing else looks like it. A hexadecimal digest, a certificate and a public key are not.
+//! A form is listed only if no harmless value looks like it. For example, hexadecimal digests, certificates and public
+//! keys are not listed.
 
 use std::sync::LazyLock;
 
@@ -9,14 +10,14 @@ use rusqlite::Connection;
 
 use crate::sqlite::sql_text::quote;
 
-/// A column is withheld if one of this many first rows has a secret in it. In a larger table, a user who pastes a key
-/// into a comment must not stop the publication of all comments.
+/// A column is withheld if a secret is found in this many rows at the start of its table. Later rows do not count: a
+/// user who pastes a key into a comment must not stop the publication of all comments.
 const SAMPLE_ROWS: u32 = 100;
 
 /// No recognized form is shorter.
 pub(crate) const MIN_BYTES: usize = 30;
 
-/// A longer value may contain a key, but is not one.
+/// A longer value may contain a key, but is not a key by itself.
 const MAX_KEY_BYTES: usize = 64 * 1024;
 
 const MAX_HASH_BYTES: usize = 512;
@@ -56,8 +57,8 @@ pub(crate) fn contains_secret(value: &[u8]) -> bool {
     value.len() >= MIN_BYTES && (is_secret(value) || pem_key_bodies(value).any(has_key_material))
 }
 
-/// Returns those `columns` that have a secret in one of the first rows. Returns none if the rows cannot be read, as when
-/// a column needs a function of the application.
+/// Returns the `columns` that have a secret in one of the table's first rows. The result is empty if the rows cannot be
+/// read, as when a column needs a function that only the application defines.
 pub(crate) fn secret_columns(conn: &Connection, table: &str, columns: &[String]) -> Vec<String> {
     if columns.is_empty() {
         return Vec::new();
@@ -125,7 +126,8 @@ fn is_der_key(value: &[u8]) -> bool {
         [0x30, 0x81, length, content @ ..] | [0x30, length @ 0..=0x7f, content @ ..] => (u16::from(*length), content),
         _ => return false,
     };
-    // Each has its version first. An algorithm, a modulus or the scalar of a curve follows.
+    // Each format begins with its version. The version is followed by an algorithm (PKCS #8), a modulus (PKCS #1) or
+    // the scalar of a curve (SEC 1).
     let is_pkcs8 = matches!(content, [0x02, 1, 0, 0x30, _, 0x06, ..]);
     let is_pkcs1 = matches!(content, [0x02, 1, 0, 0x02, 0x81 | 0x82, ..]);
     let is_sec1 = matches!(content, [0x02, 1, 1, 0x04, 32 | 48 | 66, ..]);
