@@ -1,10 +1,11 @@
 //! Backfill, which writes an event for every row of a captured table.
 //!
-//! Consumers need this if the table had rows before it was captured, or if its triggers were missing for a while.
+//! Consumers need a backfill if the table had rows before it was captured, or if its triggers were missing for a while.
 //!
 //! Rows are read in the transaction that writes their events, so each event has the row's current state and follows all
 //! older events of that row. The cursor commits with the events, so an interrupted backfill resumes where it stopped.
-//! Recreating the triggers resets the cursor, because rows before it may have changed while there were none.
+//! Recreating the triggers resets the cursor, because rows before the cursor may have changed while the table had no
+//! triggers.
 
 pub mod missed;
 pub(super) mod position;
@@ -149,8 +150,8 @@ fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[
     schema::meta_set(tx, &cursor_key(table, kind), text)
 }
 
-/// Returns the plan of a capture, provided that its triggers match its table. If they did not, a row could change after
-/// its snapshot without producing a complete event.
+/// Returns the plan of a capture, provided that its triggers match its table. With outdated triggers, a row could
+/// change after its snapshot without producing a complete event.
 pub(crate) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
     let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;

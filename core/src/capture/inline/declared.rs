@@ -1,7 +1,8 @@
-//! Applies declarations to the database that has the outbox, with the triggers of `capture add`.
+//! Applies the declarations in the inline setup, with the same triggers as `capture add`.
 //!
-//! A declared capture is an ordinary one whose record holds its declared options. It follows migrations like any other,
-//! and is only replaced here if those options change. Captures without them are left alone.
+//! A declared capture is an ordinary capture whose record holds its declared options. It follows migrations like any
+//! other capture, and is replaced here only if the declared options change. Captures that were made with `capture add`
+//! are left alone.
 
 use std::time::Duration;
 
@@ -25,13 +26,14 @@ use crate::{capture, schema};
 
 const STEP: &str = "apply the declared captures";
 
-/// The start of the key in `outboxd_meta` for a table whose existing rows have yet to get events.
+/// The prefix of the key in `outboxd_meta` that marks a table as needing a backfill. The table's name follows the
+/// prefix.
 const OWED: &str = "owed backfill ";
 
 /// How a database differs from the declarations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Differences {
-    /// The tables for [`apply`].
+    /// The tables for which [`apply`] has to be called.
     pub tables: Vec<String>,
     skipped: Vec<SkippedTable>,
     refused: Vec<String>,
@@ -73,9 +75,10 @@ impl Differences {
         self.refused.push(table.into());
     }
 
-    /// Returns the survey that the database should have once the tables are applied, if it differs from the stored one.
+    /// Returns the survey that the database should have once the tables are applied. The outer `Option` is `None` if
+    /// the stored survey needs no change. `Some(None)` means that the stored survey should be deleted.
     pub fn changed_survey(&self, conn: &Connection, declarations: &Declarations) -> Result<Option<Option<Survey>>> {
-        // The survey of another file belongs to the reader of its log.
+        // In the external setup, the log reader maintains the survey.
         if capture::application_path(conn)?.is_some() {
             return Ok(None);
         }
@@ -94,12 +97,12 @@ impl Differences {
 /// Returns whether the daemon has anything to do for the declarations.
 pub(crate) fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
     let mut differences = Differences::read(conn, declarations)?;
-    // Only an attempt shows that a table does not take the triggers. It is not repeated for as long as that is reported.
+    // Only an attempt to install the triggers shows that a table refuses them. The attempt is not repeated as long as
+    // the stored survey reports the refusal.
     let stored = Survey::read(conn)?.unwrap_or_default();
     let refused = stored.skipped.into_iter().filter(|skipped| stored.refused.contains(&skipped.table));
-    for SkippedTable { table, reason, .. } in
-        Vec::from_iter(refused.filter(|skipped| differences.tables.contains(&skipped.table)))
-    {
+    let still_refused = Vec::from_iter(refused.filter(|skipped| differences.tables.contains(&skipped.table)));
+    for SkippedTable { table, reason, .. } in still_refused {
         differences.refuse(declarations, &table, reason);
     }
     let is_new = |table: &String| !differences.refused.contains(table);
@@ -108,7 +111,7 @@ pub(crate) fn has_work(conn: &Connection, declarations: &Declarations) -> Result
         || owed_backfill(conn)?.is_some())
 }
 
-/// The capture that a declared table has, and the one that it should have.
+/// The existing capture of a declared table, and the record and plan that should replace it.
 struct Replacement {
     existing: Option<Drift>,
     spec: CaptureSpec,
@@ -119,7 +122,10 @@ struct Replacement {
 fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
     let existing = capture_of(conn, name, false)?;
     let is_manual = existing.as_ref().is_some_and(|drift| drift.recorded.declared.is_none());
-    let Some(options) = declarations.options_of(name).filter(|_| !is_manual) else { return Ok(None) };
+    if is_manual {
+        return Ok(None);
+    }
+    let Some(options) = declarations.options_of(name) else { return Ok(None) };
     if existing.is_none() && !declarations.has_options(name) {
         check_identity(conn, name)?;
     }
@@ -136,15 +142,16 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
     Ok(Some(Replacement { existing, spec, plan }))
 }
 
-/// Refuses a table that may be a vanished one under a new name, if columns of that were left out.
+/// Refuses a table that may be a captured table under a new name, if that captured table has disappeared and its
+/// capture left out columns. Capturing the new table could publish those columns.
 fn check_identity(conn: &Connection, name: &str) -> Result<()> {
     let columns = table::column_names(conn, name)?;
     for (former, spec) in record::recorded(conn)? {
         let is_similar = identity::is_restricted(&spec) && identity::are_similar(&spec.columns, &columns);
         if is_similar && schema::columns(conn, &former).step(STEP)?.is_empty() {
             return Err(StoreError::Refused(format!(
-                "it may be the captured table {former} under a new name; choose its columns in a [[capture.table]] \
-                 with name = {name:?}"
+                "it may be the captured table {former} under a new name, and some columns of {former} were left out of \
+                 its events; to capture it, choose its columns in a [[capture.table]] with name = {name:?}"
             )));
         }
     }
@@ -154,11 +161,10 @@ fn check_identity(conn: &Connection, name: &str) -> Result<()> {
 /// Adds, changes or removes the capture of one table. Call [`super::sidecar::save`] after the commit.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if the table cannot be captured. Nothing is changed
-/// then.
+/// [`StoreError::Refused`] if the table cannot be captured. In that case nothing is changed.
 pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, name: &str) -> Result<CaptureResult> {
     let record = record::find(tx, name)?;
-    let Some(Replacement { existing, spec, plan }) = prepare_or_remove(tx, declarations, name)? else {
+    let Some(Replacement { existing, spec, plan }) = prepare_if_exists(tx, declarations, name)? else {
         if let Some((_, spec)) = record.filter(|(_, spec)| spec.declared.is_some()) {
             let earlier = backfill::missed::list(tx)?.into_iter().find(|missed| missed.table == name);
             let removed = crate::capture::inline::remove(tx, actor, name, false, false)?;
@@ -183,8 +189,9 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, state, String::new()))
 }
 
-/// A record can outlive its table, which then cannot be inspected.
-fn prepare_or_remove(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
+/// Like [`prepare`], but also returns `None` if the table does not exist. A record can outlive its table, and a missing
+/// table cannot be inspected.
+fn prepare_if_exists(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
     if schema::columns(conn, name).step(STEP)?.is_empty() { Ok(None) } else { prepare(conn, declarations, name) }
 }
 
@@ -199,7 +206,8 @@ pub(crate) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
     Ok(schema::meta_get(conn, &format!("{OWED}{table}"))?.is_some())
 }
 
-/// Writes the next events of an [`owed_backfill`]. One that cannot go on is left to the operator, as missed changes.
+/// Writes the next events of an [`owed_backfill`]. If the backfill cannot continue, the table is marked as having
+/// missed changes, which the operator has to repair.
 pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget: Duration) -> Result<()> {
     use StoreError::{NotFound, Refused};
     match backfill::write_chunk(tx, actor, table, BackfillKind::Snapshot, budget) {

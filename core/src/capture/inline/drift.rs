@@ -15,7 +15,8 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{Token, tokens};
 
-/// Who updates a capture. For one without `follow`, only the operator changes which columns its events have.
+/// Who updates a capture. If a capture has `follow` switched off, only the operator changes which columns its events
+/// have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Initiator {
     Daemon,
@@ -27,8 +28,10 @@ pub(crate) enum Initiator {
 pub(crate) struct Drift {
     /// The table name in the record.
     pub(crate) name: String,
+    /// The record as it is stored.
     pub(crate) recorded: CaptureSpec,
     pub(crate) installed: InstalledTriggers,
+    /// The record, brought up to date with the table's current columns.
     pub(crate) spec: CaptureSpec,
     changes: ColumnChanges,
     /// The columns in events that were dropped and added again.
@@ -60,7 +63,8 @@ impl Drift {
         let mut redefined = Vec::new();
         if !installed.is_empty() && spec.image != Image::Key {
             redefined = redefined::find(conn, (&installed.table, &spec.aggregate_type), &last_names, &current)?;
-            // The column of that name was renamed, and another has taken it.
+            // A column also counts as replaced if the original column was renamed, and another column has taken its
+            // name.
             let is_replaced = |column: &&String| {
                 contains(&recorded.columns, column) && !contains(&last_names, column) && !contains(&redefined, column)
             };
@@ -96,7 +100,7 @@ impl Drift {
         Ok(all)
     }
 
-    /// Returns why the capture does not match its table, if it does not.
+    /// Returns why the capture does not match its table, or `None` if it matches.
     pub(crate) fn fault(&self, conn: &Connection) -> Result<Option<CaptureFault>> {
         let differences = match self.try_plan(conn)? {
             Ok(_) if self.is_lost => return Ok(Some(CaptureFault::Lost { table: self.name.clone() })),
@@ -109,7 +113,7 @@ impl Drift {
     /// Returns the record and the plan for the table as it is.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] if it can no longer be captured with these options.
+    /// [`StoreError::Refused`] if the table can no longer be captured with these options.
     pub(crate) fn plan(&self, conn: &Connection) -> Result<(CaptureSpec, TriggerPlan)> {
         self.try_plan(conn)?.map_err(|fault| StoreError::Refused(fault.to_string()))
     }
@@ -128,15 +132,11 @@ impl Drift {
         // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.
         if self.spec.key_is_primary && self.installed.is_empty() {
             let hidden = [&self.spec.exclude[..], &self.spec.withheld].concat();
-            let resolved = table::resolve(
-                conn,
-                table,
-                &CaptureSpec { key: Vec::new(), ..self.spec.clone() },
-                TriggerPlan::triggers,
-            );
-            if let Some(resolved) = resolved.ok().filter(|(spec, _)| !spec.key.iter().any(|key| contains(&hidden, key)))
+            let with_default_key = CaptureSpec { key: Vec::new(), ..self.spec.clone() };
+            if let Ok((spec, plan)) = table::resolve(conn, table, &with_default_key, TriggerPlan::triggers)
+                && !spec.key.iter().any(|key| contains(&hidden, key))
             {
-                return Ok(Ok(resolved));
+                return Ok(Ok((spec, plan)));
             }
         }
         Ok(Err(CaptureFault::Rejected { name: name.clone(), table: table.clone(), why }))
@@ -153,7 +153,8 @@ impl Drift {
         let lost_its_value = |(_, new): &(String, String)| !contains(&self.spec.key, new);
         let lacked_renamed =
             self.recorded.by_name && self.spec.image != Image::Key && self.changes.renamed.iter().any(lost_its_value);
-        // Consumers know the name already, and have the values of another column under it.
+        // If a column is renamed to the former name of another column, consumers still have the other column's values
+        // under that name.
         let took_a_name =
             |(old, new): &(String, String)| !old.eq_ignore_ascii_case(new) && contains(&self.recorded.columns, new);
         let has_other_values = !self.redefined.is_empty() || self.changes.renamed.iter().any(took_a_name);
@@ -165,7 +166,7 @@ impl Drift {
                 && table::differs_from_defaults(conn, &self.installed.table, self.added())?))
     }
 
-    /// Returns true if a trigger that runs before the capture's can stop it from running and still keep the change.
+    /// Returns true if a newer trigger can prevent the capture triggers from running, while the row change is kept.
     fn can_be_suppressed(&self, conn: &Connection) -> Result<bool> {
         let is = |token: &Token<'_>, word: &str| token.text.eq_ignore_ascii_case(word);
         let ends_early =
@@ -183,7 +184,8 @@ impl Drift {
         !self.newer_triggers.is_empty() || !self.redefined.is_empty() || !self.installed.matches(plan)
     }
 
-    /// Returns true if anything has to be written, if only the record, or triggers that add the `capture` member.
+    /// Returns true if anything has to be written. Unlike [`Drift::needs_triggers`], this is also true if only the
+    /// record has changed, or if the triggers only lack the `capture` member.
     pub(crate) fn needs_update(&self, spec: &CaptureSpec, plan: &TriggerPlan) -> bool {
         let has_tracker = plan.triggers().last().is_some_and(|(_, sql)| self.installed.has(TRACKER, sql));
         let is_overtaken = !self.newer_triggers.is_empty();

@@ -1,20 +1,21 @@
 //! The statements that write captured changes to the outbox.
 //!
-//! They produce the same rows as an INSERT into `outboxd_emit`, but do not use that view: applications drop all views
-//! before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not exist.
+//! The statements produce the same rows as an INSERT into `outboxd_emit`, but do not use that view. Some applications
+//! drop all views before they alter a table, and ALTER TABLE fails while any trigger refers to a view that does not
+//! exist.
 
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::row_json::OBJECT_END;
 use crate::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
 use crate::sqlite::sql_text::literal;
 
-/// A query that yields one event per row, for different aggregates.
+/// A query that yields one event per row. No two rows may belong to the same aggregate.
 pub(crate) struct EventQuery {
     pub(crate) id: String,
     pub(crate) event_type: String,
     /// The value of `data`, followed by the [`capture` member](crate::capture::common::metadata).
     pub(crate) data: String,
-    /// FROM and WHERE.
+    /// The FROM and WHERE clauses.
     pub(crate) source: String,
 }
 
@@ -28,12 +29,13 @@ fn uuid() -> String {
 }
 
 impl TriggerPlan {
-    /// Returns two statements: the first counts the versions of the aggregates, and the second inserts the events.
+    /// Returns two statements: the first increments the version counters of the aggregates, and the second inserts the
+    /// events.
     pub(crate) fn emit(&self, queries: &[EventQuery]) -> [String; 2] {
         self.emit_with_headers(queries, None)
     }
 
-    /// `headers` is an expression for `headers_json`.
+    /// Like [`Self::emit`]. `headers` is an SQL expression for `headers_json`.
     fn emit_with_headers(&self, queries: &[EventQuery], headers: Option<&str>) -> [String; 2] {
         let (header_column, headers) =
             headers.map(|value| (", headers_json", format!(", {value}"))).unwrap_or_default();
@@ -88,8 +90,8 @@ impl TriggerPlan {
         self.written_data(&render(OBJECT_END), render)
     }
 
-    /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have one
-    /// id, such as `x'ab'` and `'ab'`, and their events would then get the same version.
+    /// Returns a FROM clause with the columns `r.id` and `r.json`, and one row per aggregate id. Two keys can have the
+    /// same id, such as `x'ab'` and `'ab'`. If both rows were kept, their events would get the same version.
     fn distinct_by_id(&self, id: &str, json: &str, source: &str) -> String {
         let rows = format!("SELECT {id} AS id, {json} AS json {source}");
         if self.key.iter().all(|key| key.is_rowid) {

@@ -1,4 +1,4 @@
-//! Finds the captures that need attention. The daemon and the inspections of tenants both judge by this. Reads only.
+//! Finds the captures that need attention. The daemon and the inspections of tenants both use this check. Reads only.
 
 use rusqlite::Connection;
 
@@ -17,14 +17,14 @@ pub struct CaptureProblem {
     pub fault: CaptureFault,
 }
 
-/// The captures that do not match their tables. Each is in one list, and the lists are ordered by table.
+/// The captures that do not match their tables. Each capture is in only one list, and the lists are ordered by table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CaptureHealth {
     /// Changes to these tables produce no events.
     pub broken: Vec<CaptureProblem>,
-    /// These produce events, but are out of date.
+    /// These captures produce events, but are out of date.
     pub drifted: Vec<CaptureProblem>,
-    /// These wait for an operator's refresh, as `--no-follow` asks.
+    /// These captures wait for an operator's refresh, because they were made with `--no-follow`.
     pub waiting: Vec<CaptureProblem>,
 }
 
@@ -39,7 +39,7 @@ pub fn check(conn: &Connection, may_update: bool) -> Result<CaptureHealth> {
     }
     for drift in Drift::detect_all(conn, Initiator::Operator)? {
         let Some(fault) = drift.fault(conn)? else { continue };
-        // A declared table may be absent. The survey reports one that is declared by its name.
+        // A declared table is allowed to be absent. If the table is declared by name, the `Survey` lists it as skipped.
         if drift.recorded.declared.is_some() && matches!(fault, CaptureFault::NoTable { .. }) {
             continue;
         }
@@ -55,19 +55,21 @@ pub fn check(conn: &Connection, may_update: bool) -> Result<CaptureHealth> {
     Ok(health)
 }
 
-/// Returns the names of the tables that [`check`] covers. This is much cheaper.
+/// Returns the names of the tables that [`check`] covers. This is much cheaper than [`check`].
 pub fn tables(conn: &Connection) -> Result<Vec<String>> {
     let recorded = record::recorded(conn)?;
     let lost = sidecar::lost(conn, &recorded)?;
     Ok(recorded.into_iter().chain(lost).map(|(table, _)| table).collect())
 }
 
-/// Changes whenever the captures have to be checked again.
+/// A cheap summary of the schema and the capture records. Whenever the stamp changes, the captures have to be checked
+/// again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SchemaStamp {
     /// The [`schema::cookie`].
     pub version: i64,
-    /// The number of records, or `None` if they cannot be read. Emptying their table does not change the version.
+    /// The number of rows in `outboxd_captures`, or `None` if that table cannot be read. The count is needed because
+    /// emptying the table does not change `version`.
     pub records: Option<i64>,
 }
 
@@ -79,11 +81,11 @@ impl SchemaStamp {
     }
 }
 
-/// The SQL of a captured table with its indexes and triggers. While it stays the same, a migration is not working on
-/// that table.
+/// The SQL of a captured table with its indexes and triggers. As long as the SQL stays the same, no migration is
+/// considered to be working on the table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableDefinition {
-    /// The name of the capture's record.
+    /// The table name in the capture's record.
     pub table: String,
     sql: Vec<Option<String>>,
 }

@@ -14,7 +14,7 @@ use crate::{schema, suggest};
 
 const STEP: &str = "change what is captured";
 
-/// Writes the triggers and the record. `existing` is the capture that they replace.
+/// Writes the triggers and the record of a capture. `existing` is the capture that is replaced.
 ///
 /// # Errors
 /// [`StoreError::Refused`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
@@ -29,7 +29,7 @@ pub(crate) fn install(
     match replace(tx, existing, spec, plan) {
         Ok(()) => tx.execute_batch("RELEASE capture").step(STEP),
         Err(error) => {
-            // After an I/O error SQLite has rolled back the whole transaction, and this fails too.
+            // After an I/O error, SQLite has already rolled back the whole transaction, and this statement fails too.
             let _ = tx.execute_batch("ROLLBACK TO capture; RELEASE capture");
             Err(error)
         }
@@ -69,19 +69,20 @@ pub(crate) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -
 }
 
 /// Checks that no other capture uses the table or the aggregate type, and that the trigger names are not taken. `own`
-/// is the name under which this capture is recorded.
+/// is the table name under which this capture is recorded.
 pub(crate) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPlan) -> Result<()> {
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {
             return Err(StoreError::Refused(format!(
-                "the table was renamed to {table}, which has a capture of its own; end one with `{remove}`",
+                "the table was renamed to {table}, but another capture already exists under that name; to remove the \
+                 other capture, run `{remove}`",
                 remove = suggest!(CaptureRemove, table)
             )));
         }
         if other.aggregate_type == plan.aggregate_type {
             return Err(StoreError::Refused(format!(
-                "the type {} is already used by the captured table {table}, and their ids could clash; choose \
-                 another with --type",
+                "the type {} is already used by the captured table {table}, and rows of the two tables could get the \
+                 same id in events; choose another type with --type",
                 plan.aggregate_type
             )));
         }

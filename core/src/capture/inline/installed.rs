@@ -22,13 +22,15 @@ const ADDED_KIND: &str = "predelete";
 pub(crate) struct InstalledTriggers {
     /// The table's current name: a renamed table takes its triggers along.
     pub(crate) table: String,
-    /// Kind and statement.
+    /// The kind and the CREATE statement of each trigger.
     triggers: Vec<(&'static str, String)>,
 }
 
 impl InstalledTriggers {
-    /// Reads the triggers of the capture that is recorded as `name`. Those on a renamed table count only if no other
-    /// table has taken its name: the application writes to that one.
+    /// Reads the triggers of the capture that is recorded as `name`.
+    ///
+    /// Triggers on a renamed table count only if no other table has taken the name `name`. If another table has taken
+    /// the name, the application writes to that table instead.
     pub(crate) fn read(conn: &Connection, name: &str) -> Result<Self> {
         const SQL: &str = "SELECT tbl_name, sql FROM sqlite_master WHERE type = 'trigger' AND name = ?1 COLLATE NOCASE
             AND (tbl_name = ?2 COLLATE NOCASE OR NOT EXISTS
@@ -49,7 +51,7 @@ impl InstalledTriggers {
         self.triggers.iter().find(|(found, _)| *found == kind).map(|(_, sql)| sql.as_str())
     }
 
-    /// Returns true if there are none, as after the table was rebuilt.
+    /// Returns true if the capture has no triggers, as after the table was rebuilt.
     pub(crate) fn is_empty(&self) -> bool {
         self.triggers.is_empty()
     }
@@ -60,12 +62,13 @@ impl InstalledTriggers {
         KINDS.into_iter().all(|kind| self.sql(kind).is_some() || is_optional(kind))
     }
 
-    /// Returns true if the triggers are those of the plan, or their predecessors without the `capture` member.
+    /// Returns true if the installed triggers equal the triggers of the plan, or their earlier form without the
+    /// `capture` member.
     pub(crate) fn matches(&self, plan: &TriggerPlan) -> bool {
         self.equals(plan) || self.equals(&TriggerPlan { has_metadata: false, updates_itself: false, ..plan.clone() })
     }
 
-    /// Returns true if the triggers that write events are those of the plan.
+    /// Returns true if the installed triggers that write events equal the triggers of the plan.
     pub(crate) fn equals(&self, plan: &TriggerPlan) -> bool {
         KINDS.into_iter().zip(plan.triggers()).all(|(kind, (_, sql))| self.has(kind, &sql))
     }
@@ -74,7 +77,8 @@ impl InstalledTriggers {
         self.sql(kind).is_some_and(|stored| stored == sql || normalize(stored) == normalize(sql))
     }
 
-    /// Returns the last name of each of `spec.columns`: the current one, or the one under which it was dropped.
+    /// Returns the last name of each of `spec.columns`: the column's current name, or the name under which it was
+    /// dropped.
     pub(crate) fn last_names(&self, spec: &CaptureSpec) -> Vec<String> {
         if let Some(tracked) = self.sql(TRACKER).map(tracked_columns).filter(|names| names.len() == spec.columns.len())
         {
@@ -88,7 +92,7 @@ impl InstalledTriggers {
         spec.columns.iter().map(last_name).collect()
     }
 
-    /// Returns the record that the triggers were created from, or `None` if they are not those of a capture.
+    /// Returns the record that the triggers were created from, or `None` if the triggers do not belong to a capture.
     pub(crate) fn recover_spec(&self, conn: &Connection) -> Result<Option<CaptureSpec>> {
         if let Some(tracker) = self.sql(TRACKER) {
             let record = tokens(tracker).into_iter().rfind(|token| token.text.starts_with('\''));
@@ -98,9 +102,11 @@ impl InstalledTriggers {
         Ok(self.sql("insert").and_then(|sql| spec_of_released_trigger(sql, &columns)))
     }
 
-    /// Returns the application's AFTER triggers that run before ours, because SQLite runs the newest first. Their
-    /// changes get events before the change that fired them, and if they end with RAISE(IGNORE) or RAISE(FAIL), ours do
-    /// not run.
+    /// Returns the application's AFTER triggers that run before the capture triggers, because SQLite runs the newest
+    /// trigger first.
+    ///
+    /// The changes that such a trigger makes get their events before the change that fired the trigger. If such a
+    /// trigger ends with RAISE(IGNORE) or RAISE(FAIL), the capture triggers do not run at all.
     pub(crate) fn newer_triggers(&self, conn: &Connection) -> Result<Vec<String>> {
         const SQL: &str = "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE
             AND name NOT GLOB ?2 || '*' AND rowid > (SELECT min(rowid) FROM sqlite_master
@@ -117,9 +123,12 @@ impl InstalledTriggers {
 fn members(sql: &str) -> Vec<(String, String)> {
     let tokens = tokens(sql);
     let member = |(at, token): (usize, &Token<'_>)| {
-        let label =
-            serde_json::from_str(unquoted(token.text.starts_with("'\"").then_some(token.text)?).strip_suffix(':')?);
-        Some((label.ok()?, references(&tokens[at..]).next()?))
+        if !token.text.starts_with("'\"") {
+            return None;
+        }
+        let label = serde_json::from_str(unquoted(token.text).strip_suffix(':')?).ok()?;
+        let column = references(&tokens[at..]).next()?;
+        Some((label, column))
     };
     tokens.iter().enumerate().filter_map(member).collect()
 }
@@ -129,7 +138,8 @@ fn references<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = String> {
     tokens.windows(2).filter(|pair| pair[0].text == ".").map(|pair| unquoted(pair[1].text).into_owned())
 }
 
-/// Reconstructs the record from the AFTER INSERT trigger of a release that stored no copy of it.
+/// Reconstructs the record from the AFTER INSERT trigger of an earlier release, whose triggers held no copy of the
+/// record.
 fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<CaptureSpec> {
     const BEFORE_TYPE: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) SELECT ";
     let aggregate_type = unquoted(tokens(sql.split(BEFORE_TYPE).nth(1)?).first()?.text).into_owned();

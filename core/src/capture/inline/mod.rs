@@ -9,7 +9,7 @@
 //! | `installed`, `drift`, `redefined`, `health` | Detect schema changes, and find the captures that need attention |
 //! | `install`, `recover` | Create the triggers, and recover a record that was lost |
 //! | `declared` | Apply the captures that the configuration declares |
-//! | `screen` | Find secrets in the events of those captures |
+//! | `screen` | Find secrets in the events of declared captures |
 //! | `backfill` | Write an event for every existing row |
 //! | `reconcile` | Write events for the rows that changed during `outboxd maintenance` |
 //! | `views` | Describe the captures for the dashboard and for copies |
@@ -58,12 +58,13 @@ pub use recover::{has_unregistered, register};
 pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
 use triggers::{INBOX_APPLIES, KINDS};
 
-/// A captured table whose changes may produce no events, because its triggers are missing or others run before them.
+/// A captured table whose changes may produce no events, because its capture triggers are missing or other triggers run
+/// before them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CaptureGap {
     pub table: String,
     pub fault: CaptureFault,
-    /// Its triggers exist, but do not run first.
+    /// True if the capture triggers exist, but newer triggers of the application run before them.
     pub overtaken: bool,
 }
 
@@ -105,7 +106,8 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
             false => fault::describe_update(&before.table, &differences, missed),
         };
         result.state = if is_same && detail.is_empty() { CaptureState::Unchanged } else { CaptureState::Refreshed };
-        // A list of exclusions replaces the previous one, which is easy to overlook.
+        // A new list of exclusions replaces the previous list, which is easy to overlook. The result therefore names
+        // the columns that become published.
         let mut exposed = plan.columns.clone();
         exposed.retain(|column| plan.image != Image::Key && !base.publishes(column));
         let exposed = (!exposed.is_empty()).then(|| format!("newly published: {}", exposed.join(", ")));
@@ -125,11 +127,11 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
         let verb = if options.refresh { "capture refresh" } else { "capture add" };
         audit::write(tx, actor, verb, &plan.table, &spec.to_json())?;
     }
-    for aggregate_type in [&base.aggregate_type, &spec.aggregate_type].into_iter().filter(|_| !dry_run) {
-        let unfinished = Exclusion::read(tx, aggregate_type)?.filter(|exclusion| exclusion.remaining.is_some());
-        result.excluded = result.excluded.or(unfinished);
-    }
     if !dry_run {
+        for aggregate_type in [&base.aggregate_type, &spec.aggregate_type] {
+            let unfinished = Exclusion::read(tx, aggregate_type)?.filter(|exclusion| exclusion.remaining.is_some());
+            result.excluded = result.excluded.or(unfinished);
+        }
         register(tx, actor)?;
     }
     Ok(result)
@@ -152,8 +154,10 @@ fn find_even_if_lost(conn: &Connection, table: &str) -> Result<Option<Record>> {
     Ok(sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
 }
 
-/// Returns the capture of a table, which may still be recorded under a former name. With `follow`, columns that were
-/// waiting for a refresh are screened for secrets like any that are added later.
+/// Returns the capture of a table, which may still be recorded under a former name.
+///
+/// If `follow` is true, the columns that were waiting for a refresh are screened for secrets, like columns that are
+/// added later.
 fn capture_of(conn: &Connection, table: &str, follow: bool) -> Result<Option<Drift>> {
     const RENAMED: &str = "SELECT substr(name, length(?1) + 1) FROM sqlite_master
         WHERE type = 'trigger' AND name GLOB ?1 || '*' AND tbl_name = ?2 COLLATE NOCASE";
@@ -176,16 +180,17 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
         return Ok(String::new());
     }
     Ok(format!(
-        "the outbox already has events of type {aggregate_type}; captured versions continue above them, and code \
-         that writes such events itself must allow for that"
+        "the outbox already has events of type {aggregate_type}, so the capture's versions continue above them; if \
+         the application still writes events of this type, it must allow for the versions that the capture uses"
     ))
 }
 
-/// Brings captures up to date with their tables. If `tables` is empty, refreshes all captures and skips those that
-/// cannot be refreshed.
+/// Brings captures up to date with their tables. If `tables` is empty, refreshes all captures, and skips each capture
+/// that cannot be refreshed.
 ///
 /// # Errors
-/// For a named table: [`StoreError::NotFound`] if it is not captured, [`StoreError::Refused`] if it no longer can be.
+/// For a named table: [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it can no
+/// longer be captured.
 pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     let refresh_one = |table: &String| {
         let drift = match find_even_if_lost(tx, table)? {
@@ -215,7 +220,7 @@ pub fn outdated(conn: &Connection) -> Result<Vec<String>> {
     Ok(tables)
 }
 
-/// Updates these captures according to their own options, and returns those whose events change.
+/// Updates the captures of `tables` according to their own options, and returns the captures whose events change.
 pub fn follow(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     let captured: Vec<String> =
         recorded(tx)?.into_iter().map(|(name, _)| name).filter(|name| tables.contains(name)).collect();
@@ -284,7 +289,8 @@ pub fn gaps(conn: &Connection) -> Result<Vec<CaptureGap>> {
     Ok(gaps)
 }
 
-/// Drops the triggers that write events, of all captures. The records stay, and [`follow`] restores the triggers.
+/// Drops the triggers that write events from all captured tables. The records stay, and [`follow`] restores the
+/// triggers.
 pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
     register(tx, actor)?;
     for (table, _) in recorded(tx)? {
@@ -295,7 +301,7 @@ pub fn drop_triggers(tx: &Transaction<'_>, actor: &str) -> Result<()> {
 }
 
 /// Removes a capture with its triggers, its record and its saved rows. Unless `forget_versions` is set, the version
-/// counters are kept so that a later capture continues from them. Call [`sidecar::save`] after the commit.
+/// counters are kept, so that a later capture continues from them. Call [`sidecar::save`] after the commit.
 ///
 /// # Errors
 /// Returns [`StoreError::NotFound`] if the table is not captured.
@@ -309,21 +315,25 @@ pub fn remove(
     const PENDING: &str =
         "SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND aggregate_type = ?1";
     let (table, spec) = find_even_if_lost(tx, table)?.ok_or_else(|| not_captured(tx, table))?;
-    let counters = versions::count(tx, &spec.aggregate_type)?;
-    let mut detail = if forget_versions {
-        format!("version counters removed: {counters}; a later capture begins at version 1 again")
-    } else {
-        format!("version counters kept: {counters}, so that a later capture continues above them")
-    };
+    let mut notes = Vec::new();
+    if forget_versions {
+        let counters = versions::count(tx, &spec.aggregate_type)?;
+        notes.push(format!(
+            "version counters removed: {counters}; if the table is captured again, its versions start at 1"
+        ));
+    }
     let has_secret_key = spec.key.iter().any(|key| secrets::may_be_secret(&table, key));
     if has_secret_key && tx.exists(PENDING, [&spec.aggregate_type]).step(STEP)? {
         let types = format!("{}.*", spec.aggregate_type);
         let discard = suggest!(EventsDiscard, "--pending", "--type", types, "--reason", "WHY");
-        detail += &format!("; its pending events are still sent, unless you run `{discard}`");
+        notes.push(format!("its pending events are still sent, unless you run `{discard}`"));
     }
     if spec.declared.is_some() {
-        detail += "; it is declared, so the daemon captures it again unless it is taken out of capture.tables";
+        notes.push(
+            "the table is declared, so the daemon captures it again unless you remove it from capture.tables".into(),
+        );
     }
+    let detail = notes.join("; ");
     if !dry_run {
         install::remove(tx, &table, &spec)?;
         missed::clear(tx, &table)?;
@@ -360,7 +370,7 @@ pub fn reason_to_leave_out(conn: &Connection, table: &str) -> Result<Option<Stri
     }))
 }
 
-/// Returns the warnings about the tables that are wanted.
+/// Returns the warnings about each table for which `is_wanted` is true.
 pub(super) fn warnings(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
     let mut all = Vec::new();
     for (name, recorded) in recorded(conn)?.into_iter().filter(|(name, _)| is_wanted(name)) {

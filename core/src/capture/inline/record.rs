@@ -57,7 +57,8 @@ pub(crate) fn unregistered(conn: &Connection) -> Result<Vec<Record>> {
     Ok(records)
 }
 
-/// Returns the tables that capture triggers are named after, and that have no row. They may have been renamed since.
+/// Returns the table names that occur in the names of capture triggers, but have no row in `outboxd_captures`. The
+/// tables may have been renamed since the triggers were created.
 pub(crate) fn triggers_without_row(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT substr(name, length(?1) + 1) AS captured FROM sqlite_master
         WHERE type = 'trigger' AND name GLOB ?1 || '*'
@@ -67,7 +68,10 @@ pub(crate) fn triggers_without_row(conn: &Connection) -> Result<Vec<String>> {
 
 pub(crate) fn not_captured(conn: &Connection, table: &str) -> StoreError {
     let similar = did_you_mean(table, recorded(conn).unwrap_or_default().iter().map(|(name, _)| name));
-    StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
+    StoreError::NotFound(format!(
+        "{table} is not captured; `{}` lists the captured tables{similar}",
+        suggest!(CaptureList)
+    ))
 }
 
 fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<Record>> {
@@ -87,7 +91,7 @@ fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<Recor
     rows.into_iter().map(parse).collect()
 }
 
-/// Stores a capture. `former` is the name under which it may have a row already.
+/// Stores a capture. `former` is the table name under which the capture may already have a row.
 pub(crate) fn save(tx: &Transaction<'_>, former: Option<&str>, table: &str, spec: &CaptureSpec) -> Result<()> {
     const INSERT: &str = "INSERT INTO outboxd_captures (table_name, spec) VALUES (?1, ?2)";
     const UPDATE: &str = "UPDATE outboxd_captures SET table_name = ?1, spec = ?2 WHERE table_name = ?3";
@@ -107,7 +111,8 @@ pub(crate) fn statement(table: &str, spec: &CaptureSpec) -> String {
     )
 }
 
-/// Deletes a record, and notes that this was deliberate, for the comparison of a tenant with the others.
+/// Deletes a record, and notes in `outboxd_meta` that the removal was deliberate. The note is used when the captures of
+/// a tenant are compared with the captures of the other tenants.
 pub(crate) fn delete(tx: &Transaction<'_>, table: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_captures WHERE table_name = ?1", [table]).step(WRITE)?;
     schema::meta_set(tx, &format!("uncaptured {}", table.to_ascii_lowercase()), 1)

@@ -30,12 +30,13 @@ fn store(tx: &Transaction<'_>, actor: &str, records: Vec<Record>) -> Result<Vec<
     Ok(records.into_iter().map(|(table, _)| table).collect())
 }
 
-/// Like [`register`], with a message for each capture, including those whose triggers do not reveal their options.
+/// Like [`register`], but returns a message for each capture. A capture whose options cannot be recovered from its
+/// triggers gets a message too.
 pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let recovered = register(tx, actor)?.into_iter().map(|table| format!("{table} is captured as before"));
     let unreadable = record::triggers_without_row(tx)?.into_iter().map(|table| {
         format!(
-            "the triggers of {table} make events, but the options of its capture are lost: drop the triggers \
+            "the triggers of {table} still write events, but the options of its capture are lost; drop the triggers \
              {PREFIX}*_{table}, then run `{}`",
             suggest!(CaptureAdd, table)
         )
@@ -43,8 +44,8 @@ pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<
     Ok(recovered.chain(unreadable).collect())
 }
 
-/// Restores the captures that only the sidecar file knows, and returns a message for each. A table that does not exist
-/// yet gets its triggers from the daemon, like one that is being rebuilt.
+/// Restores the captures that only the sidecar file knows, and returns a message for each capture. If a table does not
+/// exist yet, the daemon creates its triggers later, as it does for a table that is being rebuilt.
 pub(crate) fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let tables = store(tx, actor, sidecar::absent(tx, &record::recorded(tx)?)?)?;
     let updated = crate::capture::inline::follow(tx, actor, &tables)?;
@@ -69,8 +70,8 @@ pub(crate) fn lost_tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(sidecar::lost(conn, &record::recorded(conn)?)?.into_iter().map(|(table, _)| table).collect())
 }
 
-/// Replaces the triggers of an earlier release with current ones that publish the same columns under the same names. A
-/// capture that has lost triggers is left for the daemon, which restores it and reports the gap.
+/// Replaces the triggers of an earlier release with current triggers that publish the same columns under the same
+/// names. A capture that has lost triggers is left for the daemon, which restores the triggers and reports the gap.
 pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
     for (name, recorded) in record::recorded(tx)? {
         let drift = Drift::detect(tx, name, recorded, Initiator::Daemon)?;
@@ -82,7 +83,7 @@ pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
             false => Ok(()),
         });
         match upgraded {
-            // Its triggers keep working, and `capture list` shows the reason.
+            // After a refusal the old triggers keep working, and `capture list` shows the reason.
             Ok(()) | Err(StoreError::Refused(_)) => {}
             Err(other) => return Err(other),
         }

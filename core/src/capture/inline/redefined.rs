@@ -1,7 +1,8 @@
 //! Finds the columns that were dropped and added again, which replaces their values without an event.
 //!
-//! The triggers work as before, so only the table's definition shows it: the column has moved to the end, has another
-//! type or default, or was absent when the triggers were last created. `outboxd_meta` remembers the last two.
+//! The triggers keep working, so only the table's definition shows the change. There are three signs: the column has
+//! moved to the end of the table, it has another type or default, or it was absent when the triggers were last created.
+//! For the last two signs, `outboxd_meta` stores the earlier definitions of the columns.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-/// The type and default of each column, by its name in lower case. `None` for one that the table no longer has.
+/// The type and default of each column, by the column's name in lower case. The value is `None` for a column that the
+/// table no longer has.
 type Definitions = BTreeMap<String, Option<String>>;
 
 fn key(aggregate_type: &str) -> String {
@@ -23,7 +25,8 @@ fn current(conn: &Connection, table: &str) -> Result<Definitions> {
     Ok(conn.fetch_all(SQL, [table], |r| r.try_into()).step("read what is captured")?.into_iter().collect())
 }
 
-/// A migration tool may have dropped `outboxd_meta`, which is reported elsewhere.
+/// Returns the stored definitions. Errors are ignored: a migration tool may have dropped `outboxd_meta`, which another
+/// check reports.
 fn remembered(conn: &Connection, aggregate_type: &str) -> Definitions {
     let json = schema::meta_get(conn, &key(aggregate_type)).ok().flatten();
     json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
@@ -40,8 +43,8 @@ pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     schema::meta_set_json(tx, &key(aggregate_type), None::<&Definitions>)
 }
 
-/// Returns those of `columns` that were added again. `before` has the last names of the columns that the triggers know,
-/// in their former order.
+/// Returns the `columns` that were dropped and added again. `before` has the last names of the columns that the
+/// triggers know, in their former order.
 pub(crate) fn find(
     conn: &Connection,
     (table, aggregate_type): (&str, &str),

@@ -1,7 +1,7 @@
-//! Finds the secrets that only a row reveals in the events of declared captures.
+//! Checks the events of declared captures for secrets that only the values of a row reveal.
 //!
-//! A trigger cannot apply the [rules](crate::capture::common::secrets::rows), so the relay judges each event that it has read,
-//! and has [the secrets removed](crate::erase::secrets) before it sends the event.
+//! A trigger cannot apply the [rules](crate::capture::common::secrets::rows). The relay therefore checks each event
+//! that it has read, and has [the secrets removed](crate::erase::secrets) before it sends the event.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,10 +30,10 @@ use crate::text::from_hex;
 
 const STEP: &str = "look for secrets in captured events";
 
-/// Judges the events of one read.
+/// Checks the events that the relay has fetched in one read of the outbox.
 pub(crate) struct Screen<'a> {
     conn: &'a Connection,
-    /// By aggregate type. `None` for a type whose events are not judged.
+    /// The rules for each aggregate type. The value is `None` for a type whose events are not checked.
     rules: HashMap<SmolStr, Option<RowRules>>,
 }
 
@@ -58,7 +58,8 @@ impl<'a> Screen<'a> {
     }
 }
 
-/// The check of the captures reports a record that cannot be read, and a missing table of records.
+/// Returns the record of the capture with this aggregate type. An unreadable record and a missing `outboxd_captures`
+/// are not errors here, because the health check of the captures reports both.
 fn find_record(conn: &Connection, aggregate_type: &str) -> Result<Option<Record>> {
     const SQL: &str = "SELECT table_name, spec FROM outboxd_captures WHERE instr(spec, ?1)";
     let quoted = Value::from(aggregate_type).to_string();
@@ -98,7 +99,8 @@ enum ColumnValue<'a> {
 }
 
 impl<'a> ColumnValue<'a> {
-    /// An event does not say which values of a former row were blobs, so any hexadecimal string counts as one.
+    /// An event does not say which values of the row before an update were blobs, so any hexadecimal string counts as a
+    /// blob.
     fn parse(json: &'a str) -> serde_json::Result<Self> {
         if json.starts_with('"') {
             let JsonText(text) = serde_json::from_str(json)?;
@@ -163,13 +165,15 @@ pub(crate) fn record_secrets(
     if spec != recorded {
         record::save(tx, Some(&table), &table, &spec)?;
         exclusion::begin(tx, &recorded, &spec)?;
-        // The check of the captures reports a table that does not take its triggers.
+        // A refusal is ignored here. The health check of the captures reports a table on which the triggers cannot be
+        // installed.
         let _ = split_rejection(replace_triggers(tx, &table, recorded, &spec))?;
     }
     Ok((!columns.is_empty()).then_some(SecretColumns { table, columns }))
 }
 
-/// Leaves the triggers alone if a migration has changed the table. The daemon replaces them when that has ended.
+/// Installs the triggers for `spec`, unless a migration has changed the table. In that case, the daemon replaces the
+/// triggers when the migration has ended.
 fn replace_triggers(tx: &Transaction<'_>, name: &str, recorded: CaptureSpec, spec: &CaptureSpec) -> Result<()> {
     let drift = Drift::detect(tx, name.into(), recorded, Initiator::Daemon)?;
     let (followed, plan) = drift.plan(tx)?;

@@ -1,8 +1,9 @@
 //! A copy of the capture records beside the database, in `<db>.outboxd.captures`.
 //!
-//! A tool that resets the database can erase the record and the triggers of a capture together. This file
-//! distinguishes that from a table that was never captured. Another database at the same path looks like a reset, so
-//! the daemon only reports a lost capture, and an operator's command restores it.
+//! A tool that resets the database can erase the record and the triggers of a capture together. The sidecar file
+//! distinguishes such a lost capture from a table that was never captured. A different database at the same path also
+//! looks like a reset. The daemon therefore only reports a lost capture, and an operator's command restores the
+//! capture.
 //!
 //! The database takes precedence, and a sidecar file that cannot be read or written counts as empty.
 
@@ -28,10 +29,11 @@ pub fn path(database: &Path) -> PathBuf {
     connection::sidecar(database, ".outboxd.captures")
 }
 
-/// Brings the sidecar file up to date. It keeps the captures that the database has lost.
+/// Brings the sidecar file up to date. The file keeps its entries for the captures that the database has lost.
 ///
-/// A transaction that adds or removes a capture must have committed first. It may be rolled back and repeated, and the
-/// repetition would take a new capture for a lost one, whose rows have to be sent.
+/// Call this only after a transaction that adds or removes a capture has committed. Until then the transaction may be
+/// rolled back and repeated. The repetition would find the new capture in the sidecar file, and mistake it for a lost
+/// capture whose rows have to be sent.
 pub fn save(conn: &Connection) {
     let (Some(database), Ok(recorded)) = (database_path(conn), record::recorded(conn)) else { return };
     let Ok(absent) = absent(conn, &recorded) else { return };
@@ -64,7 +66,7 @@ pub(crate) fn absent(conn: &Connection, recorded: &[Record]) -> Result<Vec<Recor
     Ok(absent)
 }
 
-/// Returns the [`absent`] captures whose tables exist, so that changes have no events.
+/// Returns the [`absent`] captures whose tables exist. Changes to these tables produce no events.
 pub(crate) fn lost(conn: &Connection, recorded: &[Record]) -> Result<Vec<Record>> {
     let mut lost = Vec::new();
     for (table, spec) in absent(conn, recorded)? {
@@ -75,7 +77,8 @@ pub(crate) fn lost(conn: &Connection, recorded: &[Record]) -> Result<Vec<Record>
     Ok(lost)
 }
 
-/// The audit log also has the removals by earlier releases, which know no sidecar file.
+/// Returns whether the capture of `table` was removed deliberately. The audit log is used because it also has the
+/// removals by earlier releases, which do not update the sidecar file.
 fn was_removed(conn: &Connection, table: &str) -> Result<bool> {
     const SQL: &str = "SELECT verb = 'capture remove' FROM outboxd_audit
         WHERE verb GLOB 'capture *' AND target = ?1 COLLATE NOCASE ORDER BY id DESC LIMIT 1";
@@ -91,7 +94,8 @@ fn read(database: &Path) -> Entries {
     if open_lock_file(&path(database), database, false).and_then(|mut file| file.read_to_end(&mut text)).is_err() {
         return Entries::new();
     }
-    // The end of a longer version may follow, until `write` has truncated the file.
+    // Only the first JSON value counts. Until `write` has truncated the file, the end of an earlier, longer content may
+    // follow.
     let first = serde_json::Deserializer::from_slice(&text).into_iter::<Entries>().next();
     first.and_then(|entries| entries.ok()).unwrap_or_default()
 }

@@ -1,16 +1,19 @@
 //! Generates the triggers of a captured table. Pure.
 //!
-//! They run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying the
-//! events of a statement to the rows before it gives the rows after it.
+//! The triggers run in the application's SQLite, so they use only the grammar and functions of version 3.35. Applying
+//! the events of a statement to the rows as they were before the statement gives the rows as they are afterwards.
 //!
-//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. So the BEFORE triggers save the rows that
-//! conflict with the new one in `outboxd_capture_rows`, and the AFTER triggers check which of them are gone. Every
-//! change of a row removes its saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no harm later.
-//! The exception is a table with a foreign key that sets its own rows to NULL: removing one conflicting row can update
-//! another before that is removed too, so there an update refreshes the saved copy.
+//! OR REPLACE fires no DELETE trigger unless `recursive_triggers` is on. The BEFORE triggers therefore save the rows
+//! that conflict with the new row in `outboxd_capture_rows`, and the AFTER triggers check which of the saved rows are
+//! gone. Every change of a row removes its saved copy, so a copy that was not needed (OR IGNORE, an upsert) does no
+//! harm later.
 //!
-//! An event holds the row as it is stored, not `NEW`: a self-referencing foreign key or a trigger of the application
-//! may have changed the row again, and written that event, before our trigger runs.
+//! The exception is a table with a foreign key that sets the table's own rows to NULL. There, removing one conflicting
+//! row can update a second conflicting row before the second row is removed too. In such a table, an update refreshes
+//! the saved copy instead of removing it.
+//!
+//! An event holds the row as it is stored, not `NEW`. Before the capture trigger runs, a self-referencing foreign key
+//! or a trigger of the application may have changed the row again, and that later change may already have its event.
 
 use super::emit::EventQuery;
 use crate::capture::common::conflicts::UniqueConstraint;
@@ -25,8 +28,8 @@ use crate::sqlite::sql_text::{literal, quote};
 pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update", "predelete", "delete"];
 
 /// The kind of the no-op trigger that lists all columns. RENAME COLUMN rewrites the list and DROP COLUMN ignores it, so
-/// it shows which columns were renamed or dropped. The body holds a copy of the capture record, in case a tool drops
-/// `outboxd_captures`.
+/// the list shows which columns were renamed or dropped. The trigger's body holds a copy of the capture's record, in
+/// case a tool drops `outboxd_captures`.
 pub(crate) const TRACKER: &str = "columns";
 
 pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
@@ -34,7 +37,7 @@ pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
 /// The row of `outboxd_meta` that exists, uncommitted, while the inbox applies events.
 pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
 
-/// How many saved rows are kept for statements that are not finished; more than any nesting of triggers needs.
+/// How many saved rows are kept for unfinished statements. The number is more than any nesting of triggers needs.
 const SAVED_ROWS: u32 = 16;
 
 /// Returns the name of a table's trigger.
@@ -48,7 +51,7 @@ pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
 }
 
 impl TriggerPlan {
-    /// Returns the name and statement of each trigger: those of [`KINDS`], then the [`TRACKER`].
+    /// Returns the name and statement of each trigger: first the triggers of [`KINDS`], then the [`TRACKER`].
     pub(crate) fn triggers(&self) -> Vec<(String, String)> {
         let saves_every_update = self.by_name && (self.image == Image::Both || self.skip_unchanged);
         let parts = [
@@ -81,14 +84,14 @@ impl TriggerPlan {
     }
 
     fn before_insert(&self) -> Vec<String> {
-        let mut body = vec![self.delete_oldest_saved(&self.ty())];
+        let mut body = vec![self.delete_oldest_saved(&self.type_literal())];
         body.extend(self.save_conflicts(""));
         body
     }
 
     fn after_insert(&self) -> Vec<String> {
         let new = self.id("NEW");
-        let replaced = self.saved(&self.ty(), &new);
+        let replaced = self.saved(&self.type_literal(), &new);
         let written = self.written(&format!("{replaced} IS NOT NULL"), &format!("coalesce({replaced}, 'null')"));
         let mut body = Vec::from_iter(self.require_key());
         body.extend(self.emit(&[self.removed(&new), written]));
@@ -99,12 +102,12 @@ impl TriggerPlan {
     fn before_update(&self) -> Vec<String> {
         let old = self.id("OLD");
         let mut body = vec![
-            self.delete_oldest_saved(&self.ty()),
+            self.delete_oldest_saved(&self.type_literal()),
             self.delete_saved(&format!("aggregate_id = {old}{}", self.unless_refreshed())),
         ];
         body.extend(self.save_conflicts(&format!(" AND r.id IS NOT {old} COLLATE BINARY")));
         if self.by_name {
-            body.extend([self.delete_oldest_saved(&self.old_ty()), self.save_old()]);
+            body.extend([self.delete_oldest_saved(&self.old_row_type()), self.save_old()]);
         }
         body
     }
@@ -112,7 +115,7 @@ impl TriggerPlan {
     fn after_update(&self) -> Vec<String> {
         let old = self.id("OLD");
         let new = self.id("NEW");
-        let replaced = self.saved(&self.ty(), &new);
+        let replaced = self.saved(&self.type_literal(), &new);
         // Keys that differ only in case are different aggregates, whatever the column's collation.
         let same = format!("{old} IS {new} COLLATE BINARY");
         let before = format!("CASE WHEN {same} THEN {} ELSE coalesce({replaced}, 'null') END", self.old_image());
@@ -129,7 +132,7 @@ impl TriggerPlan {
             body.push(format!(
                 "UPDATE outboxd_capture_rows SET data = coalesce({}, data) WHERE aggregate_type = {} AND aggregate_id = {new}",
                 self.stored_json(&self.image_columns(), &self.key_of("NEW"), OBJECT_END),
-                self.ty()
+                self.type_literal()
             ));
         }
         if self.by_name {
@@ -146,8 +149,8 @@ impl TriggerPlan {
         format!(" AND {} IS NOT {} COLLATE BINARY", self.id("OLD"), self.id("NEW"))
     }
 
-    /// Removes the row's saved copy, because its own AFTER trigger reports the deletion. Otherwise a cascade within the
-    /// table would report it first.
+    /// Removes the row's saved copy, because the row's own AFTER trigger reports the deletion. Otherwise a cascade
+    /// within the table would report the deletion first.
     fn before_delete(&self) -> Vec<String> {
         let forget = self.delete_saved(&format!("aggregate_id = {}", self.id("OLD")));
         if self.by_name { vec![forget, self.save_old()] } else { vec![forget] }
@@ -162,7 +165,8 @@ impl TriggerPlan {
         body
     }
 
-    /// A NULL key identifies no row. The statement fails, because its change would have no event.
+    /// Returns a statement that aborts the write of a row with NULL in its key. Such a key identifies no row, so the
+    /// change would have no event.
     fn require_key(&self) -> Option<String> {
         let nullable: Vec<&str> = self.key.iter().filter(|key| key.is_nullable).map(|key| key.name.as_str()).collect();
         let is_null: Vec<String> = nullable.iter().map(|name| format!("{} IS NULL", column("NEW", name))).collect();
@@ -181,8 +185,11 @@ impl TriggerPlan {
         // A blob and its hexadecimal text differ only in their types, which a saved row lacks.
         let has_types = self.has_metadata && !self.by_name;
         let end = if has_types { format!("coalesce({}, '')", row_types()) } else { OBJECT_END.into() };
-        let before =
-            if self.by_name { self.saved(&self.old_ty(), &self.id("OLD")) } else { self.old_json(&columns, &end) };
+        let before = if self.by_name {
+            self.saved(&self.old_row_type(), &self.id("OLD"))
+        } else {
+            self.old_json(&columns, &end)
+        };
         let after = self.stored_json(&columns, &self.key_of("NEW"), &end);
         format!("({before} IS NOT {after} OR EXISTS (SELECT 1 {}))", self.removed("").source)
     }
@@ -213,7 +220,8 @@ impl TriggerPlan {
         EventQuery { id, event_type: self.event_type("deleted"), data, source }
     }
 
-    /// The rows that the statement removed without firing a trigger, except those with the listed ids.
+    /// The deletions of the rows that the statement removed without firing a trigger. `except` lists the ids to leave
+    /// out.
     fn removed(&self, except: &str) -> EventQuery {
         let except = if except.is_empty() { String::new() } else { format!(" AND r.aggregate_id NOT IN ({except})") };
         EventQuery {
@@ -222,7 +230,7 @@ impl TriggerPlan {
             data: self.deleted_data("r.data", &self.key_types(&self.numbered_key("r"))),
             source: format!(
                 "FROM outboxd_capture_rows AS r WHERE r.aggregate_type = {}{except} AND {}",
-                self.ty(),
+                self.type_literal(),
                 self.is_gone("r")
             ),
         }
@@ -231,14 +239,14 @@ impl TriggerPlan {
     // Rows saved in `outboxd_capture_rows`.
 
     /// The `aggregate_type` under which conflicting rows are saved.
-    fn ty(&self) -> String {
+    fn type_literal(&self) -> String {
         literal(&self.aggregate_type)
     }
 
     /// The `aggregate_type` under which `by_name` saves a row before its own change. No real type has a control
     /// character.
-    fn old_ty(&self) -> String {
-        format!("({} || char(1))", self.ty())
+    fn old_row_type(&self) -> String {
+        format!("({} || char(1))", self.type_literal())
     }
 
     fn save_conflicts(&self, condition: &str) -> Vec<String> {
@@ -256,7 +264,7 @@ impl TriggerPlan {
             key.join(", "),
             self.id_of(&key),
             self.conflicting_keys(uniques),
-            ty = self.ty(),
+            ty = self.type_literal(),
         )
     }
 
@@ -268,7 +276,7 @@ impl TriggerPlan {
         format!(
             "INSERT INTO outboxd_capture_rows (aggregate_type, aggregate_id, data) SELECT {}, {id}, {} \
              WHERE EXISTS (SELECT 1 {})",
-            self.old_ty(),
+            self.old_row_type(),
             self.stored_json(&columns, &key, OBJECT_END),
             self.row(&key)
         )
@@ -280,7 +288,7 @@ impl TriggerPlan {
             return self.old_json(&self.image_columns(), OBJECT_END);
         }
         let key = self.old_json(&self.key_columns(), OBJECT_END);
-        format!("coalesce({}, {key})", self.saved(&self.old_ty(), &self.id("OLD")))
+        format!("coalesce({}, {key})", self.saved(&self.old_row_type(), &self.id("OLD")))
     }
 
     /// Returns the JSON that was last saved for an aggregate, or NULL.
@@ -291,7 +299,7 @@ impl TriggerPlan {
     }
 
     fn delete_saved(&self, which: &str) -> String {
-        format!("DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})", self.ty())
+        format!("DELETE FROM outboxd_capture_rows WHERE aggregate_type = {} AND ({which})", self.type_literal())
     }
 
     fn delete_oldest_saved(&self, ty: &str) -> String {
@@ -305,7 +313,7 @@ impl TriggerPlan {
         format!(
             "DELETE FROM outboxd_capture_rows WHERE id = (SELECT max(id) FROM outboxd_capture_rows \
              WHERE aggregate_type = {} AND aggregate_id = {})",
-            self.old_ty(),
+            self.old_row_type(),
             self.id("OLD")
         )
     }

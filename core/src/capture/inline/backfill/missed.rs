@@ -1,7 +1,8 @@
-//! Records which captured tables need a backfill because some of their changes produced no event or an incomplete one.
+//! Records which captured tables need a backfill, because some of their changes produced no event or an incomplete
+//! event.
 //!
-//! Each record is a row of `outboxd_meta`. Its key holds the aggregate type, which survives a rename of the table. A
-//! backfill clears the record in the transaction that writes its last event.
+//! Each such *gap* is a row of `outboxd_meta`. The row's key holds the aggregate type, which survives a rename of the
+//! table. A backfill deletes the row in the transaction that writes the backfill's last event.
 
 use rusqlite::{Connection, Transaction};
 
@@ -10,7 +11,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
 
-/// The key of the record of the capture `c`.
+/// The SQL for the key of the gap in `outboxd_meta`, given the row `c` of `outboxd_captures`.
 const KEY: &str = "'missed ' || (c.spec ->> 'type')";
 
 /// A table that missed changes.
@@ -23,9 +24,9 @@ pub struct MissedChanges {
     pub to: Millis,
 }
 
-/// Records that `table` missed changes between `from` and now. An existing record keeps its start. An interrupted
-/// backfill of the table starts over, because rows before its cursor may have changed. Does nothing if the table is not
-/// captured.
+/// Records that `table` missed changes between `from` and now. If the table already has a gap, that gap keeps its
+/// start. An interrupted backfill of the table starts over, because rows before its cursor may have changed. Does
+/// nothing if the table is not captured.
 pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<()> {
     const STEP: &str = "record the missed changes of a captured table";
     let sql = format!(
@@ -38,8 +39,8 @@ pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<(
     super::clear_cursor(tx, table)
 }
 
-/// Records that a capture ends now. The record shows only if its aggregate type is captured again. It begins
-/// with the `earlier` gap, if that was not repaired.
+/// Records a gap that begins now, because a capture ends. The gap is reported only if the aggregate type is captured
+/// again. If the table had an `earlier` gap that was not repaired, the new gap keeps the start of the earlier gap.
 pub(crate) fn mark_for_next_capture(
     tx: &Transaction<'_>,
     aggregate_type: &str,
@@ -53,7 +54,8 @@ pub(crate) fn mark_for_next_capture(
 }
 
 /// Returns the statement with which a migration that creates the triggers of `table` records missed changes. If the
-/// table has a capture and rows already, it was rebuilt without events. SQLite 3.35 can run it.
+/// table already has a capture and rows, the migration has rebuilt the table without events. The statement works in
+/// SQLite 3.35.
 pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
     format!(
         "INSERT INTO outboxd_meta (key, value)\n\
@@ -66,7 +68,7 @@ pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
     )
 }
 
-/// Removes the record of `table`, if it has one. The table must still be captured.
+/// Removes the gap of `table`, if there is a gap. The table must still be captured.
 pub(crate) fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
     let sql = format!(
         "DELETE FROM outboxd_meta
@@ -78,7 +80,7 @@ pub(crate) fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
 /// The captured tables that missed changes, ordered by name.
 pub fn list(conn: &Connection) -> Result<Vec<MissedChanges>> {
     const STEP: &str = "read the missed changes of captured tables";
-    // The daemon asks once a second, and there is rarely a record.
+    // The daemon calls this once a second, and there is rarely a gap, so a cheap query comes first.
     if !conn.exists("SELECT 1 FROM outboxd_meta WHERE key GLOB 'missed *'", []).step(STEP)? {
         return Ok(Vec::new());
     }

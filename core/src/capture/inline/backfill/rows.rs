@@ -19,7 +19,7 @@ const BATCH: i64 = 256;
 #[derive(Default)]
 pub(crate) struct WrittenRows {
     pub(super) rows: i64,
-    /// Two rows with one aggregate id have only one event.
+    /// Can be less than `rows`, because two rows with the same aggregate id get only one event.
     pub(crate) events: u64,
     pub(crate) is_finished: bool,
 }
@@ -71,14 +71,15 @@ struct BatchWriter<'a> {
 impl BatchWriter<'_> {
     /// Writes the events of the next `size` rows, advances `cursor` and adds to `written`.
     ///
-    /// Returns the time that depends on `size`. Finding the ranges and compiling their statements would take as long for a
-    /// smaller batch, and for a wide table they alone would use up the budget.
+    /// Returns only the part of the elapsed time that depends on `size`. Finding the ranges and compiling their
+    /// statements is not counted: these steps would take as long for a smaller batch, and for a wide table they alone
+    /// would use up the budget.
     fn write(&self, cursor: &mut Vec<OwnedValue>, size: i64, written: &mut WrittenRows) -> rusqlite::Result<Duration> {
         let mut ranges = self.order.ranges(self.conn, rows_with_key(self.plan), cursor);
         let mut missing = size;
         let mut elapsed = Duration::ZERO;
         while let Some(range) = ranges.next()? {
-            // One further key shows whether the table goes on.
+            // Reading one extra key shows whether the table has more rows.
             let mut keys = self.read_keys(&range, missing + 1)?;
             let has_more = keys.len() as i64 > missing;
             keys.truncate(missing as usize);
@@ -123,6 +124,7 @@ fn explain<T>(table: &str, error: rusqlite::Error) -> Result<T> {
     let Some(reason) = missing_definition(&error) else { return Err(error).step(STEP) };
     let remedy = if reason.contains("collation") { "" } else { "exclude the generated column that calls it, or " };
     Err(StoreError::Refused(format!(
-        "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row"
+        "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row, \
+         so that the triggers write the events"
     )))
 }

@@ -1,4 +1,4 @@
-//! The baseline file: what the readers of each captured table know when maintenance starts.
+//! The baseline file, which records what the consumers of each captured table know when maintenance starts.
 //!
 //! `<db>.outboxd.baseline` is an SQLite database with the aggregate id, the key and a hash of each row. It is written
 //! in one transaction, so a file without a header belongs to a run that was killed before its command started.
@@ -54,7 +54,7 @@ pub(super) struct SavedCapture {
     pub(super) image: Image,
     /// The names of the key columns in events.
     pub(super) key: Vec<String>,
-    /// The table had missed changes already. The comparison cannot find those.
+    /// Whether the table had missed changes before the baseline was saved. The comparison cannot find those changes.
     pub(super) was_missed: bool,
     pub(super) had_pending_events: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) fn path(database: &Path) -> PathBuf {
 /// Saves the baseline from one snapshot of the database. A table that cannot be read is left out, with a warning.
 pub(crate) fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
     let path = path(database);
-    // Like a lock file, it is accessible to the users who may write the database.
+    // Like a lock file, the baseline is accessible to the users who may write the database.
     lock_file::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
     let saved = open(&path).and_then(|baseline| write(conn, &baseline, observer));
     if saved.is_err() {
@@ -102,7 +102,11 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
             }),
             Err(error @ StoreError::Sqlite(_)) => {
                 baseline.execute("DELETE FROM known WHERE capture = ?1", [index]).step(STEP)?;
-                observer.warn(&format!("{table} will not be compared: {}", chain(&error)));
+                observer.warn(&format!(
+                    "{table} will not be compared after the command, so changes that bypass its triggers get no \
+                     events: {}",
+                    chain(&error)
+                ));
             }
             Err(error) => return Err(error),
         }
@@ -144,7 +148,7 @@ impl BaselineClaim {
         let file = match lock_file::open_lock_file(&path, database, false) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            // `open` fails too, and the tables are then recorded as having missed changes.
+            // `open` will fail too, and the tables are then recorded as having missed changes.
             Err(_) => return Ok(Some(Self { path, _lock: None })),
         };
         if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -167,13 +171,14 @@ impl BaselineClaim {
         Ok(Some((baseline, header)))
     }
 
-    /// Returns whether the baseline is that of an earlier database, whose path this one has taken.
+    /// Returns whether the baseline belongs to an earlier database that had the same path as `conn`.
     pub(crate) fn is_of_other_database(&self, conn: &Connection) -> Result<bool> {
         // The comparison reports a baseline that cannot be read.
         let Ok(Some((_, header))) = self.open() else { return Ok(false) };
         match header.source {
             Some(saved) => Ok(saved != origin::source(conn)?),
-            // A restored backup has no record of the maintenance either, but it has published.
+            // A baseline from an earlier release has no source. A different database has no record of the maintenance
+            // in its audit log. A restored backup has no such record either, but a backup has published events.
             None => Ok(!has_started_maintenance(conn)? && !origin::may_have_published(conn)?),
         }
     }

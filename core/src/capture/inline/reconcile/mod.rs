@@ -1,12 +1,13 @@
 //! Writes events for the rows of captured tables that changed without producing a complete event.
 //!
-//! Subscribers know a row from its last event since the [`baseline`] was saved, or else from its state in the baseline.
+//! Consumers know a row from its last event since the [`baseline`] was saved, or else from its state in the baseline.
 //! Reconciliation applies those events to the baseline and compares the result with the tables, all in one database
 //! snapshot. It then uses short transactions to write a deletion event for each missing row and a snapshot event for
 //! each row that differs.
 //!
-//! The triggers are reinstalled first, so a row that the application changes after the snapshot has its own event and
-//! is skipped. The events written here are applied like any others, so an interrupted run resumes where it stopped.
+//! The triggers are reinstalled first. A row that the application changes after the snapshot therefore has its own
+//! event, and is skipped. The events that are written here are applied to the baseline like any other events, so an
+//! interrupted run resumes where it stopped.
 
 pub(crate) mod baseline;
 mod rows;
@@ -44,7 +45,8 @@ const EVENT_SUFFIXES: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
 /// Compares every table of the baseline, and updates its record of missed changes. `database` is a canonical path.
 ///
 /// # Errors
-/// The observer's, [`StoreError::Busy`], and those that concern all tables.
+/// Returns an error of the observer, [`StoreError::Busy`], or an error that concerns all tables. Any other error that
+/// concerns one table is reported as a warning.
 pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, observer: &dyn Observer) -> Result<()> {
     let Some((baseline, header)) = claim.open()? else { return Ok(()) };
     let snapshot = conn.unchecked_transaction().step(STEP)?;
@@ -63,7 +65,11 @@ pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, obs
     for (index, saved) in (0..).zip(&comparison.header.captures) {
         match current_plan(&snapshot, &saved.aggregate_type)? {
             Some(plan) => tables.push((comparison.find_changes(&snapshot, index, &plan), index, saved, plan)),
-            None => observer.warn(&format!("{} cannot be compared, so its readers get no events", saved.table)),
+            None => observer.warn(&format!(
+                "{} cannot be compared with its rows before the maintenance, so changes that bypassed its triggers get \
+                 no events",
+                saved.table
+            )),
         }
     }
     drop(snapshot);
@@ -104,7 +110,8 @@ struct Comparison<'a> {
     yielder: Yielder,
     pacer: RefCell<Pacer>,
     observer: &'a dyn Observer,
-    /// If false, the events in the outbox may be older than what readers know.
+    /// False if the outbox was dropped, emptied or restored since the baseline was saved. The events in the outbox may
+    /// then be older than what consumers know.
     is_same_outbox: bool,
     /// The end of the outbox in the snapshot.
     last_seq: Seq,
@@ -150,14 +157,15 @@ impl Comparison<'_> {
             }
             let row = Members::of_event(&payload, saved.image);
             let key = row.as_ref().and_then(|row| row.select(&saved.key));
-            let hash = row.filter(|_| self.is_same_outbox && saved.image != Image::Key).map(|row| row.hash());
+            let is_content_known = self.is_same_outbox && saved.image != Image::Key;
+            let hash = if is_content_known { row.map(|row| row.hash()) } else { None };
             self.baseline.execute_cached(UPSERT, (index, id, key, hash)).step(baseline::STEP)?;
         }
         Ok(())
     }
 
-    /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of those
-    /// that differ.
+    /// Fills two tables in the baseline file: `seen` with the ids of all rows, and `changed` with the keys of the rows
+    /// that differ from the baseline.
     fn find_changes(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<()> {
         const STEP: &str = baseline::STEP;
         let key: Vec<String> = (1..=plan.key.len()).map(|i| format!("k{i}")).collect();
@@ -169,8 +177,8 @@ impl Comparison<'_> {
         let prepare = |sql: String| self.baseline.prepare(&sql).step(STEP);
         let mut see = prepare(format!("INSERT OR IGNORE INTO seen{index} VALUES (?1)"))?;
         let mut add = prepare(format!("INSERT INTO changed{index} VALUES (?{})", ", ?".repeat(key.len())))?;
-        // With `--image key`, an event does not contain the row. It can be trusted to be the row's last change only if
-        // the triggers were installed the whole time.
+        // With `--image key`, an event does not contain the row. The event can be trusted to be the row's last change
+        // only if the triggers were installed the whole time.
         let trusts_events =
             plan.image == Image::Key && self.is_same_outbox && self.schema_changes == self.header.schema_changes;
         let mut is_known = prepare(format!(
@@ -178,7 +186,7 @@ impl Comparison<'_> {
         ))?;
         rows::scan(conn, plan, self.observer, |row, members| {
             let id = borrowed(row, 0)?;
-            // Two keys can have one id, such as 1 and '1'. The first row counts, as in the baseline.
+            // Two keys can have the same id, such as 1 and '1'. The first row counts, as in the baseline.
             if see.execute([&id]).step(STEP)? == 1 && !is_known.exists((&id, members.hash())).step(STEP)? {
                 add.execute(params_from_iter([id].into_iter().chain(borrowed_from(row, 2)?))).step(STEP)?;
             }
@@ -186,7 +194,8 @@ impl Comparison<'_> {
         })
     }
 
-    /// Writes the deletions first, so that a unique value that moved to another row does not exist twice for a reader.
+    /// Writes the events for one table. The deletions come first, so that a consumer never sees a unique value twice
+    /// after the value has moved to another row.
     fn write_events(&self, conn: &Connection, index: i64, plan: &TriggerPlan) -> Result<EventCounts> {
         let types = EVENT_SUFFIXES.map(|verb| plan.event_type(verb)).join(", ");
         let has_no_newer_event = format!(
@@ -273,7 +282,8 @@ impl Comparison<'_> {
             Err(error @ StoreError::Busy(_)) => return Err(error),
             Err(error) => {
                 self.observer.check()?;
-                self.observer.warn(&format!("the readers of {table} were not brought up to date: {}", chain(&error)));
+                self.observer
+                    .warn(&format!("could not write the events for the changed rows of {table}: {}", chain(&error)));
                 false
             }
         };

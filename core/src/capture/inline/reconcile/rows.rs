@@ -41,9 +41,11 @@ impl<'a> Members<'a> {
         Some(Self { values, types: types.unwrap_or_default() })
     }
 
-    /// Ignores the order of the columns and those that are NULL, so adding an empty column changes no row.
+    /// Returns the hash of the row. The hash ignores the order of the columns, and the columns that are NULL. Adding an
+    /// empty column therefore changes no hash.
     ///
-    /// Another build may hash differently. If it finishes the comparison, it writes redundant events but misses none.
+    /// Another build of outboxd may hash differently. If that build finishes the comparison, it writes redundant events
+    /// but misses no change.
     pub(super) fn hash(&self) -> i64 {
         let mut hasher = DefaultHasher::new();
         for (name, value) in self.values.iter().chain(&self.types).filter(|(_, value)| value.get() != "null") {
@@ -52,8 +54,8 @@ impl<'a> Members<'a> {
         hasher.finish().cast_signed()
     }
 
-    /// Returns a JSON object with these members, a line feed and the members of their `types`. Returns `None` if one is
-    /// missing.
+    /// Returns a JSON object with the columns `names`, followed by a line feed and their entries in `types`. Returns
+    /// `None` if one of the columns is missing.
     pub(super) fn select(&self, names: &[String]) -> Option<String> {
         let member = |of: &Object<'_>, name: &str| Some(format!("{}:{}", serde_json::Value::from(name), of.get(name)?));
         let values: Vec<String> = names.iter().map(|name| member(&self.values, name)).collect::<Option<_>>()?;
