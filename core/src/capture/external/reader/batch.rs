@@ -12,14 +12,15 @@ use crate::capture::external::log::install::Schema;
 use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError, chain};
 
-/// What one snapshot has yielded.
+/// What the reader has read from one snapshot, and commits in one transaction.
 pub(super) struct Batch {
     pub(super) changes: Changes,
-    /// The capture that is compared, and its chunk or the error of its table.
+    /// The id of the capture that is being compared, with the next chunk or with the error that reading the chunk
+    /// caused.
     pub(super) chunk: Option<(i64, Result<Chunk>)>,
 }
 
-/// Reads at most `limit` rows of the log, with the rows of the emit table that belong among them.
+/// Reads at most `limit` rows of the log, and the rows of the emit table that were inserted between those changes.
 pub(super) fn read_changes(
     snapshot: &Connection,
     context: Context<'_>,
@@ -30,9 +31,9 @@ pub(super) fn read_changes(
     let position = state.cursor.position.unwrap_or_default();
     let hidden = state.hidden_by(&settings.declarations);
     if !context.reads_log() {
-        let mut none = Changes { position, is_complete: true, hidden, ..Changes::default() };
-        none.emitted.mark = state.cursor.emitted;
-        return Ok(none);
+        let mut empty = Changes { position, is_complete: true, hidden, ..Changes::default() };
+        empty.emitted.mark = state.cursor.emitted;
+        return Ok(empty);
     }
     let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emitted, limit)?;
     let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
@@ -45,12 +46,14 @@ pub(super) fn read_changes(
     Ok(changes)
 }
 
-/// Returns whether a table can be compared after these changes.
+/// Returns whether a table can be compared in the same snapshot as these changes. The changes must reach the end of the
+/// log (L5), and none of them may have been logged without its values.
 pub(super) fn allows_chunk(changes: &Changes) -> bool {
     changes.is_complete && changes.valueless.is_empty()
 }
 
 impl Batch {
+    /// Commits the batch to outboxd's file. If a table cannot be compared, sets that table aside instead.
     pub(super) fn commit(
         self,
         file: &mut ApplicationFile,
@@ -66,7 +69,8 @@ impl Batch {
             Some((capture, Err(error))) => return set_aside(outbox, capture, error),
         };
         let cursor = context.state.cursor;
-        // Even without an event, a position that a power failure takes back would be a gap.
+        // L2: The application's commits must be on disk before the batch commits. This applies even to a batch without
+        // events: if a power failure removed log rows below the stored position, the log would have a gap.
         let has_moved = changes.position != cursor.position.unwrap_or_default();
         let has_emitted = changes.emitted.has_news(cursor.emitted);
         let has_findings = chunk.iter().chain(&changes.documents).any(|chunk| !chunk.is_empty());
@@ -81,7 +85,8 @@ impl Batch {
     }
 }
 
-/// Records that a table cannot be compared. The next step reads the changes of its batch again.
+/// Sets a table aside, which means recording that the table cannot be compared and why. The batch is not committed, so
+/// the next step reads the batch's changes again.
 pub(super) fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError) -> Result<()> {
     outbox.commit(Work::Fail(capture, describe_table_error(&error)))?;
     if error.is_corruption() { Err(error) } else { Ok(()) }
@@ -91,7 +96,7 @@ pub(super) fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError
 fn describe_table_error(error: &StoreError) -> String {
     match error {
         StoreError::Corrupt(_) => {
-            "it is damaged; check the file with PRAGMA integrity_check, or restore a backup".into()
+            "the table is damaged; check the application's file with PRAGMA integrity_check, or restore a backup".into()
         }
         StoreError::Constraint(cause) => format!(
             "the outbox rejects the event of a row ({cause}); choose another key, or add the table to capture.skip_tables"

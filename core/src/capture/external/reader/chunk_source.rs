@@ -1,4 +1,4 @@
-//! Reads the chunks of a comparison, whether a table or a query is compared.
+//! Reads the chunks of a comparison, for a table and for a query alike.
 
 use rusqlite::Connection;
 
@@ -18,7 +18,8 @@ pub(super) enum ChunkSource {
 }
 
 impl ChunkSource {
-    /// The record must be current in this snapshot.
+    /// Prepares the statements for a captured table or query. `record` must [be current](Record::is_current) in this
+    /// snapshot.
     pub(super) fn of(snapshot: &Connection, record: &Record) -> Result<Self> {
         match &record.query {
             Some(query) => Evaluator::of(snapshot, query).map(Self::Query),

@@ -1,6 +1,7 @@
 //! Begins the rounds of verification, reads the chunks of comparisons, and evaluates stale documents.
 //!
-//! A chunk has a snapshot of its own, so that the log is still read while the chunk's snapshots are discarded.
+//! A chunk is read in a second snapshot of the step. If that snapshot is discarded, the changes from the first snapshot
+//! are still committed, so a comparison cannot hold up the log.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,9 +26,10 @@ use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, Snapshot};
 
-/// A comparison that can go on, or stale documents, or both.
+/// The work that can run next: a comparison, the evaluation of stale documents, or both.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Runnable {
+    /// The id of the capture to compare, or `None` if only stale documents are evaluated.
     compared: Option<i64>,
     pub(super) priority: Priority,
 }
@@ -37,18 +39,19 @@ pub(super) struct Comparer {
     pub(super) rounds: Rounds,
     pub(super) pace: Pace,
     pub(super) progress: Progress,
-    sources: Sources,
+    sources: SourceCache,
 }
 
-/// The statements of the queries, and of the table that is being compared. A snapshot adds to a copy of this.
+/// A cache of the statements for all queries, and for the one table that is being compared. Each snapshot works on a
+/// clone of the cache, which replaces the cache only if the snapshot is kept (L9).
 #[derive(Clone, Debug, Default)]
-struct Sources {
-    /// The revision of the plan for which they were made.
+struct SourceCache {
+    /// The revision of the plan for which the statements were made.
     planned: i64,
     by_capture: HashMap<i64, Arc<ChunkSource>>,
 }
 
-impl Sources {
+impl SourceCache {
     fn get(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -65,7 +68,8 @@ impl Sources {
         Ok(&self.by_capture[&capture])
     }
 
-    /// Adds the stale documents to `changes`, and returns the next chunk of `compared`, or else the first failure.
+    /// Evaluates the stale documents and adds them to `changes`. Then returns the next chunk of the capture `compared`.
+    /// If a query fails, returns the id and the error of that query instead.
     fn read(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -88,10 +92,8 @@ impl Sources {
             return Ok(None);
         }
         let source = self.get(snapshot, context, capture);
-        Ok(Some((
-            capture,
-            source.and_then(|source| source.read(snapshot, context, (capture, comparison), changes, size)),
-        )))
+        let chunk = source.and_then(|source| source.read(snapshot, context, (capture, comparison), changes, size));
+        Ok(Some((capture, chunk)))
     }
 
     fn read_stale(
@@ -128,7 +130,7 @@ fn stale_queries(context: Context<'_>, schema: &Schema, changes: Option<&Changes
 }
 
 impl Comparer {
-    /// Returns the next work that can go on. Without a comparison, the round is over.
+    /// Returns the work that can run next. If no comparison can run, this also ends the current round.
     pub(super) fn next(&mut self, context: Context<'_>, view: &View) -> Result<Option<Runnable>> {
         let Context { state, now, .. } = context;
         let mut comparisons = state.active_comparisons();
@@ -161,19 +163,20 @@ impl Comparer {
         outbox.commit(Work::Verify(captures, stamp))?;
         self.rounds.begin(changed_at, now);
         if context.settings.read_only {
-            // These tables have no events meanwhile, so the attempts must not space out.
+            // A read-only capture verifies only the tables that were set aside. Such a table gets no events until a
+            // comparison succeeds, so the interval between the attempts must not grow.
             self.rounds.record_finding();
         }
         Ok(())
     }
 
-    /// Returns when the next round of verification is due, if one is.
+    /// Returns when the next round of verification is due, or `None` if no round is needed.
     pub(super) fn verify_at(&self, context: Context<'_>) -> Option<Instant> {
         let is_needless = context.settings.read_only && verified_captures(context).next().is_none();
         if context.settings.verify && !is_needless { self.rounds.due_at() } else { None }
     }
 
-    /// Reads the rest of the log and the next chunk in one snapshot (L5). Returns `None` if that was discarded.
+    /// Reads the rest of the log and the next chunk in one snapshot (L5). Returns `None` if the snapshot was discarded.
     pub(super) fn read_batch(
         &mut self,
         file: &mut ApplicationFile,
@@ -186,7 +189,7 @@ impl Comparer {
         let size = ChunkSize {
             rows: self.progress.limit(settings.chunk_rows, needs_lock),
             rows_of_table_scan: settings.chunk_rows,
-            may_count: self.progress.has_time(),
+            may_count: self.progress.allows_long_work(),
         };
         let may_be_overwritten = file.restore_ends_at(now).is_some();
         let read = |snapshot: &Snapshot<'_>| {
@@ -212,7 +215,7 @@ impl Comparer {
             return Ok(None);
         };
         match priority {
-            Priority::Urgent => self.progress.record_part(None, now),
+            Priority::Urgent => self.progress.record_partial_read(None, now),
             Priority::Background => self.progress.record_caught_up(),
         }
         self.sources = sources;
@@ -220,7 +223,8 @@ impl Comparer {
     }
 }
 
-/// A read-only capture [compares](super::scan) its tables anyway, so it only retries those that were set aside.
+/// Returns the ids of the captures that a round verifies. A read-only capture [compares](super::scan) its tables after
+/// every write anyway, so its rounds only retry the tables that were set aside.
 fn verified_captures(Context { settings, state, .. }: Context<'_>) -> impl Iterator<Item = i64> {
     let is_set_aside = |capture| state.comparison(capture).is_some_and(|comparison| comparison.failure.is_some());
     let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());

@@ -17,7 +17,7 @@ pub(super) struct Context<'a> {
     pub(super) settings: &'a ReaderSettings,
     /// A read connection to outboxd's file.
     pub(super) own: &'a Connection,
-    /// The state in that file at the start of the step.
+    /// The state in outboxd's file at the start of the step.
     pub(super) state: &'a State,
     pub(super) now: Instant,
     /// The time for the events of a comparison.
@@ -25,12 +25,14 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Returns whether a capture can be compared. A query waits for new declarations, which may exclude one of its columns.
+    /// Returns whether a table or a query can be compared. A query is not compared until changed declarations have been
+    /// applied, because the new declarations may exclude a column that the query reads.
     pub(super) fn can_compare(&self, record: &Record, schema: &Schema) -> bool {
         record.is_current(schema) && (record.query.is_none() || self.state.is_planned_for(&self.settings.declarations))
     }
 
-    /// A capture that has become read-only reads the rest of its log, up to its first plan.
+    /// Returns whether the reader reads the change log. A capture that has just become read-only still reads the rest
+    /// of its log, until its first read-only plan is committed.
     pub(super) fn reads_log(&self) -> bool {
         !self.settings.read_only || self.state.cursor.follows_log()
     }
@@ -42,7 +44,8 @@ pub(super) struct Outbox<'a> {
     own: &'a Connection,
     cursor: Cursor,
     pub(super) notices: Vec<Notice>,
-    /// The error of the last transaction that failed. It must not be taken for an error of the application's file.
+    /// The error of the last transaction that failed. It is kept separately, so that it is not reported as an error of
+    /// the application's file.
     pub(super) error: Option<StoreError>,
 }
 
@@ -57,7 +60,8 @@ impl<'a> Outbox<'a> {
 
     fn try_commit(&mut self, work: Work) -> Result<()> {
         self.notices.extend((self.write)(Job::new(self.cursor, work))?);
-        // Only this transaction may have been committed since. If another was, the next one is refused.
+        // Expect the revision that this transaction has produced, rather than the stored revision. If somebody else has
+        // committed meanwhile, the two differ and the step's next transaction is refused (L1).
         self.cursor = Cursor { revision: self.cursor.revision + 1, ..Cursor::read(self.own)? };
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Infers from other programs' use of the application's file whether one of them may be copying it. Pure.
+//! Infers from other programs' use of the application's file whether a program may be copying the file. Pure.
 //!
 //! `cp` and `tar` take no lock, and a write in the middle of their copy makes it corrupt.
 
@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 
 use crate::sqlite::journal::Journal;
 
-/// The longest pause between two reads of a copy.
+/// The longest pause that is expected between two reads of a program that is copying the file.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For how long a program that may be copying an idle file can postpone a write.
+/// The longest time for which the reader postpones a write because a program may be copying an idle file.
 pub(super) const MAX_COPY_TIME: Duration = Duration::from_secs(600);
 
 /// What another program has last done with the application's file, its WAL or its journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileUse {
-    /// It has opened the database and no WAL, which a SQLite connection in WAL mode would have.
+    /// The program has opened the database but not the WAL. A SQLite connection in WAL mode would open both.
     Opened,
-    /// It has read one of them.
+    /// The program has read one of the three files.
     Read,
-    /// It has written or closed one of them, or has opened the WAL.
+    /// The program has written or closed one of the three files, or has opened the WAL.
     Other,
 }
 
@@ -27,9 +27,9 @@ pub enum FileUse {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CopyEvidence {
     None,
-    /// It has the file open. An idle connection can look the same.
+    /// A program has the file open. An idle SQLite connection can look the same.
     Open,
-    /// It has just read from the file.
+    /// A program has just read from the file.
     Reading,
 }
 
@@ -49,10 +49,11 @@ impl Copying {
     }
 
     pub(super) fn evidence(&self, journal: Journal, now: Instant) -> CopyEvidence {
-        // With a rollback journal, every transaction reads the header, and a commit spoils a copy with or without outboxd.
-        // In WAL mode a commit only appends to the WAL, so a copy that goes on after it is still good.
-        let reads_count = self.is_held_open || journal == Journal::Wal;
-        if reads_count && self.is_being_read(now) {
+        // With a rollback journal, a read alone is no evidence: every transaction reads the header, and the
+        // application's commit spoils a copy whatever outboxd does. In WAL mode, a commit only appends to the WAL. A
+        // copy that continues after the commit is still good, so its reads are evidence.
+        let are_reads_evidence = self.is_held_open || journal == Journal::Wal;
+        if are_reads_evidence && self.is_being_read(now) {
             CopyEvidence::Reading
         } else if self.is_held_open {
             CopyEvidence::Open
@@ -61,7 +62,8 @@ impl Copying {
         }
     }
 
-    /// Returns whether a hot journal is left alone, because a program may be copying it or its database.
+    /// Returns whether the rollback of a hot journal must wait, because a program may be copying the journal or the
+    /// database.
     pub(super) fn postpones_rollback(&self, changed_at: Instant, now: Instant) -> bool {
         let may_be_copied = self.is_held_open || self.is_being_read(now);
         may_be_copied && now < changed_at + MAX_COPY_TIME

@@ -1,6 +1,7 @@
-//! Notices when rows of the emit table can be deleted, and when the application has corrected one.
+//! Notices when rows of the emit table can be deleted, and when the application has corrected a rejected row.
 //!
-//! Neither shows in the log. The first is found in outboxd's file, so that the application's is not opened for it.
+//! The change log shows neither. The rows that can be deleted are found in outboxd's file, so that search does not open
+//! the application's file.
 
 use std::time::{Duration, Instant};
 
@@ -15,25 +16,28 @@ use crate::sqlite::error::Result;
 /// The shortest interval between two searches for finished events, and between two checks for corrections.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// What each row of the table adds to the first, so that searching a backlog takes about 1 % of the time.
+/// Each row of the emit table adds this much to the interval between two searches for finished events, so that
+/// searching a large backlog takes about 1 % of the time.
 const INTERVAL_PER_ROW: Duration = Duration::from_micros(200);
 
-/// The time after a prune in which the log is read, however many rows remain to be deleted.
+/// The pause between a prune and the next search. The reader reads the log in this pause, however many rows remain to
+/// be deleted.
 const PAUSE_AFTER_PRUNE: Duration = Duration::from_millis(20);
 
-/// The most rows that one check compares with their entries.
+/// The maximum number of rows that one check compares with their entries in outboxd's file.
 const CHECKED_ROWS: usize = 1_000;
 
+/// When to search for finished events next.
 #[derive(Clone, Copy, Debug, Default)]
 enum Search {
     #[default]
     Due,
-    /// The pause begins with the next step.
+    /// The last step has pruned. The next step begins the [`PAUSE_AFTER_PRUNE`].
     AfterPrune,
     At(Instant),
 }
 
-/// Whether the events of some rows are finished.
+/// Tracks whether the emit table has rows whose events are finished.
 #[derive(Debug, Default)]
 pub(super) struct Deliveries {
     pub(super) removable: Removable,
@@ -41,7 +45,7 @@ pub(super) struct Deliveries {
 }
 
 impl Deliveries {
-    /// Searches again if that is due. Returns whether the result has changed.
+    /// Searches for finished events if a search is due. Returns whether `removable` has changed.
     pub(super) fn update(&mut self, own: &Connection, mark: Option<Mark>, now: Instant) -> Result<bool> {
         match self.search {
             _ if mark.is_none() => *self = Self::default(),
@@ -72,14 +76,16 @@ impl Deliveries {
     }
 }
 
-/// Compares the rows that have no event with their entries, in passes that each follow a write to the file.
+/// Detects that the application has corrected or deleted a row that has no event. After a write to the application's
+/// file, one pass compares all such rows with their entries in outboxd's file. A pass consists of checks of up to
+/// [`CHECKED_ROWS`] rows each.
 #[derive(Clone, Debug)]
 pub(super) struct Corrections {
     /// The file may have been written since the last pass began.
     is_written: bool,
-    /// The number from which the current pass goes on.
+    /// The rowid at which the current pass continues, or `None` between passes.
     resume_from: Option<i64>,
-    /// The earliest time of the next check, if the last one has found such rows.
+    /// The earliest time of the next check. `None` if the last check found no row without an event.
     resume_at: Option<Instant>,
 }
 
@@ -94,12 +100,17 @@ impl Corrections {
         self.is_written = true;
     }
 
-    /// Returns when the next check is due, if one has to wait.
+    /// Returns when the next check is due, or `None` if no check is waiting for its time.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.resume_at.filter(|_| self.is_written || self.resume_from.is_some())
+        if self.needs_check() { self.resume_at } else { None }
     }
 
-    /// Checks the next rows up to `mark` if that is due, and returns whether one has changed or is gone.
+    /// Returns whether a write calls for a new pass, or the current pass is unfinished.
+    fn needs_check(&self) -> bool {
+        self.is_written || self.resume_from.is_some()
+    }
+
+    /// Checks the next rows up to `mark`, if a check is due. Returns whether one of the rows has changed or is gone.
     pub(super) fn check(
         &mut self,
         own: &Connection,
@@ -112,8 +123,7 @@ impl Corrections {
             *self = Self::default();
             return Ok(false);
         };
-        let has_reason = self.is_written || self.resume_from.is_some();
-        if !has_reason || self.resume_at.is_some_and(|at| now < at) {
+        if !self.needs_check() || self.resume_at.is_some_and(|at| now < at) {
             return Ok(false);
         }
         if self.resume_from.is_none() {
@@ -121,11 +131,11 @@ impl Corrections {
         }
         let first = self.resume_from.take().unwrap_or(i64::MIN);
         let rows = store::without_event(own, first..=mark.number, CHECKED_ROWS)?;
-        self.resume_at = rows.first().map(|_| now + INTERVAL);
+        self.resume_at = if rows.is_empty() { None } else { Some(now + INTERVAL) };
         self.resume_from = rows.get(CHECKED_ROWS - 1).and_then(|last| last.number.checked_add(1));
         for row in rows {
             if !row.is_intact(snapshot, table)? {
-                // The next check finds it again if the rescan cannot be recorded.
+                // Request another pass, so that the row is found again if the rescan cannot be committed.
                 self.record_write();
                 return Ok(true);
             }

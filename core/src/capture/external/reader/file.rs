@@ -19,17 +19,19 @@ use crate::sqlite::stamp::FileStamp;
 pub(super) struct ApplicationFile {
     pub(super) reader: GuestReader,
     pub(super) copying: Copying,
-    /// The stamp at the last step, and whether every later write changes it.
+    /// The stamp (sizes and timestamps) that the file had at the last step.
     pub(super) stamp: Option<FileStamp>,
+    /// Every later write is certain to change `stamp`.
     pub(super) is_stamp_settled: bool,
-    /// The file was in WAL mode, and its last change was no checkpoint. A restore may bring a WAL next.
+    /// The file was in WAL mode, and its last change was not a checkpoint. A restore may have copied a backup over the
+    /// file, and may copy a WAL next.
     is_copied_over: bool,
     /// The stamp of the last hot journal.
     journal_stamp: Option<FileStamp>,
-    /// The time of the last write, or else that of the first step.
+    /// The time of the last write, or the time of the first step if no write has been seen.
     changed_at: Option<Instant>,
     last_seen: Option<LastSnapshot>,
-    /// What has kept the last attempts from a snapshot, and since when.
+    /// What has prevented the last attempts to take a snapshot, and since when.
     obstacle: Option<(Obstacle, Instant)>,
 }
 
@@ -60,7 +62,8 @@ impl ApplicationFile {
         self.reader.path()
     }
 
-    /// Reads the stamp, and returns whether the file was written since the last step.
+    /// Reads the stamp, and returns whether the file was written since the last step. `is_announced` is true if the
+    /// caller has been notified of a write.
     pub(super) fn check_for_write(&mut self, is_announced: bool, now: Instant) -> bool {
         let read_at = SystemTime::now();
         let current = FileStamp::read(self.path());
@@ -69,7 +72,8 @@ impl ApplicationFile {
         let has_new_stamp = match (current, previous) {
             (Some(current), Some(previous)) => current.has_writes_since(&previous),
             (None, Some(_)) => true,
-            // No rest has begun without a stamp, and a file that is new to the reader is captured at once.
+            // There is no earlier stamp to compare with. Nothing is missed: the reader never rests without a stamp, and
+            // it captures a file that is new to it at once.
             (_, None) => false,
         };
         let is_written = is_announced || has_new_stamp;
@@ -81,7 +85,7 @@ impl ApplicationFile {
         if is_written && is_wal {
             self.copying.record(FileUse::Other, now);
         }
-        // With triggers, the gap in the log shows such a restore.
+        // Only a read-only capture needs this check. With triggers, a gap in the log reveals such a restore.
         if is_written && self.reader.locking() == Locking::Never {
             self.is_copied_over = is_wal && current.is_some_and(|stamp| stamp.was_changed_without_wal(self.path()));
         }
@@ -105,8 +109,8 @@ impl ApplicationFile {
         self.is_copied_over || self.last_seen.is_some_and(|seen| seen.is_overwritten)
     }
 
-    /// Returns when the files count as stable, if their last change was no commit. Until then, they may be a mixture of two
-    /// databases.
+    /// If the last change was not a commit, a restore may be in progress. Returns when that restore counts as finished.
+    /// Until then, the database and its WAL may be a mixture of two databases.
     pub(super) fn restore_ends_at(&self, now: Instant) -> Option<Instant> {
         self.is_overwritten().then(|| self.changed_at(now) + STABLE)
     }
@@ -116,7 +120,8 @@ impl ApplicationFile {
         self.obstacle.map_or(Duration::ZERO, |(_, since)| now - since)
     }
 
-    /// Returns what the gate needs to know. A write that `is_overdue` no longer waits for a pause between commits.
+    /// Returns what the [`gate`] needs to decide whether outboxd may open the file. If the write `is_overdue`, it does
+    /// not wait for a pause between the application's commits.
     pub(super) fn request(&self, context: Context<'_>, is_overdue: bool) -> Result<Request> {
         let is_overwritten = self.is_overwritten();
         let is_quiet = self.changed_at(context.now) + STABLE <= context.now;
@@ -169,7 +174,7 @@ impl ApplicationFile {
     fn record_snapshot(&mut self, seen: LastSnapshot, now: Instant) {
         let previous = self.last_seen.replace(seen);
         if seen.is_shared && previous.is_some_and(|previous| !previous.is_shared) {
-            // It was the application that has opened the file.
+            // The program that opened the file is the application, not a program that copies it.
             self.copying.record(FileUse::Other, now);
         }
         self.obstacle = None;
@@ -186,7 +191,7 @@ impl ApplicationFile {
         }
     }
 
-    /// A restore may still be writing the journal.
+    /// Counts a change of the hot journal as a change of the file, because a restore may still be writing the journal.
     fn check_journal(&mut self, now: Instant) {
         let canonical = self.path().canonicalize().ok();
         let stamp = canonical.and_then(|path| FileStamp::read(&sidecar(&path, "-journal")));

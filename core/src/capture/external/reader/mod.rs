@@ -1,20 +1,22 @@
 //! Reads the change log of an application's file into the outbox, and keeps its triggers in place.
 //!
-//! [`LogReader::step`] looks at one snapshot of the file, lets the `schedule` decide, and performs that one action with
-//! the SQL of the [parent module](super). The caller waits between steps, and runs the
-//! transactions on outboxd's file. The reader has no state that it cannot lose.
+//! [`LogReader::step`] takes one snapshot of the application's file, lets the `schedule` choose one action, and
+//! performs the action with the other modules of the [external capture](super). The caller waits between steps, and
+//! runs the transactions on outboxd's file. The reader can be dropped at any time, because a new reader continues from
+//! what the two files record.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `steps` | The path of one step, through the modules below |
-//! | `file`, `progress` | Take a snapshot without a lock, and make progress although some are discarded |
-//! | `observe`, `emit_watch`, `stability` | What the snapshots show |
+//! | `steps` | Run one step, by calling the modules below |
+//! | `context` | What every module needs during a step, and the step's commits to outboxd's file |
+//! | `file`, `progress` | Take a snapshot without a lock, and make progress although some snapshots are discarded |
+//! | `observe`, `emit_watch`, `stability` | Find out from the snapshots what has changed |
 //! | `schedule`, `copying` | Decide what to do next |
 //! | `batch` | Turn a snapshot into events |
 //! | `comparer`, `chunk_source`, `rounds`, `pace` | Compare the tables and the documents of queries |
-//! | `scan`, `scan_timer` | Compare them after each write, in a read-only capture |
+//! | `scan`, `scan_timer` | Compare all tables and documents after each write, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
-//! | `owner`, `original` | Keep one application's file and one outbox together |
+//! | `owner`, `original` | Make sure that an application's file and its outbox stay a pair |
 
 mod batch;
 mod chunk_source;
@@ -71,12 +73,13 @@ pub struct ReaderSettings {
     pub declarations: Declarations,
     /// Whether the application's commits are synced before their events are written.
     pub barrier: bool,
-    /// Whether the tables are also compared while there is no sign of a gap.
+    /// Whether the tables are compared from time to time, even if nothing suggests that the log has missed a change.
     pub verify: bool,
     /// Whether changes are found by comparison alone, without writing or locking the application's file.
     pub read_only: bool,
-    /// The most log rows in a batch, and the most rows in a chunk of a comparison.
+    /// The maximum number of log rows in a batch.
     pub batch_rows: usize,
+    /// The maximum number of rows in one chunk of a comparison.
     pub chunk_rows: usize,
 }
 
@@ -98,8 +101,8 @@ impl ReaderSettings {
         Locking::of_capture(self.read_only)
     }
 
-    /// Returns the settings with which a daemon has last captured into this outbox, if one has. Verifying is left
-    /// to the daemon.
+    /// Returns the settings with which a daemon last captured into this outbox, or `None` if the outbox has no external
+    /// capture. `verify` is off, because routine verification is left to the daemon.
     pub fn stored(own: &Connection, outbox: &Path) -> Result<Option<Self>> {
         let outbox = outbox.canonicalize().unwrap_or_else(|_| outbox.into());
         Ok(Source::read(own)?.map(|source| Self {
@@ -122,12 +125,13 @@ pub enum Next {
 /// What the last step has found.
 #[derive(Clone, Debug, Default)]
 pub struct ReaderStatus {
-    /// The unread rows of the log.
+    /// The number of unread rows in the log.
     pub unread: u64,
     pub emit_backlog: EmitBacklog,
     /// The triggers match the schema and the declarations.
     pub is_planned: bool,
-    /// A query, or a table of a read-only capture, is being read for the first time, so a change may pass for an existing row.
+    /// A query, or a table of a read-only capture, is being read for the first time. A row that changes meanwhile may
+    /// be mistaken for a row that existed before the capture, and then gets no event.
     pub lacks_baseline: bool,
     /// About how long a change waits for its event at most, in a read-only capture.
     pub delay: Option<Duration>,
@@ -149,7 +153,7 @@ pub struct LogReader {
     own: Connection,
     state: Option<State>,
     steps: Steps,
-    /// A lock directory has been seen, which outboxd's file may not record yet.
+    /// The reader has seen a lock directory, and may not have recorded that in outboxd's file yet.
     has_seen_lock_directory: bool,
     notices: Vec<Notice>,
 }
@@ -171,11 +175,11 @@ impl LogReader {
             self.steps = Steps::new(&settings);
         }
         self.settings = settings;
-        self.steps.reconsider();
+        self.steps.require_fresh_look();
     }
 
-    /// Records what another program has done with the file. It may be a backup which takes no lock, so a write that can
-    /// wait does.
+    /// Records what another program has done with the application's file. The program may be a backup tool that takes
+    /// no lock, so the reader postpones the writes that are not urgent.
     pub fn record_use(&mut self, file_use: FileUse, now: Instant) {
         self.steps.file.copying.record(file_use, now);
     }
@@ -201,7 +205,7 @@ impl LogReader {
     pub fn step(&mut self, write: WriteFn<'_>, is_written: bool, now: Instant, clock: Millis) -> Result<Next> {
         match self.try_step(write, is_written, now, clock) {
             Ok(next) => Ok(next),
-            // Another transaction came first, so the next step starts from its result.
+            // Another transaction has changed one of the files. The next step starts from the new state.
             Err(StoreError::Conflict(_)) => Ok(Next::After(Duration::from_millis(1))),
             Err(error) => {
                 self.close();
@@ -224,7 +228,8 @@ impl LogReader {
         }
     }
 
-    /// Returns the current state, or `None` if it had to be created or changed first.
+    /// Returns the current state. If the state must be created or changed first, commits that change and returns
+    /// `None`.
     fn load(&mut self, write: WriteFn<'_>) -> Result<Option<State>> {
         let path = &self.settings.application;
         self.has_seen_lock_directory |= path.canonicalize().is_ok_and(|path| guest::lock_directory(&path).is_dir());
@@ -250,6 +255,6 @@ impl LogReader {
     /// Closes the application's file, which the next step opens again.
     pub fn close(&mut self) {
         self.steps.file.reader.close();
-        self.steps.reconsider();
+        self.steps.require_fresh_look();
     }
 }

@@ -26,8 +26,8 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Attempt, SchemaId, Snapshot};
 use crate::sqlite::journal::Journal;
 
-/// The size of the log's rows after `first` and up to `position`. Each batch adds to it, so the log is measured only
-/// after a start or a prune.
+/// The size of the log's rows after `first` and up to `position`. Each batch adds its own size, so the log has to be
+/// measured only after a start or a prune.
 #[derive(Clone, Copy, Debug)]
 struct ReadBytes {
     first: i64,
@@ -46,10 +46,11 @@ pub(super) struct View {
     pub(super) has_unread_emitted: bool,
     /// Zero if the next batch reads the emit table to its end.
     pub(super) emit_backlog: EmitBacklog,
+    /// The application has changed or deleted a row of the emit table that has no event.
     pub(super) has_correction: bool,
     pub(super) has_pending_outbox: bool,
     pub(super) unattended: Unattended,
-    /// These four are those of the [`Snapshot`].
+    /// This field and the next three are copied from the [`Snapshot`].
     pub(super) journal: Journal,
     pub(super) commits: u32,
     pub(super) is_writing: bool,
@@ -65,7 +66,7 @@ impl View {
         Ok(())
     }
 
-    /// Returns `None` if the log has a gap, or if the file has no table yet.
+    /// Returns the extent of the log. Returns `None` if the log has a gap, or if the file has no table yet.
     pub(super) fn log(&self, context: Context<'_>) -> Option<LogRange> {
         let Continuity::Intact { first, last, .. } = self.continuity else { return None };
         let position = context.state.cursor.position?.seq;
@@ -75,6 +76,7 @@ impl View {
         Some(LogRange { first, position, last, read_bytes, free_bytes: disk.map_or(u64::MAX, |disk| disk.free) })
     }
 
+    /// Returns whether the triggers and the log need a repair, and for what reason.
     pub(super) fn plan_state(&self, Context { settings, state, .. }: Context<'_>) -> PlanState {
         let Self { schema, continuity, .. } = self;
         // A blank file gets its log with its first table.
@@ -87,7 +89,8 @@ impl View {
                 && continuity.marker().is_none_or(|marker| !owner::has_moved(settings, marker));
             if is_applied { PlanState::Current } else { PlanState::Redeclared }
         } else if state.survey.is_none() {
-            // The first capture of an existing file begins at once, so that no early change is taken for an old row.
+            // Nothing has been planned yet. The first capture of an existing file begins at once, so that an early
+            // change is not mistaken for a row that existed before the capture.
             PlanState::Redeclared
         } else if has_triggers && *continuity == Continuity::Missing && !schema.log_triggers().is_empty() {
             PlanState::Blocking
@@ -97,14 +100,15 @@ impl View {
     }
 }
 
-/// What the snapshots that were kept have shown. A job that runs on a snapshot can only read this.
+/// What the reader has learned from the snapshots that were kept. A job that runs on a snapshot may read the history
+/// but not change it, because the snapshot may be discarded (L9).
 #[derive(Debug, Default)]
 pub(super) struct History {
     schema: Option<(SchemaId, Arc<Schema>)>,
     read_bytes: Option<ReadBytes>,
     pub(super) stability: Stability,
     pub(super) corrections: Corrections,
-    /// This reader has seen the log as its own.
+    /// This reader has seen the log intact, and belonging to this outbox.
     pub(super) has_owned_log: bool,
 }
 
@@ -119,7 +123,7 @@ impl Observer {
         let Self { history, progress } = self;
         let needs_lock = !context.settings.read_only && progress.needs_lock(context.now);
         let limit = progress.limit(context.settings.batch_rows, needs_lock);
-        let may_measure = needs_lock || progress.has_time();
+        let may_measure = needs_lock || progress.allows_long_work();
         let read = |snapshot: &Snapshot<'_>| history.read(snapshot, context, limit, may_measure);
         let (view, corrections) = match file.read(context, progress, needs_lock, read)? {
             Attempt::Kept(kept) => kept,
@@ -128,7 +132,7 @@ impl Observer {
         history.record(&view, corrections, context.now);
         match (&view.changes, &view.continuity) {
             (Some(changes), Continuity::Intact { last, .. }) if !changes.is_complete => {
-                progress.record_part(Some(last.abs_diff(changes.position.seq)), context.now);
+                progress.record_partial_read(Some(last.abs_diff(changes.position.seq)), context.now);
             }
             _ => progress.record_caught_up(),
         }
@@ -189,7 +193,8 @@ impl History {
         Ok((view, corrections))
     }
 
-    /// If there is no time to measure, the count starts at `position`, and the next prune is late by at most one interval.
+    /// Returns the size of the log rows that have been read. Unless the snapshot `may_measure` the log, the count
+    /// starts from zero at `position`, which delays the next prune by at most one interval.
     fn measure_log(
         &self,
         snapshot: &Connection,
@@ -199,7 +204,8 @@ impl History {
     ) -> Result<Option<ReadBytes>> {
         let bytes = match self.read_bytes {
             Some(known) if known.first == first && known.position == position => known.bytes,
-            // It is pruned whatever its size, and measuring after each of those prunes would read it several times.
+            // A log with this many rows is pruned whatever its size. Measuring it after each of those prunes would read
+            // the same rows several times.
             _ if position.seq - first >= LONG_LOG_ROWS => return Ok(None),
             _ if may_measure => log::measure(snapshot, first, position.seq)?.bytes,
             _ => 0,
@@ -213,13 +219,14 @@ impl History {
         self.stability.observe(&view.schema, now);
         self.has_owned_log |= matches!(view.continuity, Continuity::Intact { .. });
         self.corrections = corrections;
-        // The snapshot may lack a commit that has been announced.
+        // The write that was announced may not have been committed when the snapshot was taken, so check again.
         if view.is_writing {
             self.corrections.record_write();
         }
     }
 
-    /// Counts a batch as read. If its commit fails, the position differs and the log is measured again.
+    /// Adds a batch to the size of the rows that have been read. If the batch fails to commit, the stored position
+    /// differs from the position recorded here, and the log is measured again.
     pub(super) fn record_batch(&mut self, changes: &Changes) {
         if let Some(known) = &mut self.read_bytes {
             known.position = changes.position;
@@ -227,7 +234,7 @@ impl History {
         }
     }
 
-    /// Returns when the first table that is held as a temporary one is due to be captured.
+    /// Returns the earliest time at which a table that is held, because it looks temporary, is due to be captured.
     pub(super) fn release_at(&self, state: &State) -> Option<Instant> {
         let held = state.survey.iter().flat_map(|survey| &survey.held);
         let temporary = held.filter(|(_, hold)| matches!(hold, Hold::Temporary { .. }));

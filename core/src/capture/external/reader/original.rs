@@ -1,6 +1,7 @@
-//! Finds out whether the files of a capture are copies of ones that are still in use, as for a staging system.
+//! Detects that the files of a capture are copies of files that are still in use, as on a staging system.
 //!
-//! Under the same source, receivers would take the changes of the copy for those of the original.
+//! If the copy published under the same source as the original, receivers would mistake the copy's changes for changes
+//! of the original.
 
 use std::path::{Path, PathBuf};
 
@@ -23,7 +24,7 @@ use crate::sqlite::lock_file;
 pub struct Original {
     application: PathBuf,
     outbox: PathBuf,
-    /// The source under which it publishes.
+    /// The source under which the original publishes.
     source: String,
 }
 
@@ -33,19 +34,23 @@ fn marker(database: &Path, locking: Locking) -> Result<Option<Marker>> {
 }
 
 impl Original {
-    /// Returns `None` once the outbox has captured the file of `settings`, because that then has a log of its own.
+    /// Returns the original, if the files of `settings` are copies. Returns `None` once the outbox has captured the
+    /// application's file of `settings`, because that file then has a log of its own.
     pub fn find(own: &Connection, settings: &ReaderSettings) -> Result<Option<Self>> {
-        let (former, read_only_outbox) =
+        let (former_path, read_only_outbox) =
             Source::read(own)?.map(|source| (source.path, source.read_only_outbox)).unzip();
-        let is_other = |path: &PathBuf| !is_same_file(path, &settings.application) && !is_missing_or_empty(path);
-        if former.as_ref().is_some_and(|path| !is_other(path)) {
+        let is_other_existing_file =
+            |path: &PathBuf| !is_same_file(path, &settings.application) && !is_missing_or_empty(path);
+        if former_path.as_ref().is_some_and(|path| !is_other_existing_file(path)) {
             return Ok(None);
         }
-        let copied = marker(&settings.application, settings.locking()).unwrap_or_default();
-        let application = former.clone().or_else(|| copied.as_ref().map(|marker| marker.application.clone()));
-        let Some(application) = application.filter(is_other) else { return Ok(None) };
-        // This user may not be allowed to read the original.
-        let named_by_log = || marker(&application, settings.locking()).unwrap_or(copied).map(|marker| marker.outbox);
+        let copied_marker = marker(&settings.application, settings.locking()).unwrap_or_default();
+        let application =
+            former_path.clone().or_else(|| copied_marker.as_ref().map(|marker| marker.application.clone()));
+        let Some(application) = application.filter(is_other_existing_file) else { return Ok(None) };
+        // The daemon's user may not be allowed to read the original file. The marker in the copy is used in that case.
+        let named_by_log =
+            || marker(&application, settings.locking()).unwrap_or(copied_marker).map(|marker| marker.outbox);
         let Some(outbox) = read_only_outbox.flatten().or_else(named_by_log) else { return Ok(None) };
         if is_same_file(&outbox, &settings.outbox) || is_missing_or_empty(&outbox) {
             return Ok(None);
@@ -55,21 +60,23 @@ impl Original {
         let source = match lock_file::last_source(&outbox).or_else(stored_source) {
             Some(source) => source,
             // A copy of the outbox has the original's source until it is separated.
-            None if former.is_some() => origin::source(own)?,
+            None if former_path.is_some() => origin::source(own)?,
             None => return Ok(None),
         };
         Ok(Some(Self { application, outbox, source }))
     }
 
-    /// Stores `source` in the copy's outbox, so that it stays apart even if it is started without its configuration.
+    /// Stores `source` in the copy's outbox, so that the copy keeps its own source even if it is started without its
+    /// configuration.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] if that is the original's source.
+    /// [`StoreError::Refused`] if `source` is the original's source.
     pub fn separate(&self, tx: &Transaction<'_>, source: &str) -> Result<()> {
         if self.source == source {
             return Err(StoreError::Refused(format!(
-                "this is a copy of the capture of {} into {}, and would publish under its source {source}; set another \
-                 `source` and other destinations, or delete or rename those files if the copies replace them",
+                "this is a copy of the capture of {} into {}, and would publish under the same source, {source}; set \
+                 another `source` and other destinations for the copy, or, if the copy replaces the original, delete \
+                 or rename the original's files",
                 self.application.display(),
                 self.outbox.display()
             )));

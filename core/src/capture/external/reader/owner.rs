@@ -1,4 +1,4 @@
-//! Keeps one application's file and one outbox together, also when files are moved, copied, lost or restored.
+//! Makes sure that an application's file and its outbox stay a pair, even if files are moved, copied, lost or restored.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
     one == other || FileIdentity::from_path(one).is_some_and(|file| FileIdentity::from_path(other) == Some(file))
 }
 
-/// Returns the marker that the log with this number must have. `former` is the one that it has now.
+/// Returns the marker to write into the log with the id `log`. `former` is the log's current marker.
 pub(super) fn marker(settings: &ReaderSettings, log: i64, former: Option<&Marker>, source: &Source) -> Marker {
     let predecessor =
         |former: &Marker| if former.owner == source.owner { former.predecessor } else { Some(former.owner) };
@@ -32,16 +32,20 @@ fn is_named_by(settings: &ReaderSettings, marker: &Marker) -> bool {
     marker.outbox.as_os_str() == &*settings.outbox.to_string_lossy() || is_same_file(&marker.outbox, &settings.outbox)
 }
 
-/// Returns whether one of the files has another path than the marker says.
+/// Returns whether the outbox or the application's file is at a different path than the marker records.
 pub(super) fn has_moved(settings: &ReaderSettings, marker: &Marker) -> bool {
     !is_named_by(settings, marker) || !is_same_file(&marker.application, &settings.application)
 }
 
-/// Refuses a log that another outbox is reading, even if this one is a copy of it.
+/// Refuses a log that another outbox is reading, even if this outbox is a copy of the other outbox.
 ///
-/// A log is taken over if it came with a copy of the file, or if its outbox is gone. That may only seem so from inside
-/// a container. The former owner then finds itself named as the predecessor, and gives way. One that starts at the
-/// path of its successor is a backup that was restored over it, and takes the log back.
+/// This outbox takes a log over if the log came with a copy of the application's file, or if the log's outbox is gone.
+///
+/// From inside a container, an outbox can seem to be gone although it is in use. That outbox then finds itself named as
+/// the predecessor in the marker, and gives way.
+///
+/// A predecessor that starts at the path of its successor is a backup that was restored over the successor. It takes
+/// the log back.
 pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marker, has_owned_log: bool) -> Result<()> {
     let source = &state.source;
     let is_elsewhere = !is_named_by(settings, marker);
@@ -51,10 +55,10 @@ pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marke
         return Ok(());
     }
     let remedy = if marker.owner == source.owner {
-        "delete it if it is an old copy of this one".into()
+        "delete that outbox if it is an old copy of this outbox".into()
     } else {
         format!(
-            "end its capture with `{}`, or with `{}` if that file is gone",
+            "end its capture with `{}`, or with `{}` if that outbox is gone",
             suggest!(DbUninstall, "--database", marker.outbox.display()),
             suggest!(DbUninstall, "--database", source.path.display())
         )
@@ -69,8 +73,8 @@ pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marke
     })
 }
 
-/// Refuses a new path while the `former` file is still captured into this outbox. The new one would be taken for a
-/// restore, and all rows of the former would be reported as deleted.
+/// Refuses a new path for the application's file while the `former` file is still captured into this outbox. The new
+/// file would be mistaken for a restore, and all rows of the former file would be reported as deleted.
 pub(super) fn check_move(settings: &ReaderSettings, former: &Source) -> Result<()> {
     if is_same_file(&former.path, &settings.application) {
         return Ok(());
@@ -89,7 +93,7 @@ pub(super) fn check_move(settings: &ReaderSettings, former: &Source) -> Result<(
         path: settings.application.clone(),
         why: format!(
             "the outbox {} already captures {}, and it can capture only one file; choose another outbox with \
-                 --database, or delete or rename the former file if this one replaces it",
+             --database, or delete or rename the captured file if the new file replaces it",
             settings.outbox.display(),
             former.path.display()
         ),

@@ -1,17 +1,19 @@
-//! Keeps a comparison in the background to a tenth of the time. Pure.
+//! Limits a background comparison to a tenth of the elapsed time. Pure.
 //!
-//! It works in bursts, because the file may be closed in each pause, and opening it parses the whole schema.
+//! The comparison works in bursts of several chunks, because the file may be closed in each pause, and opening the file
+//! parses the whole schema.
 
 use std::time::{Duration, Instant};
 
 /// A pause takes this many times as long as the burst before it.
 const PAUSE_FACTOR: u32 = 9;
 
-/// The longest pause, since a burst may also have waited for a lock.
+/// The longest pause. A limit is needed because a burst's duration may include waiting for a lock.
 const MAX_PAUSE: Duration = Duration::from_secs(10);
 
-/// A burst lasts for this long, and for this many times as long as its first chunk, which may have opened the file.
+/// The minimum length of a burst.
 const MIN_BURST: Duration = Duration::from_millis(20);
+/// A burst also lasts at least this many times as long as its first chunk, which may have had to open the file.
 const BURST_FACTOR: u32 = 3;
 
 #[derive(Debug, Default)]
@@ -39,13 +41,15 @@ impl Pace {
         self.chunk_began_at = Some(now);
     }
 
-    /// Records the start of a step. One that reads is followed at once by the next, so this is also its end.
+    /// Records the start of a step. A step that reads a chunk is followed at once by the next step, so `now` is also
+    /// the end of the previous chunk.
     pub(super) fn begin_step(&mut self, now: Instant) {
         let Some(began_at) = self.chunk_began_at.take() else { return };
-        let chunk = now - began_at;
-        let burst =
-            self.burst.get_or_insert(Burst { worked: Duration::ZERO, length: MIN_BURST.max(chunk * BURST_FACTOR) });
-        burst.worked += chunk;
+        let chunk_time = now - began_at;
+        let burst = self
+            .burst
+            .get_or_insert(Burst { worked: Duration::ZERO, length: MIN_BURST.max(chunk_time * BURST_FACTOR) });
+        burst.worked += chunk_time;
         if burst.worked >= burst.length {
             self.resume_at = Some(now + MAX_PAUSE.min(burst.worked * PAUSE_FACTOR));
             self.burst = None;

@@ -1,19 +1,20 @@
 //! Decides how a read makes progress although its snapshots are discarded. Pure.
 //!
-//! A smaller batch fits into a shorter gap between two commits. If the application leaves no gap at all, the read takes
-//! SQLite's shared lock until it has caught up. A read-only capture never does.
+//! The first remedy is a smaller batch, which fits into a shorter gap between two commits. If the application leaves no
+//! gap at all, the reader takes SQLite's shared lock until it has caught up. A read-only capture never takes the lock.
 
 use std::time::{Duration, Instant};
 
 use crate::sqlite::guest::PATIENCE;
 
-/// A batch is halved at most this often.
+/// The maximum number of times that the size of a batch is halved.
 const MAX_HALVINGS: u32 = 8;
 
-/// A stall with fewer attempts shows only that the reader was busy with something else.
+/// The number of failed attempts from which a stall counts. A stall with fewer attempts shows only that the reader was
+/// busy with something else.
 const MIN_FAILURES: u32 = 10;
 
-/// The pause before another attempt grows from the minimum to the maximum, with the time for which the read has stalled.
+/// The limits of the pause before another attempt. The longer the read has stalled, the longer the pause.
 const MIN_RETRY: Duration = Duration::from_micros(100);
 const MAX_RETRY: Duration = Duration::from_millis(1);
 
@@ -23,7 +24,7 @@ pub(super) struct Progress {
     stall: Option<Stall>,
 }
 
-/// Snapshots have failed, and the backlog has not shrunk since.
+/// A period in which snapshots have failed and the backlog has not shrunk.
 #[derive(Clone, Copy, Debug)]
 struct Stall {
     since: Instant,
@@ -42,7 +43,7 @@ impl Progress {
     }
 
     /// Returns whether the next snapshot may include work that is long and cannot be divided.
-    pub(super) fn has_time(&self) -> bool {
+    pub(super) fn allows_long_work(&self) -> bool {
         self.halvings == 0 && self.stall.is_none()
     }
 
@@ -73,8 +74,9 @@ impl Progress {
         self.stall = None;
     }
 
-    /// Records a snapshot that has read a part. `backlog` is the size of the rest, if the application adds to that.
-    pub(super) fn record_part(&mut self, backlog: Option<u64>, now: Instant) {
+    /// Records a snapshot that has read only part of the urgent work. `backlog` is the size of the rest, or `None` if
+    /// the application's writes do not add to the rest.
+    pub(super) fn record_partial_read(&mut self, backlog: Option<u64>, now: Instant) {
         self.halvings = self.halvings.saturating_sub(1);
         if self.needs_lock(now) {
             return;
@@ -107,10 +109,10 @@ mod tests {
         assert_eq!(progress.limit(1, false), 1);
         assert!(!progress.needs_lock(now + PATIENCE));
         for _ in 0..MAX_HALVINGS {
-            assert!(!progress.has_time());
+            assert!(!progress.allows_long_work());
             progress.record_caught_up();
         }
-        assert!(progress.has_time());
+        assert!(progress.allows_long_work());
     }
 
     #[test]
@@ -121,14 +123,14 @@ mod tests {
             let mut progress = Progress::default();
             for backlog in backlogs {
                 (0..MIN_FAILURES).for_each(|_| progress.record_discard(start));
-                progress.record_part(Some(backlog), start);
+                progress.record_partial_read(Some(backlog), start);
             }
             progress
         };
         assert!(!after([500, 400]).needs_lock(later));
         let mut losing = after([500, 600]);
         assert!(!losing.needs_lock(start + PATIENCE / 2));
-        losing.record_part(Some(100), later);
+        losing.record_partial_read(Some(100), later);
         assert!(losing.needs_lock(later));
         assert_eq!(losing.limit(1_000, true), 1_000);
         losing.record_caught_up();

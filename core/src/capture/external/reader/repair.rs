@@ -1,4 +1,5 @@
-//! Brings the log and the triggers up to date, in an order that a crash at any point leaves recoverable.
+//! Brings the log and the triggers up to date. The steps are ordered so that the reader can recover from a crash at any
+//! point.
 
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ pub(super) struct Repair {
 }
 
 impl Repair {
+    /// Decides from a snapshot which triggers are needed, and whether the log must start anew. Changes neither file.
     pub(super) fn plan(
         snapshot: &Snapshot<'_>,
         context: Context<'_>,
@@ -45,7 +47,7 @@ impl Repair {
         if let Some(marker) = former {
             owner::check(context, marker, *has_owned_log)?;
         }
-        let resumed = match continuity {
+        let resume_position = match continuity {
             _ if !needs_log => Some(Position::without_log(random())),
             Continuity::Intact { .. } => state.cursor.position,
             Continuity::Pruned { start, .. } => Some(start),
@@ -53,18 +55,19 @@ impl Repair {
         };
         let is_foreign =
             |marker: &Marker| marker.owner != state.source.owner && marker.application == state.source.path;
-        let given = Circumstances {
+        let circumstances = Circumstances {
             declarations: &settings.declarations,
-            position: resumed.unwrap_or_else(|| Position::start(random())),
+            position: resume_position.unwrap_or_else(|| Position::start(random())),
             has_gap: needs_log && !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
             is_stable: &|table, is_captured| is_settled || stability.is_stable(table, is_captured, now),
             is_permanent: &|table| stability.permanent_at(table).is_some_and(|at| at <= now),
         };
-        let mut plan = Plan::new(snapshot, own, &view.schema, state, &given)?;
+        let mut plan = Plan::new(snapshot, own, &view.schema, state, &circumstances)?;
         if needs_log && !view.schema.is_blank() {
-            if resumed.is_none() || former.is_some_and(|marker| owner::has_moved(settings, marker)) {
-                plan.installation.marker = Some(owner::marker(settings, given.position.log, former, &state.source));
+            if resume_position.is_none() || former.is_some_and(|marker| owner::has_moved(settings, marker)) {
+                plan.installation.marker =
+                    Some(owner::marker(settings, circumstances.position.log, former, &state.source));
             }
             if continuity == Continuity::Missing {
                 let tools = migration_tools::find_for_log(snapshot)?;
@@ -82,7 +85,7 @@ impl Repair {
         !self.plan.installation.is_empty()
     }
 
-    /// `writer` is given if the repair [needs one](Self::needs_writer).
+    /// Carries out the plan. The caller must pass a `writer` if the repair [needs one](Self::needs_writer).
     pub(super) fn execute(
         mut self,
         file: &mut ApplicationFile,
@@ -92,10 +95,11 @@ impl Repair {
         self.adopt_versions(file, outbox)?;
         let mut refused = Vec::new();
         if let Some(writer) = writer {
+            // L4: The comparisons that make up for the gap are on disk before the triggers are replaced.
             outbox.commit(Work::Revise(Box::new(self.plan.revision.clone())))?;
             refused = self.install(file, writer)?;
         }
-        // The revision describes this schema, so a power failure must not take it back.
+        // The revision that is committed next describes this schema, so the schema must survive a power failure.
         file.reader.sync()?;
         let (revision, notices) = self.plan.complete(&self.schema, refused);
         outbox.commit(Work::Revise(Box::new(revision)))?;
@@ -121,8 +125,8 @@ impl Repair {
         Ok(())
     }
 
-    /// Changes the triggers, and reads the resulting schema. Returns each table that did not take its triggers, with the
-    /// reason.
+    /// Changes the triggers, and reads the resulting schema. Returns each table whose triggers could not be created,
+    /// with the reason.
     fn install(&mut self, file: &ApplicationFile, mut writer: GuestWriter) -> Result<Vec<(String, String)>> {
         let installation = &self.plan.installation;
         let mut version = installation.schema;

@@ -1,20 +1,21 @@
 //! Decides when all tables are verified. Pure.
 //!
-//! A round is one comparison of each table. It needs a write since the previous one began, so a file that nobody writes
-//! costs nothing.
+//! A round is one comparison of each table. A round begins only if the file was written since the previous round began,
+//! so a file that nobody writes costs nothing.
 
 use std::time::{Duration, Instant};
 
 /// The time from a write to the round that it causes, and the shortest time between two rounds.
 const DELAY: Duration = Duration::from_secs(10);
 
-/// The time between rounds doubles while they find nothing, up to this.
+/// The time between rounds doubles while the rounds find nothing, up to this limit.
 const MAX_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A round [works](super::pace) for a tenth of its time. With a pause of this many times its length, that makes 1 % of a core.
+/// A round [works](super::pace) for a tenth of its duration. The pause after a round is this many times as long as the
+/// round, so verification uses 1 % of a core.
 const PAUSE_FACTOR: u32 = 9;
 
-/// A write can leave the file's timestamps unchanged if it follows another this closely.
+/// A write can leave the file's timestamps unchanged if it follows another write within this time.
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -23,8 +24,9 @@ pub(super) struct Rounds {
     written_at: Option<Instant>,
     /// When the current round began.
     began_at: Option<Instant>,
-    /// How many rounds in a row have found nothing, the current one included.
-    clean: u32,
+    /// How many consecutive rounds have found nothing, including the current round.
+    clean_rounds: u32,
+    /// The earliest start of the next round.
     earliest: Option<Instant>,
 }
 
@@ -34,16 +36,17 @@ impl Rounds {
     }
 
     pub(super) fn record_finding(&mut self) {
-        self.clean = 0;
+        self.clean_rounds = 0;
     }
 
-    /// Returns when the next round is due, if one is.
+    /// Returns when the next round is due, or `None` if the file has not been written since the last round began.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let after_write = self.written_at? + DELAY;
         Some(self.earliest.map_or(after_write, |earliest| earliest.max(after_write)))
     }
 
-    /// Returns whether a later write is certain to be noticed. Another round follows if it is not.
+    /// Returns whether any write after `now` is certain to change the file's timestamps. If not, a round that begins
+    /// now is followed by another round.
     pub(super) fn can_notice_writes(last_write: Instant, now: Instant) -> bool {
         last_write + TIMESTAMP_GRANULARITY <= now
     }
@@ -51,13 +54,13 @@ impl Rounds {
     pub(super) fn begin(&mut self, last_write: Instant, now: Instant) {
         self.written_at = if Self::can_notice_writes(last_write, now) { None } else { Some(now) };
         self.began_at = Some(now);
-        self.clean = self.clean.saturating_add(1);
+        self.clean_rounds = self.clean_rounds.saturating_add(1);
     }
 
     /// Records that no table is being compared.
     pub(super) fn finish(&mut self, now: Instant) {
         let Some(began_at) = self.began_at.take() else { return };
-        let spacing = DELAY.saturating_mul(2u32.saturating_pow(self.clean));
+        let spacing = DELAY.saturating_mul(2u32.saturating_pow(self.clean_rounds));
         let pause = (now - began_at).saturating_mul(PAUSE_FACTOR);
         self.earliest = Some(now + spacing.max(pause).min(MAX_INTERVAL));
     }

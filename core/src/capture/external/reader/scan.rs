@@ -38,24 +38,26 @@ pub(super) struct Scan {
     commits: Option<u32>,
 }
 
-/// A snapshot advances a copy of this, which replaces it once the findings are committed.
+/// The progress of a round. Each snapshot advances a clone of the round, which replaces the round once the snapshot's
+/// findings are committed (L9).
 #[derive(Clone, Debug, Default)]
 struct Round {
-    /// The captures that remain. The last one is being compared.
+    /// The ids of the captures that remain to be compared. The last id is the capture that is being compared.
     remaining: Vec<i64>,
     current: Option<TablePosition>,
     /// The captures that are done, each with the number of its rows that have no id of their own.
     finished: Vec<(i64, u64)>,
-    /// By the id of the capture. They outlast the round.
+    /// The statements for each capture, by its id. They are reused in later rounds.
     scanners: HashMap<i64, (TableVersion, Arc<ChunkSource>)>,
 }
 
-/// What the queries of a table and a position in it depend on.
+/// Identifies the version of a table for which its statements and a position in the table are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct TableVersion {
     layout: i64,
     definition: Option<i64>,
-    /// For a query, the revision of its plan. Its SQL can change while its layout stays.
+    /// For a query, the revision of its plan. The layout is not enough, because a query's SQL can change while its
+    /// layout stays the same.
     planned: Option<i64>,
 }
 
@@ -63,12 +65,13 @@ struct TableVersion {
 struct TablePosition {
     version: TableVersion,
     comparison: Comparison,
-    /// The rows so far that have a hash of their own.
+    /// The number of rows read so far that have a hash of their own.
     hashed_rows: u64,
 }
 
 impl Scan {
-    /// In WAL mode, a commit becomes visible after its last write, so a round may have begun in between.
+    /// Requests another round if the snapshot shows a new commit. Watching for writes is not enough: in WAL mode, a
+    /// commit becomes visible only after its last write, and a round may have begun in between.
     pub(super) fn observe(&mut self, view: &View, context: Context<'_>) {
         if self.commits.replace(view.commits) != Some(view.commits) {
             self.timer.record_write(context.now);
@@ -137,7 +140,8 @@ fn commit(
 }
 
 impl Round {
-    /// Reads about `limit` rows. Stops at the first chunk that differs or fails, and returns that with its capture.
+    /// Reads about `limit` rows. Stops at the first chunk that differs or fails, and returns that chunk or its error
+    /// with the id of the capture.
     fn read(
         &mut self,
         snapshot: &Snapshot<'_>,
@@ -150,7 +154,7 @@ impl Round {
             && let Some(&capture) = self.remaining.last()
         {
             let record = state.records.get(&capture).filter(|record| context.can_compare(record, &view.schema));
-            // A new plan and a stored comparison are each followed by another round.
+            // Skip a table that needs a new plan or has a stored comparison. Another round follows when either is done.
             let (Some(record), None) = (record, state.comparison(capture)) else {
                 self.remaining.pop();
                 self.current = None;
@@ -202,8 +206,9 @@ impl Round {
 }
 
 impl TablePosition {
-    /// Counts the rows of a chunk, and returns where the comparison goes on. `hashes` is their number before the chunk.
-    fn next_pass(&mut self, chunk: &Chunk, hashes: u64) -> Option<Pass> {
+    /// Counts the rows of a chunk, and returns where the comparison continues, or `None` if it is finished.
+    /// `stored_hashes` is the number of hashes that the table had before this chunk.
+    fn next_pass(&mut self, chunk: &Chunk, stored_hashes: u64) -> Option<Pass> {
         if let Pass::Table(_) = self.comparison.pass {
             self.hashed_rows += chunk.examined as u64 - chunk.shadowed;
             self.comparison.findings.without_key += chunk.shadowed;
@@ -212,7 +217,7 @@ impl TablePosition {
             ChunkEnd::Next(pass) => Some(pass.clone()),
             ChunkEnd::Table { without_key, .. } => {
                 self.comparison.findings.without_key += without_key.unsigned_abs();
-                let has_no_deletion = self.hashed_rows == hashes + chunk.unknown;
+                let has_no_deletion = self.hashed_rows == stored_hashes + chunk.unknown;
                 if has_no_deletion { None } else { Some(Pass::Hashes(Vec::new())) }
             }
             ChunkEnd::Finished => None,

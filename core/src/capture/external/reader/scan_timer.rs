@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-/// The time from a write to its round, in which the rest of the commit is written.
+/// The time from a write to the round that it causes. The application writes the rest of its commit meanwhile.
 const DELAY: Duration = Duration::from_millis(40);
 
-/// Work and the pause that it earns take this many times as long as the work. With the steps that only wait, that makes
-/// a tenth of a core.
+/// Work earns a pause. Together, the work and its pause take this many times as long as the work alone. Including the
+/// steps that only wait, a read-only capture then uses a tenth of a core.
 const SLOWDOWN: u32 = 12;
 
 /// A round goes on until it has earned a pause of this length. A short round therefore pauses only after its end.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 
-/// The most work that one step counts as, since a step may also have waited for the writer.
+/// The maximum time that counts as the work of one step, since a step may also have waited for outboxd's writer.
 const MAX_WORK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -44,14 +44,18 @@ impl ScanTimer {
         self.working_since = Some(now);
     }
 
-    /// Records that the file cannot be read at all. That is reported by itself, so it counts as neither work nor delay.
+    /// Records that the file cannot be read at all. An outage is reported separately, so it counts as neither work nor
+    /// delay.
     pub(super) fn record_outage(&mut self, now: Instant) {
         self.record_write(now);
         self.working_since = None;
         self.waiting_since = Some(now);
-        self.began_at = self.began_at.map(|_| now);
+        if self.began_at.is_some() {
+            self.began_at = Some(now);
+        }
     }
 
+    /// Records the start of a step. If the previous step counts as work, adds the pause that it has earned.
     pub(super) fn begin_step(&mut self, now: Instant) {
         let Some(since) = self.working_since.take() else { return };
         let work = MAX_WORK.min(now - since);
@@ -72,7 +76,8 @@ impl ScanTimer {
         self.paused_until.max(Some(earliest))
     }
 
-    /// Another round follows unless the reader `can_notice_writes` from now on.
+    /// Records the start of a round. Unless the reader `can_notice_writes` from now on, another round follows this
+    /// round.
     pub(super) fn begin(&mut self, can_notice_writes: bool, now: Instant) {
         self.written_at = if can_notice_writes { None } else { Some(now) };
         self.began_at = Some(now);
@@ -82,7 +87,7 @@ impl ScanTimer {
         let Some(began_at) = self.began_at.take() else { return };
         let ends_at = self.earned_until.map_or(now, |until| until.max(now));
         self.last_round = ends_at - began_at + DELAY;
-        self.waiting_since = self.written_at.map(|_| now);
+        self.waiting_since = if self.written_at.is_some() { Some(now) } else { None };
     }
 
     /// Returns about how long a change waits for its event at most.

@@ -1,7 +1,7 @@
 //! Decides what the log reader does next. Pure.
 //!
-//! The application must not feel the reader, so it writes to the application's file only when it has to, and has the
-//! file open only while there is something to read.
+//! The reader must not disturb the application. It therefore writes to the application's file only when it has to, and
+//! keeps the file open only while there is something to read.
 
 use std::time::{Duration, Instant};
 
@@ -10,31 +10,33 @@ use crate::capture::external::log::PRUNE_BYTES;
 use crate::capture::external::store::comparison::Priority;
 use crate::sqlite::journal::Journal;
 
-/// How long a schema must be unchanged, or a log broken, before it is repaired. The steps of a migration are closer
-/// together than this.
+/// How long the reader waits after a schema change, or after finding the log broken, before it repairs the triggers and
+/// the log. The steps of a migration are closer together than this.
 pub(super) const SETTLE: Duration = Duration::from_secs(2);
 
 /// A write transaction that lasts this long counts as a step of the migration, such as the copying of a table.
 const LONG_TRANSACTION: Duration = Duration::from_millis(200);
 
-/// A migration can go on with steps that change only data. A repair therefore also waits for a pause of this length in the
-/// commits, but no longer than [`MAX_DATA_STEP`] after the last change of the schema.
+/// A migration can continue with steps that change only data. A repair therefore also waits until the application has
+/// not committed for this long.
 const MIGRATION_PAUSE: Duration = Duration::from_secs(1);
+/// A repair waits for that [`MIGRATION_PAUSE`] at most this long after the last change of the schema.
 const MAX_DATA_STEP: Duration = Duration::from_secs(10);
 
-/// The longest time for which a migration postpones a repair, and a migration or a copy the pruning of a long log.
+/// The longest time for which a migration postpones a repair. It is also the longest time for which a migration, or a
+/// program that copies the file, postpones the pruning of a long log.
 pub(super) const MAX_POSTPONEMENT: Duration = Duration::from_secs(60);
 
 /// How long the file stays open after a change.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// How long the application must be idle before the log is pruned, less a [`jitter`].
+/// How long the application must be idle before the log is pruned. A [`jitter`] is subtracted from this time.
 const IDLE: Duration = Duration::from_secs(3);
 
-/// The same in rollback mode, where a prune also blocks readers.
+/// Replaces [`IDLE`] with a rollback journal, where a prune also blocks the application's readers.
 const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
-/// The interval at which a write that waits for a copy is considered again.
+/// How often the reader reconsiders a write that is postponed because a program may be copying the file.
 const COPY_RECHECK: Duration = Duration::from_secs(2);
 
 /// The most rows that one transaction prunes.
@@ -43,9 +45,10 @@ const PRUNE_ROWS: i64 = 10_000;
 /// A log of this many rows, or of [`PRUNE_BYTES`], is pruned although the application is busy.
 pub(super) const LONG_LOG_ROWS: i64 = 2 * PRUNE_ROWS;
 
-/// On a nearly full disk, the log is pruned once it takes this part of the free space, but not below this size. A prune
-/// needs free space itself.
+/// On a nearly full disk, the log is pruned as soon as its size reaches the free space divided by this number, because
+/// a prune needs free space itself.
 const FREE_SPACE_DIVISOR: u64 = 16;
+/// A smaller log is not pruned for lack of disk space.
 const MIN_PRUNE_BYTES: usize = 64 << 10;
 
 /// The delay after a write to the application's file has failed.
@@ -54,17 +57,18 @@ const WRITE_RETRY: Duration = Duration::from_secs(1);
 /// The delay after the snapshot for a plan was discarded.
 const PLAN_RETRY: Duration = Duration::from_millis(20);
 
-/// A commit is announced before it is visible, so the reader polls while the write lock is held. The interval grows from
-/// the minimum to the maximum.
+/// The limits of the polling interval. The reader is notified of a commit's writes before the commit is visible, so it
+/// polls while the application holds the write lock. The interval grows while the lock is held.
 const MIN_POLL: Duration = Duration::from_micros(100);
 const MAX_POLL: Duration = Duration::from_millis(2);
 
-/// The interval once the transaction has lasted for [`LINGER`], and in a read-only capture.
+/// The polling interval once the transaction has lasted for [`LINGER`], and always in a read-only capture.
 const SLOW_POLL: Duration = Duration::from_millis(20);
 
-/// One snapshot of the application's file, compared with outboxd's.
+/// What the schedule decides from: one snapshot of the application's file, compared with outboxd's file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
+    /// The version of the application's schema.
     pub(super) schema: i64,
     /// Changes when another connection commits.
     pub(super) commits: i64,
@@ -73,7 +77,7 @@ pub(super) struct Observation {
     pub(super) log: Option<LogRange>,
     /// The priority of the next runnable table comparison.
     pub(super) comparison: Option<Priority>,
-    /// When one in the background may go on.
+    /// When a background comparison may continue.
     pub(super) compare_at: Option<Instant>,
     /// No table is compared before this time, because the files may be half restored.
     pub(super) restore_ends_at: Option<Instant>,
@@ -85,9 +89,9 @@ pub(super) struct Observation {
     /// When the file was last written, whether or not a captured table was.
     pub(super) changed_at: Instant,
     pub(super) copy: CopyEvidence,
-    /// When the plan becomes outdated by itself, because a table is held no longer.
+    /// When the hold on a table expires, which makes the plan outdated although nothing else has changed.
     pub(super) release_at: Option<Instant>,
-    /// When the next round of verification is due, if one is.
+    /// When the next round of verification is due, or `None` if no round is needed.
     pub(super) verify_at: Option<Instant>,
     pub(super) emitted: EmitState,
     pub(super) mode: Mode,
@@ -96,13 +100,12 @@ pub(super) struct Observation {
 /// How changes are found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
+    /// Triggers write the changes to the log.
     Triggers,
     /// The capture has become read-only, and reads the rest of the log.
     LeavingLog,
-    /// `scan_at` is when a round begins or goes on, if one is needed.
-    ReadOnly {
-        scan_at: Option<Instant>,
-    },
+    /// Changes are found by comparison. `scan_at` is when a round begins or continues, or `None` if no round is needed.
+    ReadOnly { scan_at: Option<Instant> },
 }
 
 /// What is to be done about the emit table.
@@ -111,7 +114,7 @@ pub(super) struct EmitState {
     pub(super) has_unread: bool,
     /// A row that has no event has changed, or is gone.
     pub(super) has_correction: bool,
-    /// When those rows are checked next.
+    /// When the rows that have no event are next checked for corrections.
     pub(super) check_at: Option<Instant>,
     pub(super) removable: Removable,
 }
@@ -122,7 +125,7 @@ pub(super) enum Removable {
     #[default]
     None,
     Some,
-    /// They are deleted although the application is busy.
+    /// Enough rows to fill a transaction. They are deleted even while the application is busy.
     Many,
 }
 
@@ -135,8 +138,8 @@ impl Observation {
         self.log.map_or(0, |log| log.last)
     }
 
-    /// Returns whether a write now would spoil a copy that is being made. Beside the application's connection in WAL mode,
-    /// a write only appends to the WAL.
+    /// Returns whether a write now would corrupt a copy of the file that another program is making. A write is harmless
+    /// while the application is connected in WAL mode, because the write then only appends to the WAL.
     fn would_spoil_copy(&self) -> bool {
         self.mode == Mode::Triggers && self.copy == CopyEvidence::Reading && !self.is_shared
     }
@@ -144,7 +147,7 @@ impl Observation {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlanState {
-    /// The triggers are those of the schema and the declarations.
+    /// The triggers match the schema and the declarations.
     Current,
     /// The application has changed its schema, or may have.
     Outdated,
@@ -156,9 +159,11 @@ pub(super) enum PlanState {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogRange {
-    /// Values of `seq`.
+    /// The `seq` of the log's first row.
     pub(super) first: i64,
+    /// The `seq` of the last row that has been read.
     pub(super) position: i64,
+    /// The `seq` of the log's last row.
     pub(super) last: i64,
     /// The size of the rows up to `position`. Beyond [`PRUNE_BYTES`] or [`LONG_LOG_ROWS`] it is a lower bound.
     pub(super) read_bytes: usize,
@@ -177,22 +182,17 @@ impl LogRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Updates the triggers and the log. Unless the schema `is_settled`, tables that keep changing are left out.
-    Repair {
-        is_settled: bool,
-    },
-    Read {
-        compare: bool,
-    },
-    /// Prunes the log up to `seq`, and the emit table. Unless one of them `is_long`, that can wait.
-    Prune {
-        seq: i64,
-        is_long: bool,
-    },
+    Repair { is_settled: bool },
+    /// Turns the next rows of the log into events. With `compare`, also continues a comparison.
+    Read { compare: bool },
+    /// Prunes the log up to `seq`, and prunes the emit table. The prune is optional unless the log or the emit table
+    /// `is_long`.
+    Prune { seq: i64, is_long: bool },
     /// Begins a comparison of all tables.
     Verify,
     /// Begins or continues a round of a read-only capture.
     Scan,
-    /// Has the emit table read from its start again.
+    /// Makes the next step read the emit table from its start again.
     Rescan,
     /// Looks again after this time, whether or not the file is written.
     Poll(Duration),
@@ -202,22 +202,22 @@ pub(super) enum Action {
     Close(Option<Instant>),
 }
 
-/// Returns between 0.1 and 0.9 s, which varies with the end of the log. After a fixed delay, every prune could
-/// meet the next write of a script that runs at that interval.
+/// Returns a time between 0.1 and 0.9 s that varies with the end of the log. With a fixed delay, every prune could
+/// collide with the next write of a script that runs at the same interval.
 fn jitter(last: i64) -> Duration {
     const SPREAD: u64 = 800;
-    // It has no common factor with the spread, and successive multiples are far apart.
+    // The stride has no common factor with the spread, and its successive multiples are far apart.
     const STRIDE: u64 = 493;
     Duration::from_millis(100 + last.unsigned_abs() % SPREAD * STRIDE % SPREAD)
 }
 
-/// A change that has not been followed yet.
+/// A change of the schema or the declarations for which the triggers have not been repaired yet.
 #[derive(Clone, Copy, Debug)]
 struct Unsettled {
     schema: i64,
-    /// The last change of the schema, or the last long transaction since.
+    /// The time of the migration's last step: a change of the schema, or a long transaction after that change.
     stepped_at: Instant,
-    /// When the tables that have stopped changing are repaired, although the migration goes on.
+    /// When the tables that have stopped changing are repaired, even if the migration is still running.
     overdue_at: Instant,
     /// The end of the log when the change was noticed. Changes up to here are read under the old declarations.
     last: i64,
@@ -230,7 +230,8 @@ impl Unsettled {
 
     /// Returns when the migration counts as finished, or when that is decided again.
     fn ends_at(self, seen: &Observation, now: Instant) -> Instant {
-        // An application that polls its database looks like a copy, so a copy gets no more time than commits do.
+        // An application that polls its database looks like a program that copies it. A copy therefore postpones the
+        // repair no longer than commits do.
         let used_at = if seen.would_spoil_copy() { now } else { seen.changed_at };
         (used_at + MIGRATION_PAUSE).clamp(self.settles_at(), self.stepped_at + MAX_DATA_STEP)
     }
@@ -239,10 +240,10 @@ impl Unsettled {
 /// The application's open write transaction.
 #[derive(Clone, Copy, Debug)]
 struct OpenTransaction {
-    /// [`Observation::commits`].
+    /// The value of [`Observation::commits`] when the transaction was first seen.
     commits: i64,
     since: Instant,
-    /// The write lock has not been seen free since the previous one.
+    /// The reader has not seen the write lock free since the previous transaction.
     follows_another: bool,
 }
 
@@ -252,11 +253,13 @@ impl OpenTransaction {
     }
 }
 
-/// Two ends that the log has had. A transaction ends at each.
+/// Two values of `seq` at which the log has ended in earlier snapshots. A transaction of the application ends at each
+/// of them, so pruning up to `read` never splits a statement (L3).
 #[derive(Clone, Copy, Debug, Default)]
 struct Boundaries {
-    /// This one has been read.
+    /// The latest boundary that the reader has reached.
     read: i64,
+    /// The boundary that replaces `read` once the reader reaches it.
     next: i64,
 }
 
@@ -275,14 +278,15 @@ impl Boundaries {
     }
 }
 
-/// The times at which something will be due.
+/// Collects the earliest time at which a postponed action becomes due.
 struct Timers {
     now: Instant,
     earliest: Option<Instant>,
 }
 
 impl Timers {
-    /// Returns whether this time has come, and remembers it otherwise.
+    /// Returns whether the time `at` has come. `None` counts as due. A future time is remembered, so that the reader
+    /// wakes up for it.
     fn is_due(&mut self, at: Option<Instant>) -> bool {
         let Some(at) = at.filter(|at| *at > self.now) else { return true };
         self.earliest = Some(self.earliest.map_or(at, |earliest| earliest.min(at)));
@@ -293,23 +297,28 @@ impl Timers {
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     unsettled: Option<Unsettled>,
-    /// The end of the log, and since when it has been there.
+    /// The last `seq` of the log, and the time when the reader first saw that value.
     activity: Option<(i64, Instant)>,
     boundaries: Boundaries,
     /// The approximate size of the rows up to the boundary that has been read.
     prunable_bytes: usize,
     /// Since when the log or the emit table has been long.
     long_since: Option<Instant>,
+    /// [`Observation::is_shared`] of the previous decision.
     was_shared: bool,
+    /// Since when the application has held the write lock without the log growing.
     writing_since: Option<Instant>,
     transaction: Option<OpenTransaction>,
     /// The earliest time of the next write.
     write_at: Option<Instant>,
-    /// Sets `write_at` at the next decision, because the failed attempt may itself have taken longer than this.
+    /// A delay from which the next decision computes `write_at`. The delay is not added to the start of the failed
+    /// attempt, because the attempt itself may have taken longer than the delay.
     write_delay: Option<Duration>,
 }
 
 impl Schedule {
+    /// Chooses the next action. In order of precedence: rescan the emit table, repair, begin a verification, do the
+    /// regular work of the [`Mode`], and wait.
     pub(super) fn decide(&mut self, seen: &Observation, now: Instant) -> Action {
         self.observe(seen, now);
         if seen.emitted.has_correction {
@@ -327,33 +336,36 @@ impl Schedule {
             .unwrap_or_else(|| self.wait(seen, &timers))
     }
 
+    /// Returns a repair if one is needed and may run now.
     fn repair(&self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
         let unsettled = self.unsettled?;
         let now = timers.now;
-        // A restore can shorten the log.
+        // The rows that were logged before the change are read first. A restore may have shortened the log since.
         let has_unread = seen.log.is_some_and(|log| log.position < unsettled.last.min(log.last));
         let is_outdated = seen.plan == PlanState::Outdated;
         let repair_at = is_outdated.then(|| unsettled.ends_at(seen, now).min(unsettled.overdue_at));
-        // A repair that waited for the lock would get it between two steps of a migration. Only an application that never
-        // frees it leaves no choice.
-        let is_occupied = is_outdated
+        // Do not queue for the write lock, because the repair would get the lock between two steps of a migration. The
+        // exception is an application that never leaves the lock free between its short transactions.
+        let must_leave_lock_alone = is_outdated
             && seen.mode == Mode::Triggers
             && self.transaction.is_some_and(|open| !open.follows_another || open.is_long(now));
-        if has_unread || is_occupied || !timers.is_due(repair_at.max(self.write_at)) {
+        if has_unread || must_leave_lock_alone || !timers.is_due(repair_at.max(self.write_at)) {
             return None;
         }
         Some(Action::Repair { is_settled: seen.plan == PlanState::Redeclared || unsettled.settles_at() <= now })
     }
 
+    /// Returns the most urgent of these actions: prune a long log, read, or prune a short log while the application is
+    /// idle.
     fn read_or_prune(&mut self, seen: &Observation, timers: &mut Timers) -> Option<Action> {
         let log = seen.log?;
         let first = log.first;
-        let prunable = self.boundaries.read - first;
-        let has_many_rows = prunable >= LONG_LOG_ROWS;
-        let has_many_bytes = prunable > 0 && self.prunable_bytes >= log.max_bytes();
+        let prunable_rows = self.boundaries.read - first;
+        let has_many_rows = prunable_rows >= LONG_LOG_ROWS;
+        let has_many_bytes = prunable_rows > 0 && self.prunable_bytes >= log.max_bytes();
         let has_many_events = seen.emitted.removable == Removable::Many && self.unsettled.is_none();
         let is_long = has_many_rows || has_many_bytes || has_many_events;
-        let prune = Action::Prune { seq: first + prunable.min(PRUNE_ROWS), is_long };
+        let prune = Action::Prune { seq: first + prunable_rows.min(PRUNE_ROWS), is_long };
         self.long_since = is_long.then(|| self.long_since.unwrap_or(timers.now));
         if is_long && timers.is_due(self.long_prune_at(seen, log, timers.now).max(self.write_at)) {
             return Some(prune);
@@ -362,7 +374,7 @@ impl Schedule {
         if seen.has_unread() || compare {
             return Some(Action::Read { compare });
         }
-        let has_prunable = prunable > 0 || seen.emitted.removable != Removable::None;
+        let has_prunable = prunable_rows > 0 || seen.emitted.removable != Removable::None;
         // The application may be between two steps of a migration.
         let may_prune = has_prunable && self.unsettled.is_none() && !seen.is_writing;
         if may_prune && timers.is_due(Some(self.idle_prune_at(seen, timers.now)).max(self.write_at)) {
@@ -397,18 +409,20 @@ impl Schedule {
         if seen.journal == Journal::Rollback { logged_at.max(seen.changed_at) } else { logged_at }
     }
 
+    /// Decides how to wait when no action is due.
     fn wait(&self, seen: &Observation, &Timers { now, earliest }: &Timers) -> Action {
         if let Some(since) = self.writing_since {
             let lasted = now - since;
             let is_urgent = lasted < LINGER && seen.mode == Mode::Triggers;
             return Action::Poll(if is_urgent { (lasted / 2).clamp(MIN_POLL, MAX_POLL) } else { SLOW_POLL });
         }
-        // A transaction writes nothing to the file until it commits or its cache is full.
+        // Look at the file regularly during a migration. A long transaction would otherwise go unnoticed, because it
+        // writes nothing to the file until it commits or its cache is full.
         if let Some(settles_at) = self.unsettled.map(Unsettled::settles_at).filter(|at| now < *at) {
             return Action::Wait((earliest.unwrap_or(settles_at) - now).min(LONG_TRANSACTION));
         }
         let closes_at = seen.changed_at + LINGER;
-        // Opening the file again would parse its schema.
+        // Keep the file open if an action is due soon, because opening the file again would parse its schema.
         if let Some(due_at) = earliest.filter(|at| *at <= now + LINGER) {
             return Action::Wait(due_at - now);
         }
@@ -439,9 +453,10 @@ impl Schedule {
         if self.transaction.is_some_and(|open| open.is_long(now)) {
             self.record_long_transaction(now);
         }
-        // The gate may allow a write only while the application is connected, which can be brief.
+        // Retry a postponed write as soon as the application connects. The gate may allow a write only while the
+        // application is connected, which can be brief.
         if seen.is_shared && !self.was_shared {
-            self.write_at = None;
+            self.resume_writes();
         }
         self.was_shared = seen.is_shared;
         if let Some(delay) = self.write_delay.take() {
@@ -465,7 +480,7 @@ impl Schedule {
         }
     }
 
-    /// Records that the log starts anew, so that what was known about its `seq` no longer holds.
+    /// Records that the log starts anew, and forgets the values of `seq` from the old log.
     pub(super) fn restart_log(&mut self) {
         self.boundaries = Boundaries::default();
         if let Some(unsettled) = &mut self.unsettled {
@@ -473,13 +488,19 @@ impl Schedule {
         }
     }
 
-    /// If the schema `is_settled`, all tables were repaired, and whatever is wrong afterwards is a new change.
+    /// Records a successful repair. If the schema `is_settled`, all tables were repaired, so any later mismatch counts
+    /// as a new change.
     pub(super) fn record_repair(&mut self, is_settled: bool, now: Instant) {
         if is_settled {
             self.unsettled = None;
         } else if let Some(unsettled) = &mut self.unsettled {
             unsettled.overdue_at = now + MAX_POSTPONEMENT;
         }
+    }
+
+    /// Allows the next write at once.
+    fn resume_writes(&mut self) {
+        self.write_at = None;
     }
 
     /// Records that a write has failed or was refused.
@@ -501,7 +522,8 @@ fn is_comparison_due(seen: &Observation, timers: &mut Timers) -> bool {
     }
 }
 
-/// A backfill or a repair runs in the pauses of the rounds, so that it does not hold up the other tables.
+/// Chooses the work of a read-only capture. A backfill or a repair runs in the pauses of the rounds, so that it does
+/// not hold up the other tables.
 fn scan_or_compare(seen: &Observation, scan_at: Option<Instant>, timers: &mut Timers) -> Option<Action> {
     if scan_at.is_some() && timers.is_due(scan_at.max(seen.restore_ends_at)) {
         return Some(Action::Scan);
@@ -512,7 +534,10 @@ fn scan_or_compare(seen: &Observation, scan_at: Option<Instant>, timers: &mut Ti
 fn verify(seen: &Observation, timers: &mut Timers) -> Option<Action> {
     let can_compare = seen.log.is_some() || seen.mode != Mode::Triggers;
     let is_ready = seen.plan == PlanState::Current && can_compare && seen.comparison.is_none();
-    let verify_at = seen.verify_at.filter(|_| is_ready)?;
+    if !is_ready {
+        return None;
+    }
+    let verify_at = seen.verify_at?;
     if timers.is_due(Some(verify_at)) { Some(Action::Verify) } else { None }
 }
 

@@ -6,19 +6,19 @@ use std::time::{Duration, Instant};
 use super::schedule::SETTLE;
 use crate::capture::external::log::install::Schema;
 
-/// How long a table that is not captured yet must be unchanged. A migration can use a temporary table for many seconds,
-/// and waiting loses nothing, because the rows of a new table get their events anyway.
+/// How long a table must be unchanged before it is captured for the first time. A migration can use a temporary table
+/// for many seconds. Waiting loses nothing, because the rows of a new table get their events anyway.
 const NEW_TABLE: Duration = Duration::from_secs(60);
 
-/// How long a new table that looks like a copy of a captured one must be unchanged.
+/// How long a new table must be unchanged if it looks like a copy of a captured table.
 const TEMPORARY_TABLE: Duration = Duration::from_secs(600);
 
-/// Since when each table has had its definition.
+/// Records how long each table's definition has been unchanged.
 #[derive(Debug, Default)]
 pub(super) struct Stability {
     /// The fingerprint of the last schema.
     schema: i64,
-    /// By the lowercase name of the table.
+    /// The hash of each table's definition and the time when it was first seen, by the lowercase name of the table.
     tables: HashMap<String, (i64, Instant)>,
 }
 

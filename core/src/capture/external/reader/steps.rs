@@ -20,25 +20,27 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::writer::Urgency;
 use crate::sqlite::guest::{Attempt, LONG_LOCK, Obstacle};
 
-/// How soon a file is read again if a write could have left its timestamps unchanged.
+/// How soon the file is read again if its stamp is so recent that another write could leave the stamp unchanged.
 const RECHECK: Duration = Duration::from_millis(50);
 
-/// The longest time between two steps. Each notices a write that was not reported, and a requested backfill.
+/// The longest time between two steps. Every step checks for a write of which the reader was not notified, and for a
+/// backfill that a command has requested.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest interval at which a lasting lock is polled. Nothing announces its end.
+/// The longest interval at which the reader polls a lock that the application keeps. There is no notification when a
+/// lock is released.
 const MAX_LOCK_POLL: Duration = Duration::from_millis(200);
 
-/// A pause of a read-only capture is taken in parts between these lengths. The last is short, so that the next round
-/// knows how recent the last write is.
+/// A read-only capture divides its pause into sleeps whose lengths are between these limits. The last sleep is short,
+/// so that the next round knows how recent the last write is.
 const MIN_SLEEP: Duration = Duration::from_millis(20);
 const MAX_SLEEP: Duration = Duration::from_millis(250);
 
-/// Nothing is due, and the file is closed. A write to the file ends this.
+/// A period in which nothing is due and the application's file is closed. A write to the file ends the rest.
 #[derive(Clone, Copy, Debug)]
 struct Rest {
     until: Option<Instant>,
-    /// The state for which that was decided.
+    /// The cursor when the rest began. A different cursor ends the rest, as after a command has requested a backfill.
     cursor: Cursor,
 }
 
@@ -50,6 +52,7 @@ impl Rest {
     }
 }
 
+/// The parts of the reader that keep state from one step to the next.
 #[derive(Debug)]
 pub(super) struct Steps {
     pub(super) file: ApplicationFile,
@@ -78,12 +81,14 @@ impl Steps {
         }
     }
 
-    /// Makes the next step look at the file, and plan for other settings.
-    pub(super) fn reconsider(&mut self) {
+    /// Makes the next step take a snapshot even if the file is unchanged, and plan a refused repair again. This is
+    /// needed after the settings have changed or the file was closed.
+    pub(super) fn require_fresh_look(&mut self) {
         self.rest = None;
         self.upkeep.plan_again();
     }
 
+    /// Runs one step, and returns when the next step is due.
     pub(super) fn run(&mut self, context: Context<'_>, outbox: &mut Outbox<'_>, is_written: bool) -> Result<Next> {
         self.comparer.pace.begin_step(context.now);
         self.scan.timer.begin_step(context.now);
@@ -93,7 +98,7 @@ impl Steps {
             return Ok(Next::Change(wait));
         }
         self.rest = None;
-        if let Some(pause) = self.pause_of_scan(context) {
+        if let Some(pause) = self.remaining_scan_pause(context) {
             return Ok(Next::After((pause / 2).clamp(MIN_SLEEP, MAX_SLEEP).min(pause)));
         }
         self.status.is_locked_out = false;
@@ -105,8 +110,9 @@ impl Steps {
         next
     }
 
-    /// Returns how long a read-only capture leaves the file alone. A snapshot after each commit would cost more than the rounds.
-    fn pause_of_scan(&self, context: Context<'_>) -> Option<Duration> {
+    /// Returns how long a read-only capture leaves the file alone, or `None` if it is not pausing. Taking a snapshot
+    /// after each commit would cost more than the rounds do.
+    fn remaining_scan_pause(&self, context: Context<'_>) -> Option<Duration> {
         let Mode::ReadOnly { scan_at: Some(scan_at) } = self.mode(context) else { return None };
         if scan_at <= context.now || context.state.active_comparisons().next().is_some() {
             return None;
@@ -121,7 +127,7 @@ impl Steps {
         if state.cursor.follows_log() {
             return Mode::LeavingLog;
         }
-        // New declarations may exclude a column.
+        // No round runs until changed declarations have been applied, because they may exclude a column.
         let is_applied = state.source.declarations == settings.declarations;
         Mode::ReadOnly { scan_at: if is_applied { self.scan.timer.due_at() } else { None } }
     }
@@ -147,6 +153,8 @@ impl Steps {
         Ok(is_written || has_deliveries)
     }
 
+    /// Handles an obstacle that has prevented the step's snapshot. Usually that means waiting, but a hot journal that
+    /// persists is rolled back.
     fn wait_for(&mut self, obstacle: Obstacle, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let blocked_for = self.file.blocked_for(context.now);
         if obstacle == Obstacle::Changed || blocked_for < LONG_LOCK {
@@ -154,7 +162,7 @@ impl Steps {
             let pause = self.observer.progress.retry_after(context.now);
             return Ok(Next::After(if obstacle == Obstacle::HotJournal { pause.max(blocked_for / 4) } else { pause }));
         }
-        // A lock of our own would not have helped meanwhile.
+        // Forget the stalls, because taking a shared lock would not have helped against this obstacle.
         self.observer.progress.reset();
         self.comparer.progress.reset();
         self.scan.timer.record_outage(context.now);
@@ -170,6 +178,7 @@ impl Steps {
         Ok(Next::After(MAX_LOCK_POLL.min(blocked_for / 100)))
     }
 
+    /// Lets the schedule choose an action for this snapshot, and performs the action.
     fn act(&mut self, view: View, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let now = context.now;
         self.scan.observe(&view, context);
@@ -196,6 +205,7 @@ impl Steps {
         Ok(Next::Now)
     }
 
+    /// Collects everything that the schedule needs for its decision.
     fn summarize(&self, view: &View, comparison: Option<Runnable>, context: Context<'_>) -> Observation {
         let now = context.now;
         let history = &self.observer.history;
@@ -240,10 +250,14 @@ impl Steps {
         self.status.is_planned = seen.plan == PlanState::Current;
         self.status.has_pending_outbox = view.has_pending_outbox;
         let has_read_rows = seen.log.is_some_and(|log| log.first < log.position);
-        self.upkeep.retain(!self.status.is_planned, has_read_rows || seen.emitted.removable != Removable::None);
+        self.upkeep.forget_needless_writes(
+            !self.status.is_planned,
+            has_read_rows || seen.emitted.removable != Removable::None,
+        );
     }
 
-    /// Writes the events of the next rows of the log and, if those are all, of the next chunk of a comparison.
+    /// Writes the events of the next rows of the log. If those rows reach the end of the log, also writes the events of
+    /// the next chunk of `comparison`.
     fn read(
         &mut self,
         view: View,
@@ -266,11 +280,12 @@ impl Steps {
         if outbox.notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
             self.comparer.rounds.record_finding();
         }
-        // The rounds skip a table while it is compared.
+        // The rounds of a read-only capture skip a table that has a stored comparison, so another round must follow.
         self.scan.timer.record_write(context.now);
-        let has_ended = outbox.notices.iter().any(|notice| matches!(notice, Notice::Compared { .. }));
-        if has_ended && self.status.lacks_baseline {
-            // If a power failure took these hashes back, the changes since would pass for existing rows.
+        let has_finished_comparison = outbox.notices.iter().any(|notice| matches!(notice, Notice::Compared { .. }));
+        if has_finished_comparison && self.status.lacks_baseline {
+            // The baseline must be on disk. If a power failure lost its hashes, the baseline would be read again, and
+            // the rows that have changed since would be mistaken for existing rows.
             outbox.commit(Work::Sync)?;
         }
         Ok(Next::Now)
@@ -311,7 +326,8 @@ impl Steps {
         self.after_write(outcome, context.now)
     }
 
-    /// Records how a write to the application's file has ended. Reading goes on if it has failed.
+    /// Records the outcome of a write to the application's file. A failed write does not stop the reading, unless the
+    /// error is fatal or a conflict.
     fn after_write(&mut self, outcome: Result<Outcome>, now: Instant) -> Result<()> {
         match outcome {
             Ok(Outcome::Done | Outcome::RestartedLog) => {

@@ -1,6 +1,7 @@
 //! The reader's writes to the application's file: it repairs the triggers, prunes the log, and rolls back a hot journal.
 //!
-//! Each asks the gate first. Reading goes on while a write is refused or fails.
+//! Before each write, the reader asks the [`gate`] whether it may open the file. Reading continues while a write is
+//! refused or fails.
 
 use std::time::{Duration, Instant};
 
@@ -43,16 +44,18 @@ pub struct OverdueWrite {
 impl std::fmt::Display for OverdueWrite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let effect = match self.kind {
-            WriteKind::Repair => "the triggers cannot be updated, so changes of new or migrated tables wait",
+            WriteKind::Repair => "the triggers cannot be updated, so changes of new or migrated tables are delayed",
             WriteKind::Unblock => "the application's writes fail, because outboxd_changes cannot be repaired",
             WriteKind::Prune => "the change log cannot be pruned, so it grows",
-            WriteKind::RollBack => "an interrupted transaction cannot be rolled back, so unread changes wait",
+            WriteKind::RollBack => {
+                "an interrupted transaction cannot be rolled back, so the unread changes are delayed"
+            }
         };
         write!(f, "{effect}: {}", self.refusal)
     }
 }
 
-/// How a write has ended, unless it has failed.
+/// The outcome of a write that did not fail with an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Done,
@@ -60,10 +63,11 @@ pub(super) enum Outcome {
     RestartedLog,
     /// The snapshot for the plan was discarded.
     Discarded,
+    /// The write must wait, usually because the gate has refused it.
     Refused,
 }
 
-/// A series of refusals.
+/// Consecutive refusals by the gate, and the time of the first refusal.
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     write: OverdueWrite,
@@ -74,9 +78,10 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     waiting: Option<Waiting>,
-    /// The progress of reading the plan of a repair.
+    /// Tracks the discarded snapshots while a repair is being planned.
     planning: Progress,
-    /// The fingerprint of the schema whose repair was refused. It is not planned again until the gate opens.
+    /// The fingerprint of the schema whose repair the gate has refused. The repair is not planned again until the gate
+    /// allows a write.
     refused_schema: Option<i64>,
 }
 
@@ -88,7 +93,7 @@ impl Upkeep {
     }
 
     /// Forgets the refusals of a write that a snapshot has shown to be needless.
-    pub(super) fn retain(&mut self, needs_repair: bool, needs_prune: bool) {
+    pub(super) fn forget_needless_writes(&mut self, needs_repair: bool, needs_prune: bool) {
         self.waiting.take_if(|waiting| match waiting.write.kind {
             WriteKind::Repair | WriteKind::Unblock => !needs_repair,
             WriteKind::Prune => !needs_prune,
@@ -114,7 +119,8 @@ impl Upkeep {
     ) -> Result<Option<GuestWriter>> {
         let since = self.waiting.take().map_or(context.now, |waiting| waiting.since);
         let mut request = file.request(context, since + MAX_POSTPONEMENT <= context.now)?;
-        // An application that cannot write must not have to wait for a maintenance, once it has closed the file.
+        // The application's writes fail until this repair is done. Once the application has closed the file, the repair
+        // must run without waiting for an operator to start a maintenance session.
         if kind == WriteKind::Unblock && request.uses_lock_directory {
             request.occasion = gate::Occasion::Explicit;
         }
@@ -145,7 +151,8 @@ impl Upkeep {
         if writer.is_none() && (may_be_restored || self.refused_schema == Some(view.schema.fingerprint)) {
             return Ok(Outcome::Refused);
         }
-        // Any other repair is urgent, and is about to take the write lock anyway.
+        // A repair that does not follow a migration is urgent, and is about to take the write lock anyway. It therefore
+        // takes the shared lock for its snapshot sooner.
         let needs_lock =
             if follows_migration { self.planning.needs_lock(context.now) } else { self.planning.keeps_failing() };
         let plan = |snapshot: &Snapshot<'_>| Repair::plan(snapshot, context, history, view, is_settled);
@@ -185,16 +192,16 @@ impl Upkeep {
         // L3, E4: the position and the deliveries must survive a power failure.
         outbox.commit(Work::Sync)?;
         let position = cursor.position.unwrap_or_default();
-        let at_once = writer.write(|tx: &Transaction<'_>| {
+        let in_one_transaction = writer.write(|tx: &Transaction<'_>| {
             log::prune(tx, position, seq)?;
             finished.delete(tx)
         });
-        let deletion = match at_once {
+        let deletion = match in_one_transaction {
             Err(error) if may_lack_space(&error) => {
                 prune::log_in_parts(&mut writer, position, seq.min(position.seq), Remains::Kept)?;
                 finished.delete_in_parts(&mut writer)?
             }
-            at_once => at_once?,
+            in_one_transaction => in_one_transaction?,
         };
         if urgency == Urgency::Optional {
             drop(writer);
@@ -203,14 +210,16 @@ impl Upkeep {
             writer.close_and_pause();
         }
         if !finished.is_empty() {
-            // E1: a power failure must not bring back rows that have lost their entries.
+            // E1: The deletion must be on disk before the entries are removed. Otherwise a power failure could bring
+            // back rows that have no entries.
             file.reader.sync()?;
             outbox.commit(Work::Forget(finished, deletion, context.clock))?;
         }
         Ok(Outcome::Done)
     }
 
-    /// Rolls back the transaction that a crash has interrupted. The application may not start again for a long time.
+    /// Rolls back the transaction that a crash of the application has interrupted. The reader does not leave this to
+    /// the application, which may not start again for a long time.
     pub(super) fn roll_back(
         &mut self,
         file: &ApplicationFile,
