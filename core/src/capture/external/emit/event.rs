@@ -1,4 +1,5 @@
-//! Checks a row of the emit table, and gives it the envelope that the view `outboxd_emit` would. Pure.
+//! Validates a row of the emit table, and builds the same envelope as the view `outboxd_emit` of the inline setup.
+//! Pure.
 
 use std::borrow::Cow;
 
@@ -15,7 +16,8 @@ use crate::sqlite::values::as_text;
 /// Whole numbers below 2^53 are exact as reals.
 const EXACT_REALS: f64 = 9_007_199_254_740_992.0;
 
-/// An event without its version. In errors, the text says what is wrong with the row, and quotes none of its data.
+/// A valid row of the emit table: an event that has no version yet. The errors of its methods say what is wrong with
+/// the row, and never quote the row's data.
 #[derive(Debug)]
 pub(super) struct CustomEvent<'a> {
     pub(crate) event_id: &'a str,
@@ -40,7 +42,7 @@ impl<'a> CustomEvent<'a> {
         let occurred_at = time::parse(&as_text(row.created_at.as_value()));
         let headers_json = match &row.headers_json {
             OwnedValue::Null => None,
-            // ORMs store these for a field that is not set.
+            // ORMs store an empty string or `null` for a field that is not set.
             other => Some(json_text("headers_json", other)?).filter(|text| !["", "null"].contains(text)),
         };
         Ok(Self {
@@ -55,8 +57,9 @@ impl<'a> CustomEvent<'a> {
         })
     }
 
-    /// Returns a hash that distinguishes a repeat from another event with its id. A repeat may have another time,
-    /// and a migration that adds an optional column gives old rows its default.
+    /// Returns a hash that distinguishes a repeat of an event from a different event with the same id. The hash omits
+    /// the time, which may differ in a repeat. It also omits the optional columns, because a migration that adds such a
+    /// column gives old rows the column's default.
     pub(super) fn content(&self) -> i64 {
         let texts = [self.aggregate_type, &self.aggregate_id, self.event_type, self.data.get()];
         let chain = |seed, text: &str| row::digest(seed, text.as_bytes());
@@ -83,7 +86,7 @@ fn text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
     value.as_value().as_str().map_err(|_| format!("{column} must be text in UTF-8"))
 }
 
-/// The real 3.0 is the id `3`.
+/// Converts a value to an aggregate id. A whole real loses its fraction, so 3.0 becomes the id `3`.
 fn aggregate_id(value: &OwnedValue) -> Result<Cow<'_, str>, String> {
     match value.as_value() {
         ValueRef::Real(number) if number.abs() >= EXACT_REALS => {
@@ -94,7 +97,8 @@ fn aggregate_id(value: &OwnedValue) -> Result<Cow<'_, str>, String> {
     }
 }
 
-/// Some drivers bind the result of their JSON encoder as a blob.
+/// Returns the JSON in a column. A blob is accepted too, because some drivers bind the output of their JSON encoder as
+/// a blob.
 fn json_text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String> {
     match value.as_value() {
         ValueRef::Blob(bytes) => str::from_utf8(bytes).map_err(|_| format!("{column} must be JSON text in UTF-8")),

@@ -1,4 +1,4 @@
-//! Writes the events of the rows that a scan has found, or records why a row has none.
+//! Writes the events of the rows that a scan has found, or records why a row has no event.
 
 use std::iter::Peekable;
 use std::slice;
@@ -21,7 +21,7 @@ use crate::sqlite::statements::CachedStatements;
 
 const REUSED_ID: &str = "a different event has had this event_id, or the row was changed after it had been read";
 
-/// The rows of one transaction.
+/// Turns the rows of one batch into events, within one transaction.
 pub(crate) struct Intake<'a> {
     tx: &'a Transaction<'a>,
     emitted: &'a Emitted,
@@ -29,7 +29,7 @@ pub(crate) struct Intake<'a> {
     versions: Allocator<'a>,
     repeats: Repeats,
     now: Millis,
-    /// The rows that were not known to be invalid.
+    /// The rows that this transaction has rejected, except rows that were already rejected for the same reason.
     rejected: Vec<RejectedRow>,
 }
 
@@ -59,10 +59,13 @@ impl<'a> Intake<'a> {
         Ok(())
     }
 
-    /// Takes the other rows, and returns those that were newly rejected.
+    /// Takes the remaining rows, and returns the rows that were newly rejected.
     pub(crate) fn finish(mut self) -> Result<Vec<RejectedRow>> {
         self.take_before(usize::MAX)?;
-        if let Some(first) = scan::first_after(self.emitted.mark).filter(|_| self.emitted.is_complete) {
+        // If the scan has reached the end of the table, any entry after the mark belongs to a row that is gone.
+        if self.emitted.is_complete
+            && let Some(first) = scan::first_after(self.emitted.mark)
+        {
             store::remove_entries(self.tx, first..=i64::MAX, self.now)?;
         }
         Ok(self.rejected)
@@ -93,6 +96,7 @@ impl<'a> Intake<'a> {
         store::add_entry(self.tx, row, &outcome)
     }
 
+    /// Writes the event of a valid row, unless the row repeats an event, reuses an id, or must wait for an earlier row.
     fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>, logged_at: Option<Millis>) -> Result<Outcome> {
         let content = event.content();
         let is_repeat = match store::remembered(self.tx, event.event_id)? {
@@ -114,7 +118,8 @@ impl<'a> Intake<'a> {
         Ok(outcome)
     }
 
-    /// Compares an event with the one of its id in the outbox, which may outlast the memory of the id.
+    /// Returns whether `event` equals the event with the same id in the outbox, or `None` if the outbox has no such
+    /// event. An event can stay in the outbox longer than its id is remembered.
     fn equals_stored_event(&self, event: &CustomEvent<'_>) -> Result<Option<bool>> {
         const SQL: &str = concat!(
             "SELECT aggregate_type = ?2 AND aggregate_id = ?3 AND event_type = ?4 AND (",

@@ -12,31 +12,34 @@ use crate::sqlite::guest::writer::GuestWriter;
 /// The most rows that one transaction deletes.
 const MAX_ROWS: usize = 2_000;
 
-/// The rows that one transaction can delete.
+/// Rows of the emit table whose events are finished, at most as many as one transaction can delete.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FinishedRows {
     rows: Vec<Mark>,
-    /// They fill the transaction, and there may be more.
+    /// The rows fill a transaction, so there may be more finished rows.
     pub(crate) is_full: bool,
 }
 
-/// What a transaction has found in the table.
+/// The result of deleting [`FinishedRows`] from the application's table.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Deletion {
     pub(crate) rows: u64,
-    /// One of the numbers has another row now, or a changed one.
+    /// A row was not deleted, because the application has changed the row or has reused its rowid.
     has_changed_row: bool,
 }
 
 impl FinishedRows {
-    /// Finds the first of them. The tables of the [`store`] must exist.
+    /// Finds the finished rows with the lowest rowids. The tables of the [`store`] must exist.
     pub(crate) fn first(own: &Connection) -> Result<Self> {
         Self::starting_at(own, i64::MIN)
     }
 
-    /// Finds those that follow these, unless there are none.
+    /// Finds the finished rows that follow these rows. Returns `None` if the search has already reached the end.
     pub(crate) fn next(&self, own: &Connection) -> Result<Option<Self>> {
-        let first = self.rows.last().filter(|_| self.is_full).and_then(|last| last.number.checked_add(1));
+        if !self.is_full {
+            return Ok(None);
+        }
+        let first = self.rows.last().and_then(|last| last.number.checked_add(1));
         first.map(|first| Self::starting_at(own, first)).transpose()
     }
 
@@ -65,7 +68,7 @@ impl FinishedRows {
         self.rows.is_empty()
     }
 
-    /// Deletes those that the application's table still has unchanged.
+    /// Deletes each of these rows that is still unchanged in the application's table.
     pub(crate) fn delete(&self, application: &Transaction<'_>) -> Result<Deletion> {
         delete_rows(application, &self.rows)
     }
@@ -85,7 +88,7 @@ impl FinishedRows {
         Ok(total)
     }
 
-    /// Records their `deletion` in outboxd's file, and returns the mark that replaces `mark`.
+    /// Records the `deletion` of these rows in outboxd's file, and returns the mark that replaces `mark`.
     pub(crate) fn forget(
         &self,
         tx: &Transaction<'_>,

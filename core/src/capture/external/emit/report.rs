@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
-use crate::capture::external::log::emit_table::{EmitTable, aggregate_of};
+use crate::capture::external::log::emit_table::{EmitTable, STEP, aggregate_of};
 use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -64,8 +64,8 @@ impl EmitTableStatus {
     }
 }
 
-/// Returns an aggregate whose id is a real that a text column has converted, such as `order/3.0`.
-/// Only the last 10,000 events are examined.
+/// Returns an aggregate whose id looks like a real number that a TEXT column has converted, such as `order/3.0`. Only
+/// the last 10,000 events are examined.
 pub fn aggregate_with_real_id(own: &Connection) -> Result<Option<AggregateKey>> {
     const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
         WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 AND aggregate_id = CAST(aggregate_id AS INTEGER) || '.0'
@@ -106,12 +106,12 @@ impl EmitBacklog {
     }
 }
 
-/// Counts the first rows, and extrapolates from their rowids. That is exact if SQLite has assigned those. A full count
-/// might never fit between two commits of the application.
+/// Estimates how many rows have a rowid above `number`, by counting the first 100 and extrapolating from their rowids.
+/// The estimate is exact if SQLite has assigned the rowids. A full count might never fit between two commits of the
+/// application.
 fn estimate_rows_after(application: &Connection, number: i64) -> Result<u64> {
     const SQL: &str = "SELECT coalesce(count(*) * (1.0 + ((SELECT max(_rowid_) FROM outboxd_emit) - min(n))) / (max(n) - min(n) + 1), 0.0)
         FROM (SELECT _rowid_ AS n FROM outboxd_emit WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT 100)";
-    let rows: f64 =
-        application.fetch_one(SQL, [number], |row| row.get(0)).step(crate::capture::external::log::emit_table::STEP)?;
+    let rows: f64 = application.fetch_one(SQL, [number], |row| row.get(0)).step(STEP)?;
     Ok(rows.round() as u64)
 }

@@ -10,7 +10,7 @@ use crate::capture::external::log::emit_table::{EmitRow, EmitTable, Mark};
 use crate::event::Millis;
 use crate::sqlite::error::Result;
 
-/// Returns the lowest number that a row after `mark` can have, or `None` if there can be no such row.
+/// Returns the lowest rowid that a row after `mark` can have, or `None` if there can be no such row.
 pub(super) fn first_after(mark: Option<Mark>) -> Option<i64> {
     mark.map_or(Some(i64::MIN), |mark| mark.number.checked_add(1))
 }
@@ -27,11 +27,11 @@ pub(crate) fn is_due(conn: &Connection, table: &EmitTable, mark: Option<Mark>) -
 #[derive(Debug)]
 pub(crate) struct PlacedRow {
     pub(crate) row: EmitRow,
-    /// The table has no other row from this number up to the row's.
+    /// The start of the unused rowids before this row: the table has no row from `gap_from` up to this row's rowid.
     pub(super) gap_from: i64,
-    /// The number of changes that come before it.
+    /// How many of the batch's changes come before this row.
     pub(crate) place: usize,
-    /// When it was inserted, if the log names it.
+    /// When the row was inserted, if the log has recorded the insert.
     pub(super) logged_at: Option<Millis>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Emitted {
 }
 
 impl Emitted {
-    /// Returns whether it adds to what was known at the `previous` mark.
+    /// Returns whether the scan has found a row, or has moved the mark from `previous`.
     pub(crate) fn has_news(&self, previous: Option<Mark>) -> bool {
         !self.rows.is_empty() || self.mark != previous
     }
@@ -65,17 +65,19 @@ pub(crate) struct Scan<'a> {
     max_rows: usize,
     bytes: usize,
     found: Emitted,
-    /// The mark that the scan was given. One that is not intact stays lost until a row or the table's end replaces it.
-    given: Option<Mark>,
+    /// The mark that the scan started from. If that mark is not intact, it counts as lost until the scan reads a row or
+    /// reaches the end of the table.
+    initial_mark: Option<Mark>,
 }
 
 impl<'a> Scan<'a> {
     pub(crate) fn new(conn: &'a Connection, table: &'a EmitTable, mark: Option<Mark>, max_rows: usize) -> Result<Self> {
         let found = Emitted { mark: Mark::verify(mark, conn, table)?, ..Emitted::default() };
-        Ok(Self { conn, table, max_rows, bytes: 0, found, given: mark })
+        Ok(Self { conn, table, max_rows, bytes: 0, found, initial_mark: mark })
     }
 
-    /// Takes the row that the log names, after the unread ones before it. Breaks if they do not all fit in the batch.
+    /// Takes the row whose insert the log has recorded, after first taking any unread rows with lower rowids. Breaks if
+    /// these rows do not all fit in the batch.
     pub(crate) fn take_logged(
         &mut self,
         number: i64,
@@ -85,7 +87,7 @@ impl<'a> Scan<'a> {
     ) -> Result<ControlFlow<()>> {
         let logged = self.table.row(self.conn, number)?;
         let Some(row) = logged.filter(|row| row.event_id.as_value() == event_id) else {
-            // The application has deleted it.
+            // The application has deleted the row.
             return Ok(ControlFlow::Continue(()));
         };
         let has_gap = first_after(self.found.mark).is_some_and(|first| first < number);
@@ -95,7 +97,7 @@ impl<'a> Scan<'a> {
         Ok(self.take(row, logged_at, place))
     }
 
-    /// Takes the remaining rows, which the log does not name. Returns whether they all fit in the batch.
+    /// Takes the remaining rows, whose inserts the log has not recorded. Returns whether they all fit in the batch.
     pub(crate) fn take_rest(&mut self, place: usize) -> Result<bool> {
         self.found.is_complete = self.take_up_to(i64::MAX, place)?.is_continue();
         Ok(self.found.is_complete)
@@ -103,7 +105,7 @@ impl<'a> Scan<'a> {
 
     pub(crate) fn finish(mut self) -> Emitted {
         if self.found.mark.is_none() && !self.found.is_complete {
-            self.found.mark = self.given.map(|_| Mark::LOST);
+            self.found.mark = self.initial_mark.map(|_| Mark::LOST);
         }
         self.found
     }
@@ -123,7 +125,7 @@ impl<'a> Scan<'a> {
                 self.found.mark = Some(Mark { number: row.number, hash: row.hash });
                 first
             }
-            // The application has chosen a number before the mark.
+            // The application has chosen a rowid that is not after the mark.
             None => row.number,
         };
         self.bytes += row.bytes;

@@ -17,7 +17,8 @@ pub(super) const WRITE: &str = "record what is known about outboxd_emit";
 /// How long an id is remembered after its row has left the table.
 const ID_RETENTION: Millis = 30 * 86_400_000;
 
-/// The most ids that expire in one transaction. It is more than one transaction removes rows, so expiry keeps up.
+/// The maximum number of ids that expire in one transaction. It exceeds the number of rows that one transaction
+/// removes, so expiry keeps up with removal.
 const EXPIRED_IDS: i64 = 4_000;
 
 pub(crate) fn exists(conn: &Connection) -> Result<bool> {
@@ -36,11 +37,11 @@ pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
 /// What has become of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It has, or has had, the event with this id.
+    /// The row got the event with this id. The event may have left the outbox since.
     Taken(String),
-    /// It is invalid for this reason.
+    /// The row is invalid for this reason.
     Rejected(String),
-    /// An earlier row of its aggregate has no event.
+    /// The row waits, because an earlier row of its aggregate has no event (E3).
     Blocked,
 }
 
@@ -88,13 +89,13 @@ pub(super) fn remove_entries(tx: &Transaction<'_>, numbers: RangeInclusive<i64>,
     tx.execute_cached(DELETE, (first, last)).step(WRITE).map(drop)
 }
 
-/// Returns whether a row before this one has the same aggregate and no event.
+/// Returns whether an earlier row of the same aggregate has no event.
 pub(super) fn is_blocked(conn: &Connection, row: &EmitRow) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_emit_rows WHERE aggregate = ?1 AND number < ?2";
     conn.exists(SQL, (row.aggregate().to_string(), row.number)).step(READ)
 }
 
-/// Returns up to `limit` of the rows with these numbers that have no event, in their order.
+/// Returns up to `limit` rows that have no event and whose rowids are in `numbers`, ordered by rowid.
 pub(crate) fn without_event(conn: &Connection, numbers: RangeInclusive<i64>, limit: usize) -> Result<Vec<Mark>> {
     const SQL: &str = "SELECT number, hash FROM outboxd_emit_rows WHERE number IN (
         SELECT number FROM outboxd_emit_rows INDEXED BY outboxd_emit_blocked
@@ -106,7 +107,7 @@ pub(crate) fn without_event(conn: &Connection, numbers: RangeInclusive<i64>, lim
 pub(super) fn last_entry_up_to(conn: &Connection, mark: Mark) -> Result<Option<Mark>> {
     const SQL: &str = "SELECT number, hash FROM outboxd_emit_rows WHERE number <= ?1 ORDER BY number DESC LIMIT 1";
     match conn.fetch_optional(SQL, [mark.number], read_mark).step(READ)? {
-        // The table is being read again, and has not been read as far as these entries.
+        // The table is being read from its start again, and the reader has not reached the remaining entries yet.
         None if count_entries(conn)? > 0 => Ok(Some(Mark::LOST)),
         last => Ok(last),
     }
@@ -158,7 +159,8 @@ pub(super) fn remember(tx: &Transaction<'_>, event_id: &str, content: i64) -> Re
     tx.execute_cached(SQL, (event_id, content)).step(WRITE).map(drop)
 }
 
-/// Remembers an id that is not in the table, unless it is known. Without `content`, it counts as erased.
+/// Remembers an id whose row is not in the emit table. Does nothing if the id is remembered already. Without `content`,
+/// the id counts as erased.
 pub(crate) fn remember_removed(tx: &Transaction<'_>, event_id: &str, content: Option<i64>) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_emit_ids (event_id, content, removed_at) VALUES (?1, ?2, unixepoch() * 1000)
         ON CONFLICT DO NOTHING";
@@ -171,7 +173,8 @@ pub(super) fn expire_ids(tx: &Transaction<'_>, now: Millis) -> Result<()> {
     tx.execute_cached(SQL, (now - ID_RETENTION, EXPIRED_IDS)).step(WRITE).map(drop)
 }
 
-/// Returns the condition that the event `x.event_id` is finished: every destination has it, or it is gone.
+/// Returns the SQL condition that the event `x.event_id` is finished: every destination has the event, or the event is
+/// gone from the outbox.
 pub(super) fn is_finished(conn: &Connection) -> Result<String> {
     const AT_WEBHOOK: &str = "OR EXISTS (SELECT 1 FROM outboxd_webhooks w WHERE w.position < e.seq
         OR EXISTS (SELECT 1 FROM outboxd_webhook_deliveries d WHERE d.webhook = w.name AND d.seq = e.seq))";
@@ -182,8 +185,8 @@ pub(super) fn is_finished(conn: &Connection) -> Result<String> {
     ))
 }
 
-/// Adds to a backup the ids of the events that the database which it replaces has finished, so that their rows are not
-/// sent again.
+/// During a restore, copies the ids of finished events from the `replaced` database into the `backup`, so that the rows
+/// of those events are not sent again.
 pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     if !exists(replaced)? {
         return Ok(());
@@ -198,8 +201,8 @@ pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection)
     Ok(())
 }
 
-/// Adds to a backup the ids of the events that were carried over. Such an event may be delivered or discarded, and be
-/// gone, before its row is read again.
+/// During a restore, copies into the `backup` the ids of the events that were carried over from the `replaced`
+/// database. Such an event may be delivered or discarded, and then leave the outbox, before its row is read again.
 pub(crate) fn keep_carried_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     const IDS: &str = "SELECT event_id, content FROM outboxd_emit_ids";
     const IS_CARRIED: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";

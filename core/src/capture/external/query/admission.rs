@@ -1,4 +1,5 @@
-//! Checks a compiled query against the application's data and the operator's decisions: its secrets and its indexes.
+//! Checks a compiled query against the application's data and the operator's decisions. A query must not read an
+//! unpublished column, and must not scan a large table.
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 
-/// A larger table must be searched by an index.
+/// A table with more rows than this must be searched by an index.
 const MAX_SCANNED_ROWS: u32 = 1_000;
 
 /// Refuses a query that reads a column which `spec` does not publish for `table`, unless the query includes it.
@@ -34,7 +35,8 @@ pub(crate) fn check_columns(
     let why = if is_secret { "may hold a secret" } else { "the table's [[capture.table]] leaves out" };
     let names = Vec::from_iter(hidden.iter().map(|name| format!("{table}.{name}")));
     refused(format!(
-        "it reads {}, which {why}; remove that from the query, or set include = {:?} in the [[capture.query]]",
+        "it reads {}, which {why}; remove each such column from the query, or set include = {:?} in the \
+         [[capture.query]]",
         names.join(", "),
         [&declared.include[..], &names].concat()
     ))
@@ -44,14 +46,14 @@ pub(crate) fn check_columns(
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TableScan {
     table: String,
-    /// The statement that creates the index which would help, if one would.
+    /// The CREATE INDEX statement that would avoid the scan, or `None` if no index would help.
     index: Option<String>,
-    /// It searches for the key of the document.
+    /// The lookup searches for the key of the document.
     is_for_key: bool,
 }
 
 impl TableScan {
-    /// Asks the application's database how it would run each lookup.
+    /// Returns the lookups of `query` that scan a table, according to EXPLAIN QUERY PLAN in the application's database.
     pub(crate) fn find_all(application: &Connection, query: &CompiledQuery) -> Result<Vec<Self>> {
         let by_key = KeyScanner::lookup(query);
         let mut scans = Vec::new();

@@ -23,7 +23,7 @@ pub(crate) struct CompiledQuery {
     /// Selects the documents whose key equals the parameters.
     pub(crate) sql: String,
     pub(crate) layout: Layout,
-    /// The lookups of that statement, by their numbers.
+    /// The lookups that `sql` makes, by their numbers.
     pub(super) lookups: BTreeMap<usize, Lookup>,
     /// See [`Structure::uncorrelated`].
     uncorrelated: BTreeSet<usize>,
@@ -39,7 +39,7 @@ pub(super) struct KeySource {
 
 struct ResultColumn {
     label: String,
-    /// The table and the column that it repeats, unless it is computed.
+    /// The table and the column from which the value is taken unchanged, or `None` if the value is computed.
     origin: Option<(usize, usize)>,
 }
 
@@ -96,7 +96,8 @@ impl CompiledQuery {
         &self.table(self.key_source.table).name
     }
 
-    /// Returns whether every document makes this lookup with the same values, and may get most of the table.
+    /// Returns whether every document makes this lookup with the same values, and the lookup may return most of the
+    /// table.
     pub(super) fn is_shared_scan(&self, lookup: &Lookup) -> bool {
         lookup.is_broad && self.uncorrelated.iter().any(|number| self.lookups.get(number) == Some(lookup))
     }
@@ -106,7 +107,8 @@ impl CompiledQuery {
             let mut columns = used.iter().chain(&table.order).map(|position| &table.columns[*position]);
             if let Some(column) = columns.find(|column| !column.has_builtin_collation()) {
                 return refused(format!(
-                    "{}.{} has the collation {}, which only the application has; leave it out, or capture the table itself",
+                    "{}.{} has the collation {}, which only the application has; remove the column from the query, or \
+                     capture the table itself",
                     table.name, column.name, column.collation
                 ));
             }
@@ -174,7 +176,8 @@ fn for_one_key(select: &str, key: &[&ResultColumn], value: impl Fn(usize) -> Str
     format!("SELECT * FROM ({select}) WHERE {}", Vec::from_iter(key.iter().enumerate().map(equal)).join(" AND "))
 }
 
-/// Checks that the key repeats the columns of one table, and that SQLite passes a condition on the key on to that table.
+/// Finds the table that the key comes from. Refuses the query unless the key consists of plain columns of one table,
+/// and SQLite passes a condition on the key down to that table.
 fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Result<KeySource> {
     let mut origins = Vec::new();
     for column in key {
@@ -251,6 +254,7 @@ fn lookup_number(detail: &str) -> Option<usize> {
     index.split([':', ' ']).nth(1)?.parse().ok()
 }
 
+/// Returns the lookups that SQLite's planner has chosen for `sql`, out of all the lookups that it has considered.
 fn chosen_lookups(sandbox: &Sandbox, sql: &str) -> rusqlite::Result<BTreeMap<usize, Lookup>> {
     let mut statement = sandbox.conn.prepare(&format!("EXPLAIN {sql}"))?;
     let mut program = statement.raw_query();

@@ -26,7 +26,8 @@ use crate::sqlite::sql_value::OwnedValue;
 /// The most rows that one document may read. A lookup counts as a row too.
 const MAX_ROWS: usize = 100_000;
 
-/// One document may take this many million instructions of SQLite's virtual machine, which ends an endless recursion.
+/// The limit for one document, in millions of instructions of SQLite's virtual machine. The limit ends an endless
+/// recursion.
 const MAX_MILLION_STEPS: u32 = 20;
 
 /// Runs one query.
@@ -40,13 +41,13 @@ pub(crate) struct Evaluator {
     pub(crate) keys: KeyScanner,
 }
 
-/// What a key has yielded.
+/// The result of running the query for one key.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Document(Row),
     /// The query has no row with this key.
     Absent,
-    /// With the reason, which quotes no value.
+    /// The document cannot be computed. The reason never quotes a value from a row.
     Failed(String),
 }
 
@@ -56,17 +57,21 @@ pub(crate) struct Trace {
     pub(crate) reads: Vec<Read>,
     pub(crate) rows: usize,
     pub(crate) bytes: usize,
-    /// An error of the application's file, which is no fault of the document.
+    /// An error in reading the application's file. Such an error does not mark the document as failed.
     error: Option<rusqlite::Error>,
 }
 
 impl Evaluator {
-    /// The tables and the views must be as they were when the record was made.
+    /// Compiles a planned query. Its tables and views must be as they were when `record` was made (Q4).
     pub(crate) fn of(application: &Connection, record: &QueryRecord) -> Result<Self> {
         let query = CompiledQuery::new(application, &record.declared)?;
         let mut fetchers = BTreeMap::new();
         for (number, lookup) in &query.lookups {
-            let outdated = || StoreError::Refused("its plan is outdated; change its text, and reload".into());
+            let outdated = || {
+                StoreError::Refused(
+                    "the stored plan of the query is outdated; change the query's SQL text, and reload".into(),
+                )
+            };
             fetchers.insert(*number, Fetcher::new(&query, record, lookup).ok_or_else(outdated)?);
         }
         let keys = KeyScanner::new(&query);
@@ -80,7 +85,7 @@ impl Evaluator {
     }
 
     pub(crate) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Outcome, Trace)> {
-        // The key may be that of an earlier version of the query.
+        // The key may come from an earlier version of the query, whose key had a different number of columns.
         if key.0.len() != self.layout.key_len() {
             return Ok((Outcome::Absent, Trace::default()));
         }
@@ -123,7 +128,7 @@ impl Evaluator {
             for (position, index) in self.layout.order().iter().enumerate() {
                 values[*index] = found.get(position)?;
             }
-            // A collation can also find the documents of other ids.
+            // Under a collation such as NOCASE, the query can also return documents with other ids.
             let Some(document) = Row::new(&self.layout, values).filter(|document| document.id == id) else { continue };
             if !matches!(outcome, Outcome::Absent) {
                 return Ok(Outcome::Failed(
@@ -137,7 +142,8 @@ impl Evaluator {
         Ok(outcome)
     }
 
-    /// A nested value becomes part of the event as it is.
+    /// Fails a document if one of its nested values is not valid JSON. A nested value is copied into the event
+    /// unchanged, so it would make the whole event invalid.
     fn check_json(&self, document: Row) -> Outcome {
         for (index, value) in document.values.iter().enumerate() {
             if let ValueRef::Text(json) = value.as_value()
@@ -162,7 +168,7 @@ fn is_caused_by_values(error: &rusqlite::Error) -> bool {
 
 fn describe(error: &rusqlite::Error) -> String {
     let message = message_of(error);
-    // SQLite quotes the path, which may come from a row.
+    // Drop the rest of this message, because SQLite quotes the JSON path, which may be a value from a row.
     if message.starts_with("bad JSON path") { "bad JSON path".into() } else { message }
 }
 
@@ -171,16 +177,19 @@ fn describe(error: &rusqlite::Error) -> String {
 struct Fetcher {
     table: String,
     sql: String,
-    /// Replaces `sql` if one of `text_terms` has a number as its value.
+    /// The statement that is used instead of `sql` if one of `text_terms` has a number as its value.
     sql_matching_text: String,
+    /// The indexes of the terms whose columns can store a number as text.
     text_terms: Vec<usize>,
     /// The positions in the table of the selected columns.
     columns: Arc<[usize]>,
+    /// The index of this lookup in the record's `searches`.
     search: u32,
-    /// The search by key, and the key's places among the selected columns, unless `search` already covers the rows.
+    /// How to add each returned row to the read set: the index of the search by key, and the positions of the key among
+    /// the selected columns. `None` if `search` already covers the rows.
     by_key: Option<(u32, Vec<usize>)>,
     secrets: Option<RowRules>,
-    /// The name and the place of each column that the query reads.
+    /// The name of each column that the query reads, and its position among the selected columns.
     used: Vec<(String, usize)>,
 }
 
@@ -250,6 +259,7 @@ impl Fetcher {
         Ok(rows)
     }
 
+    /// Counts one row or lookup, and fails if the document has exceeded its limits.
     fn count(&self, bytes: usize, trace: &mut Trace) -> rusqlite::Result<()> {
         trace.rows += 1;
         trace.bytes += bytes;

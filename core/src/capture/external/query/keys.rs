@@ -1,4 +1,4 @@
-//! Reads the keys that documents can have, from the table that has them.
+//! Lists the keys that a query's documents can have, by reading the table that the key comes from.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -22,12 +22,12 @@ pub(crate) struct KeyScanner {
     rows: RowSelection,
     /// The result columns for the parts of a key.
     output: String,
-    /// Selects the parts of the key that its parameters give.
+    /// The statement that selects the keys which equal its parameters.
     find: String,
 }
 
 impl KeyScanner {
-    /// Returns the lookup of a key, which needs an index like the query's own lookups.
+    /// Returns the lookup that finds a key in its table. This lookup needs an index, as the query's own lookups do.
     pub(super) fn lookup(query: &CompiledQuery) -> Lookup {
         let source = &query.key_source;
         let table = query.table(source.table);
@@ -44,7 +44,7 @@ impl KeyScanner {
     pub(crate) fn new(query: &CompiledQuery) -> Self {
         let table = query.table(query.key_source.table);
         let key = &query.key_source.columns;
-        // In any other order than that of an index, SQLite would sort the table for each chunk.
+        // Read the keys in the order of an index. In any other order, SQLite would sort the table for each chunk.
         let prefixes = table
             .indexes
             .iter()
@@ -64,9 +64,11 @@ impl KeyScanner {
         }
     }
 
-    /// Passes on each key after the cursor once, until `visit` breaks. Returns the next cursor, or `None` at the end.
+    /// Calls `visit` once for each key after the cursor, until `visit` breaks. Returns the next cursor, or `None` at
+    /// the end of the table.
     ///
-    /// A cursor cannot separate keys that a collation finds equal, so all of those are passed on before a break.
+    /// A cursor cannot separate keys that are equal under a collation, such as `a` and `A` under NOCASE. After a break,
+    /// the scan therefore still visits the keys that equal the last key.
     pub(crate) fn scan(
         &self,
         application: &Connection,
@@ -94,7 +96,7 @@ impl KeyScanner {
         Ok(None)
     }
 
-    /// Returns whether the table has a key with the id of this one.
+    /// Returns whether the table has a key with the same aggregate id as `key`.
     pub(crate) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
         if key.0.len() != self.parts.len() {
             return Ok(false);

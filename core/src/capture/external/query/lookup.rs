@@ -1,6 +1,7 @@
 //! How a query searches one table: by which columns, and with which SQL. Pure.
 //!
-//! A lookup may return too many rows, because SQLite checks each row against the query again. It must not return too few.
+//! A lookup may return too many rows, because SQLite checks each row against the query again. A lookup must never
+//! return too few rows.
 
 use super::table::Table;
 use crate::sqlite::affinity::Affinity;
@@ -15,20 +16,20 @@ pub(super) struct Term {
     pub(super) matches_null: bool,
 }
 
-/// A term that SQLite can give a value for.
+/// A term for which SQLite's planner offers to supply a value.
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) term: Term,
-    /// Its number among SQLite's constraints.
+    /// The index of the term among SQLite's constraints.
     pub(super) constraint: usize,
-    /// It is an `IN`, so each of its values takes a lookup.
+    /// The operator is `IN`, so each value in the list takes one lookup.
     pub(super) is_list: bool,
-    /// Its value is the same for every document.
+    /// The value is the same for every document.
     pub(super) is_constant: bool,
 }
 
 impl Offer {
-    /// Returns whether its value comes from the document's key, or from a row that the document has read.
+    /// Returns whether the value comes from the document's key, or from a row that the document has read.
     fn follows_key(&self) -> bool {
         !self.is_list && !self.is_constant
     }
@@ -42,7 +43,7 @@ pub(super) struct Lookup {
     pub(super) terms: Vec<Term>,
     /// The columns that the query reads from the rows.
     pub(super) used: Vec<usize>,
-    /// It has only constants and lists as values, and may match most of the table.
+    /// The lookup has only constants and lists as values, and may match most of the table.
     pub(super) is_broad: bool,
 }
 
@@ -51,7 +52,8 @@ pub(super) const BROAD_ROWS: i64 = 100_000;
 
 /// Returns the offers to search by, and the number of rows that SQLite should expect.
 ///
-/// Each term makes a lookup match fewer changes, so all are taken unless a unique index needs fewer.
+/// The more terms a lookup has, the fewer changes make its document stale. All offers are therefore taken, unless some
+/// of them already cover a unique index.
 pub(super) fn choose(table: &Table, mut offers: Vec<Offer>) -> (Vec<Offer>, i64) {
     let starts_index = |offer: &Offer| table.indexes.iter().any(|index| index.columns[0] == offer.term.column);
     if offers.iter().any(|offer| offer.follows_key() && starts_index(offer)) {
@@ -87,7 +89,8 @@ impl Lookup {
 
     /// Returns the statement that reads the `selected` columns. The order is fixed, so that aggregates are repeatable.
     ///
-    /// With `matches_text`, a number also finds its spellings in a text column, as it does in a join with a numeric one.
+    /// With `matches_text`, a number also matches its spellings in a text column, as it does in a join with a numeric
+    /// column. For example, 7 matches `'7'` and `'7.0'`.
     pub(crate) fn sql(&self, table: &Table, selected: &[usize], matches_text: bool) -> String {
         let mut conditions = vec!["1".to_owned()];
         for (number, term) in (1..).zip(&self.terms) {

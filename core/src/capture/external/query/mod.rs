@@ -1,14 +1,17 @@
-//! Captured queries. Each row of a SELECT is a *document*, which gets an event whenever it differs.
+//! Captured queries. Each row of a SELECT is a *document*, which gets an event whenever it changes.
 //!
-//! The query runs for one key at a time, on virtual tables that note each *lookup*, such as `lines` with `order_id = 7`.
-//! The lookups of a document, and the keys of the rows that they returned, are its *read set*. A deterministic query
-//! changes only if one of its lookups does, so a changed row needs neither foreign keys nor old values to find its
-//! documents. Everything else is shared with captured tables: the hashes, the comparisons and the events.
+//! The query runs for one key at a time, on virtual tables that record each *lookup*. A lookup is a search of one
+//! table, such as `lines` with `order_id = 7`. The lookups of a document, and the keys of the rows that they returned,
+//! are the document's *read set*.
+//!
+//! A document of a deterministic query changes only if the result of one of its lookups changes. The read sets
+//! therefore show which documents a changed row affects, without foreign keys and without the row's old values.
+//! Everything else works as for captured tables: the hashes, the comparisons and the events.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `text`, `nesting` | What the SQL text shows: its kind, unstable functions, and the columns that are JSON |
-//! | `table`, `lookup`, `virtual_table` | Pass SQLite's lookups on to the application's snapshot, and note them |
+//! | `table`, `lookup`, `virtual_table` | Pass SQLite's lookups on to the application's snapshot, and record them |
 //! | `sandbox`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
 //! | `admission` | Refuse a query that reads a secret, or a large table without an index |
 //! | `evaluate` | Compute one document |
@@ -20,8 +23,8 @@
 //!
 //! # Invariants
 //!
-//! - Q1: Every key that was evaluated has its read set, also if the key had no document or its evaluation failed.
-//! - Q2: The stale documents commit with the position in the log that has made them stale.
+//! - Q1: Every key that was evaluated has its read set, even if the key had no document or its evaluation failed.
+//! - Q2: The stale documents commit with the position in the log whose changes have made them stale.
 //! - Q3: A document is evaluated only in a snapshot whose log has been read to its end.
 //! - Q4: A query is evaluated only while its tables and views are as they were when it was planned.
 //! - Q5: A read set only grows while its query is declared, because an erasure needs the old entries.

@@ -1,4 +1,4 @@
-//! Finds the result columns that a JSON function computes, which an event nests instead of quoting. Pure.
+//! Finds the result columns that a JSON function computes. An event embeds their values as JSON, not as strings. Pure.
 //!
 //! Only the SQL decides. A value is never examined, because a user's text may look like JSON.
 
@@ -54,7 +54,7 @@ impl Nesting {
     }
 }
 
-/// Adds the columns of one SELECT, and then those of its subqueries. `names` is the column list of a CTE.
+/// Adds the columns of one SELECT, and then the columns of its subqueries. `names` is the column list of a CTE.
 fn collect(sql: &str, all: &[Token<'_>], names: Option<&[Token<'_>]>, columns: &mut Vec<NamedExpression>) {
     let Some((before, list, after)) = split_select(all) else { return };
     let names = names.or_else(|| column_list(before)).map(split_list).unwrap_or_default();
@@ -68,7 +68,7 @@ fn collect(sql: &str, all: &[Token<'_>], names: Option<&[Token<'_>]>, columns: &
     for (_, subquery) in subqueries(after) {
         collect(sql, subquery, None, columns);
     }
-    // A CTE usually selects from earlier ones.
+    // Visit the CTEs in reverse order, because a CTE usually selects from earlier CTEs.
     for (start, cte) in subqueries(before).into_iter().rev() {
         collect(sql, cte, column_list(&before[..start]), columns);
     }
@@ -151,7 +151,8 @@ fn classify(sql: &str, expression: &[Token<'_>]) -> Expression {
     }
 }
 
-/// A choice is JSON if one of its results is, and the others are JSON, NULL or an empty array or object.
+/// Classifies a choice between `results`, such as CASE or `coalesce`. The choice is JSON if at least one result is
+/// JSON, and every other result is JSON, NULL, `'[]'` or `'{}'`.
 fn classify_choice(sql: &str, results: &[Tokens<'_, '_>]) -> Expression {
     let is_empty = |result: Tokens<'_, '_>| matches!(result, [only] if only.is_any_of(&["null", "'[]'", "'{}'"]));
     let others = Vec::from_iter(results.iter().filter(|result| !is_empty(result)));

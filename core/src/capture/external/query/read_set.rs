@@ -6,7 +6,8 @@ use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSqlOutput, ValueRe
 use crate::capture::external::log::row::{self, digest};
 use crate::sqlite::sql_value::OwnedValue;
 
-/// A search that a document has made, such as `lines` with `order_id = 7`. A row that it has read is a search by key.
+/// One entry of a read set: a search that a document has made, such as `lines` with `order_id = 7`. A row that the
+/// document has read is recorded as a search for the row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Read {
     /// The index in the query's [`searches`](super::record::QueryRecord).
@@ -21,14 +22,15 @@ impl Read {
     }
 }
 
-/// Returns the same number for all values that SQLite may find equal, under any affinity or built-in collation. A collision
-/// only causes a needless evaluation. A single integer stands for itself, so that neighbouring rows share a page.
+/// Returns the same number for all values that SQLite may consider equal, under any affinity or built-in collation. A
+/// collision only causes a needless evaluation. A single integer is its own fingerprint, so that the entries of
+/// neighbouring rows share a page.
 pub(super) fn fingerprint<'a>(values: impl IntoIterator<Item = ValueRef<'a>>) -> i64 {
     let combine = |earlier: i64, part: i64| shorten(digest(earlier.cast_unsigned(), &part.to_le_bytes()));
     values.into_iter().map(of_value).reduce(combine).unwrap_or(0)
 }
 
-/// SQLite stores 48 bits in six bytes.
+/// Shortens a hash to 48 bits, which SQLite stores in six bytes.
 fn shorten(hash: u64) -> i64 {
     hash.cast_signed() >> 16
 }
@@ -87,10 +89,12 @@ impl DocumentKey {
         id
     }
 
-    /// Returns the part of the stored read sets that has this document. The result must be the same in every release.
+    /// Returns the segment of the stored read sets that holds this document. The result must be the same in every
+    /// release.
     ///
-    /// Neighbouring documents read rows all over other tables. In one index, each chunk of a first pass would therefore
-    /// rewrite most pages. Neighbours share a segment instead, and a search visits every segment.
+    /// Neighbouring documents read rows that are scattered over other tables. If all read sets shared one index order,
+    /// each chunk of a query's first comparison would rewrite most pages of the index. Neighbouring documents therefore
+    /// share a segment, and a search visits every segment.
     pub(crate) fn segment(&self) -> i64 {
         const SEGMENTS: i64 = 64;
         const KEYS_PER_SEGMENT: i64 = 32_768;
@@ -104,7 +108,8 @@ impl DocumentKey {
         range % SEGMENTS
     }
 
-    /// Returns a value that only equal keys share. Their ids can also be equal otherwise, as for `1` and `'1'`.
+    /// Returns a value that only equal keys share. The aggregate id is not enough, because different keys such as `1`
+    /// and `'1'` have the same id.
     pub(crate) fn identity(&self) -> (Vec<u8>, Vec<u8>) {
         (self.id(), row::encode_key(&self.0))
     }

@@ -17,7 +17,8 @@ pub(crate) struct QueryRecord {
     pub(crate) declared: QueryDeclaration,
     pub(crate) inputs: Vec<Input>,
     views: Vec<String>,
-    /// Read sets refer to these by index, so none is removed when the query changes.
+    /// Every search that the query has ever made. Read sets refer to a search by its index, so no search is removed
+    /// when the query changes.
     pub(crate) searches: Vec<Search>,
     pub(crate) scans: Vec<TableScan>,
     /// The version of outboxd and of its SQLite. Another version may choose other lookups.
@@ -28,20 +29,21 @@ pub(crate) struct QueryRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Input {
     pub(crate) table: String,
-    /// Which of its columns may be published.
+    /// The table's options, which say which of its columns may be published.
     pub(crate) spec: CaptureSpec,
     /// The layout of its rows in the log.
     pub(crate) layout: i64,
-    /// The key that the log has.
+    /// The columns by which the log identifies a row of the table.
     pub(crate) key: Vec<String>,
     /// The columns that the query reads.
     pub(crate) columns: Vec<String>,
     /// Selects `columns` of the row whose key is the parameters.
     pub(crate) select: String,
-    /// The search by `key`, and the other searches that the query makes.
+    /// The index in [`QueryRecord::searches`] of the search by `key`.
     pub(crate) by_key: u32,
+    /// The indexes of the other searches that the query makes in this table.
     pub(crate) searches: Vec<u32>,
-    /// The columns that have the keys of the documents, if this table has those.
+    /// The columns that the documents' key comes from. Empty if the key comes from another table.
     pub(crate) document_key: Vec<String>,
 }
 
@@ -96,7 +98,7 @@ impl QueryRecord {
             searches.sort_unstable();
             searches.dedup();
             searches.retain(|search| *search != by_key);
-            // The order of the rows can show in a document.
+            // A document can depend on the order of the rows, so the columns that determine the order count as read.
             used.extend(&table.order);
             let parameters = Vec::from_iter((1..=key.len()).map(|number| format!("?{number}")));
             let has_keys = query.key_table() == table.name;
@@ -135,7 +137,7 @@ impl QueryRecord {
         self.inputs.iter().map(|input| &input.table)
     }
 
-    /// Returns a hash of everything that concerns its tables and views, or `None` if one of them is gone.
+    /// Returns a hash of the schema objects of the query's tables and views, or `None` if a table or a view is gone.
     pub(crate) fn definition(&self, schema: &Schema) -> Option<i64> {
         let mut hash = 0;
         for name in self.tables().chain(&self.views) {

@@ -17,7 +17,7 @@ use crate::sqlite::sql_text::mentions;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::table_info::TableInfo;
 
-/// The most bytes that one document may read, and the size of its largest value.
+/// The limit on the bytes that one document may read, and on the size of a single value in a document.
 pub(super) const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub(super) struct View {
 pub(super) struct Sandbox {
     pub(crate) conn: Connection,
     pub(super) catalog: Arc<Catalog>,
-    /// From the outside in.
+    /// The views that the query uses. A view comes before the views that it selects from.
     pub(super) views: Vec<View>,
-    /// The named tables that cannot have triggers, and are left out.
+    /// The virtual and internal tables that the query names. They cannot have triggers, so the sandbox omits them.
     unsupported: Vec<String>,
 }
 
@@ -80,7 +80,7 @@ impl Sandbox {
 
 fn open() -> rusqlite::Result<Connection> {
     let conn = Connection::open_in_memory()?;
-    // Otherwise the name of a dropped "column" would become a string.
+    // Disable double-quoted strings. Otherwise `"name"` would silently become a string when the column is dropped.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
     // The plan must not depend on the key that is bound.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;

@@ -31,7 +31,7 @@ pub(super) struct Column {
 
 #[derive(Debug)]
 pub(super) struct Index {
-    /// Its columns up to the first expression. There is at least one.
+    /// The indexed columns that precede the first expression in the index. Never empty.
     pub(super) columns: Vec<usize>,
     pub(super) is_unique: bool,
 }
@@ -95,7 +95,7 @@ impl Table {
         positions.iter().map(|position| self.columns[*position].name.clone()).collect()
     }
 
-    /// Returns a column for a statement in which the table is called `x`.
+    /// Returns the SQL that refers to a column, in a statement where the table has the alias `x`.
     pub(super) fn reference(&self, position: usize) -> String {
         format!("x.{}", quote(&self.columns[position].name))
     }
@@ -113,7 +113,8 @@ impl Table {
                 Affinity::Real => "REAL",
                 Affinity::None => "BLOB",
             };
-            // A query that reads a column with another collation is refused.
+            // BINARY is only a placeholder here, because a query that reads a column with a custom collation is
+            // refused.
             let collation = if column.has_builtin_collation() { &column.collation } else { "BINARY" };
             format!("{} {declared} COLLATE {collation}", quote(&column.name))
         };

@@ -6,7 +6,7 @@ const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_times
 const TIME_FUNCTIONS: [&str; 7] = ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
 const UNSTABLE_FUNCTIONS: [&str; 5] = ["changes", "last_insert_rowid", "random", "randomblob", "total_changes"];
 
-/// In the query's own database, these would describe that database instead of the application's.
+/// A query runs in its sandbox, where these tables would describe the sandbox instead of the application's database.
 const INTERNAL_TABLES: [&str; 3] = ["dbstat", "sqlite_master", "sqlite_schema"];
 
 /// Returns the statement without a final semicolon or comment, or the reason why it is not one SELECT.
@@ -23,7 +23,7 @@ pub(crate) fn single_select(sql: &str) -> Result<&str, String> {
     }
 }
 
-/// Returns how a statement can change its result although no row changes, and what to do.
+/// If a statement's result can change although no row changes, returns a message that says why and what to do.
 pub(crate) fn instability(sql: &str) -> Option<String> {
     let all = tokens(sql);
     for (index, token) in all.iter().enumerate() {
@@ -33,8 +33,8 @@ pub(crate) fn instability(sql: &str) -> Option<String> {
         let is_keyword = token.is_any_of(&TIME_KEYWORDS) && !previous.is_some_and(|it| it.is_any_of(&[".", "as"]));
         if is_keyword || arguments.is_some_and(|arguments| reads_clock(&name, arguments)) {
             return Some(format!(
-                "{name} reads the current time, which changes although no row does; send the stored time, and compare it \
-                 in the receiver"
+                "{name} reads the current time, which changes although no row does; select the stored time instead, \
+                 and compare it with the current time in the receiver"
             ));
         }
         if arguments.is_some() && UNSTABLE_FUNCTIONS.contains(&name.as_str()) {

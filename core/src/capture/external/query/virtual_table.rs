@@ -24,7 +24,8 @@ use crate::sqlite::sql_value::OwnedValue;
 /// Returns the rows of a lookup, given its number and the values of its terms.
 pub(super) type RowSource<'a> = &'a (dyn Fn(usize, &[ValueRef<'_>]) -> Result<Rows> + 'a);
 
-// A table outlives each snapshot that it reads, so it cannot hold a reference to one.
+// The row source is a thread-local, because a virtual table outlives each snapshot that it reads and so cannot hold a
+// reference to a snapshot.
 scoped_tls_hkt::scoped_thread_local!(static SOURCE: for<'a> RowSource<'a>);
 
 /// Runs `job`, whose statements get their rows from `source`.
@@ -37,7 +38,7 @@ pub(super) fn with_source<T>(source: RowSource<'_>, job: impl FnOnce() -> T) -> 
 pub(super) struct Rows {
     /// The positions in the table of the columns that were read, in ascending order.
     pub(crate) columns: Arc<[usize]>,
-    /// One row after the other.
+    /// The values of all rows, row by row.
     pub(crate) values: Vec<OwnedValue>,
 }
 
@@ -45,7 +46,7 @@ pub(super) struct Rows {
 #[derive(Debug)]
 pub(super) struct Catalog {
     pub(crate) tables: Vec<Table>,
-    /// Each lookup that the planner has considered. Its index is its number.
+    /// Each lookup that the planner has considered. The *number* of a lookup is its index in this list.
     pub(super) lookups: Mutex<Vec<Lookup>>,
     /// Each text that a column was compared with: the table, the column and the text.
     pub(super) literals: Mutex<Vec<(usize, usize, String)>>,
@@ -132,7 +133,7 @@ unsafe impl<'vtab> VTab<'vtab> for VirtualTable {
         for (argument, offer) in (1..).zip(&chosen) {
             info.constraint_usage(offer.constraint).set_argv_index(argument);
         }
-        // The last bit stands for all further columns.
+        // In SQLite's mask of used columns, bit 63 stands for column 63 and all later columns.
         let is_used = |column: &usize| info.col_used() >> column.min(&63) & 1 == 1;
         let used = (0..self.table().width()).filter(is_used).collect();
         let terms = chosen.into_iter().map(|offer| offer.term).collect();
