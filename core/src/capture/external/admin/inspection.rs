@@ -1,4 +1,5 @@
-//! Checks the application's file for `doctor`. The check never takes a lock, so it may not finish beside a busy writer.
+//! Checks the integrity of the application's file for `doctor`. The check never takes a lock, so it may not finish
+//! while the application writes continuously.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ const RETRY: Duration = Duration::from_millis(5);
 /// The result of an integrity check with a time limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Integrity {
-    /// No damage was found. The listed parts need a collation, function or module of the application.
+    /// No damage was found. The `unchecked` parts need a collation, function or module that only the application has.
     Intact {
         unchecked: Vec<String>,
     },
@@ -28,7 +29,7 @@ pub enum Integrity {
     IndexesDiffer(Vec<String>),
     /// The time ran out after the pages were found intact.
     IndexesUnchecked,
-    /// The time ran out before that.
+    /// The time ran out before the pages were checked.
     Unchecked,
 }
 

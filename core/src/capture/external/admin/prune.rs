@@ -1,4 +1,5 @@
-//! Prunes the change log and the emit table for a command, with or without a daemon. The reader prunes them by itself.
+//! Prunes the change log and the emit table for a command, with or without a daemon. The reader's routine pruning is in
+//! `reader::upkeep`.
 
 use std::path::Path;
 
@@ -19,7 +20,7 @@ const PRUNE_ROWS: usize = 500;
 /// What becomes of the bytes of the pruned rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Remains {
-    /// They stay in the file until their pages are reused.
+    /// The bytes stay in the file until their pages are reused.
     Kept,
     Overwritten,
 }
@@ -28,12 +29,12 @@ pub(crate) enum Remains {
 enum Progress {
     Pruned(u64),
     Done,
-    /// The log does not continue at the position, so it is not known what has been read.
+    /// The log does not continue at the stored position, so it is not known which rows have been read.
     Gap,
 }
 
-/// Deletes the rows that have become events, and returns their number. Returns `None` unless the database captures from
-/// another file with triggers.
+/// Deletes the log rows that the reader has read, and returns their number. Returns `None` unless the database has an
+/// external capture with triggers.
 pub fn read_rows(own: &Connection) -> Result<Option<u64>> {
     let Some(state) = State::read(own, None)?.filter(|state| !state.source.is_read_only()) else { return Ok(None) };
     let Some(position) = state.cursor.position else { return Ok(Some(0)) };
@@ -59,7 +60,8 @@ pub(crate) fn up_to(
     log_in_parts(&mut writer, position, end, remains)
 }
 
-/// Like [`up_to`], for a position that is on disk. It uses as many transactions as the free space requires.
+/// Like [`up_to`], for a caller that has already synced `position` to disk. Uses as many transactions as the free space
+/// requires.
 pub(crate) fn log_in_parts(
     writer: &mut GuestWriter,
     position: Position,
@@ -95,7 +97,7 @@ fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, limit: usize, 
 }
 
 /// Deletes the rows of the emit table whose events are finished, and returns their number. Returns `None` unless the
-/// captured file has that table.
+/// application's file has an emit table and the capture uses triggers.
 pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
     let Some(source) = Source::read(own)?.filter(|source| source.has_emit_table && !source.is_read_only()) else {
         return Ok(None);
@@ -123,13 +125,14 @@ pub(super) fn delete_finished_events(own: &Connection, writer: &mut GuestWriter)
     Ok(total)
 }
 
-/// Like [`read_if_owned`], unless the file has no log.
+/// Like [`read_if_owned`], but also returns `None` if the file has no log.
 pub(crate) fn read_log<T>(own: &Connection, path: &Path, job: impl Fn(&Connection) -> Result<T>) -> Result<Option<T>> {
     let if_logged = |snapshot: &Connection| log::exists(snapshot)?.then(|| job(snapshot)).transpose();
     Ok(read_if_owned(own, path, if_logged)?.flatten())
 }
 
-/// Runs `job` on a snapshot of the application's file, unless that is gone or is captured by another outbox.
+/// Runs `job` on a snapshot of the application's file. Returns `None` if the file is gone or is captured by another
+/// outbox.
 pub(crate) fn read_if_owned<T>(
     own: &Connection,
     path: &Path,
@@ -139,7 +142,7 @@ pub(crate) fn read_if_owned<T>(
     report.read_application(|snapshot| report.owns(own, snapshot)?.then(|| job(snapshot)).transpose())
 }
 
-/// Opens the application's file for writing, unless it is gone or is captured by another outbox.
+/// Opens the application's file for writing. Returns `None` if the file is gone or is captured by another outbox.
 pub(crate) fn writer_if_owned(own: &Connection, path: &Path) -> Result<Option<GuestWriter>> {
     let Some(report) = report_if_present(own, path)? else { return Ok(None) };
     let mut writer = application::writer(path, Some(own))?;

@@ -1,4 +1,4 @@
-//! Judges the declared queries as the daemon would, without changing either file.
+//! Checks the declared queries as the daemon would, without changing either file.
 
 use std::path::Path;
 
@@ -9,13 +9,13 @@ use crate::capture::common::declared::Declarations;
 use crate::capture::external::application;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::plan::{Circumstances, Plan};
-use crate::capture::external::query::text;
+use crate::capture::external::query::{STEP, text};
 use crate::capture::external::store::{self, Source, State};
 use crate::schema::ddl;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::Locking;
 
-/// Checks what needs no database.
+/// Runs the checks of a query that need no database.
 ///
 /// # Errors
 /// The text is not one SELECT, or its result can change although no row does.
@@ -45,7 +45,7 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
         _ => &empty,
     };
     let Some(state) = State::read(own, None)? else { return Ok(Vec::new()) };
-    let given = Circumstances {
+    let circumstances = Circumstances {
         declarations,
         position: state.cursor.position.unwrap_or_default(),
         has_gap: false,
@@ -54,8 +54,8 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
         is_permanent: &|_| true,
     };
     let plan = application::read(application, Locking::Never, |snapshot| {
-        cursor::substitute_collations(snapshot).step(crate::capture::external::query::STEP)?;
-        Plan::new(snapshot, own, &Schema::read(snapshot)?, &state, &given)
+        cursor::substitute_collations(snapshot).step(STEP)?;
+        Plan::new(snapshot, own, &Schema::read(snapshot)?, &state, &circumstances)
     })?;
     let mut refusals = Vec::new();
     for query in &declarations.queries {
@@ -68,13 +68,13 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
 
 /// Returns an outbox in memory that is about to capture from `application`.
 fn empty_outbox(application: &Path) -> Result<Connection> {
-    let mut conn = Connection::open_in_memory().step(crate::capture::external::query::STEP)?;
-    let tx = conn.transaction().step(crate::capture::external::query::STEP)?;
+    let mut conn = Connection::open_in_memory().step(STEP)?;
+    let tx = conn.transaction().step(STEP)?;
     for table in ddl::TABLES {
-        tx.execute_batch(table.sql).step(crate::capture::external::query::STEP)?;
+        tx.execute_batch(table.sql).step(STEP)?;
     }
     store::create_tables(&tx)?;
     Source { path: application.into(), ..Source::default() }.write(&tx)?;
-    tx.commit().step(crate::capture::external::query::STEP)?;
+    tx.commit().step(STEP)?;
     Ok(conn)
 }

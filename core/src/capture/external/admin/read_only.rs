@@ -1,4 +1,5 @@
-//! What a read-only capture finds in the application's file and cannot deal with, because that takes a write.
+//! Finds what a read-only capture cannot handle without writing to the application's file, and switches a capture to
+//! read-only.
 
 use std::path::Path;
 
@@ -13,6 +14,7 @@ use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::Result;
 use crate::suggest;
 
+/// What the application's file contains that a read-only capture neither reads nor prunes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unattended {
     /// The triggers or the log of this outbox remain from before the capture became read-only.
@@ -35,7 +37,8 @@ impl Unattended {
     }
 }
 
-/// An outbox that seems to be gone may be in another container.
+/// Returns whether the log belongs to another outbox. If the file that the marker names is not found, the owner's id
+/// decides, because that file may exist in another container.
 fn is_of_other_outbox(marker: &Marker, owner: i64, outbox: &Path) -> bool {
     match FileIdentity::from_path(&marker.outbox) {
         Some(named) => Some(named) != FileIdentity::from_path(outbox),
@@ -49,18 +52,20 @@ pub fn removal_advice() -> String {
     format!("remove them with `{remove}`, as a user who may write both files")
 }
 
-/// Returns whether the outbox was last used with triggers in another file.
+/// Returns whether the outbox has an external capture that was last run with triggers.
 pub fn uses_triggers(own: &Connection) -> Result<bool> {
     Ok(Source::read(own)?.is_some_and(|source| !source.is_read_only()))
 }
 
-/// Makes a capture from another file read-only, as a daemon with that setting does at its start.
+/// Makes an external capture read-only, as a daemon with that setting does when it starts.
 pub fn enable(tx: &Transaction<'_>) -> Result<()> {
     let Some(source) = Source::read(tx)?.filter(|source| !source.is_read_only()) else { return Ok(()) };
     Source { read_only_outbox: tx.path().map(Into::into), ..source }.write(tx)?;
-    let cursor = Cursor::read(tx)?;
-    let revision = cursor.revision + 1;
-    Cursor { revision, planned: revision, schema: None, ..cursor }.write(tx)
+    let mut cursor = Cursor::read(tx)?;
+    cursor.revision += 1;
+    cursor.planned = cursor.revision;
+    cursor.require_new_plan();
+    cursor.write(tx)
 }
 
 /// Removes the triggers, the log and the delivered custom events. This is the only write of a read-only capture.

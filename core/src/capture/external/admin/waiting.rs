@@ -27,13 +27,14 @@ pub struct WaitingRow {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Cause {
     Unread,
-    /// With the reason.
+    /// The row is invalid for this reason.
     Invalid(String),
+    /// The row waits for this earlier, invalid row of its aggregate.
     Behind(RejectedRow),
 }
 
 impl WaitingRow {
-    /// Finds no row unless the database captures from another file.
+    /// Finds the waiting row with this event id. Returns `None` if there is no such row, or no external capture.
     pub fn find(own: &Connection, event_id: &str) -> Result<Option<Self>> {
         let Some(Source { path, .. }) = Source::read(own)? else { return Ok(None) };
         let row = read_if_owned(own, &path, |snapshot| find_row(snapshot, event_id))?;

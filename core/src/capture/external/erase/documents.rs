@@ -1,4 +1,4 @@
-//! Finds the documents that have read a row, so that an erasure of the row can include them.
+//! Finds the documents that have read a row, so that an erasure of the row can include those documents.
 
 use std::collections::BTreeSet;
 
@@ -16,24 +16,26 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
 
-/// The documents whose events may quote some rows.
+/// The documents whose events may contain data from the rows that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuotingDocuments {
     pub all: BTreeSet<AggregateKey>,
-    /// Those that their queries still return.
+    /// The documents in `all` that their queries still return.
     pub existing: BTreeSet<AggregateKey>,
-    /// The types of the queries that have had events, but whose read sets went with their declarations.
+    /// The types of the queries that have had events but are not declared any more. Their read sets were removed with
+    /// their declarations, so their documents cannot be found.
     pub former_queries: Vec<String>,
     /// The rows with the same ids in tables that a query no longer reads. Such a table may have been renamed.
     pub former_names: BTreeSet<AggregateKey>,
 }
 
 impl QuotingDocuments {
-    /// The type of a row is that of its table's events, or the table's name if only queries read the table.
+    /// Finds the documents that have read the `named` rows. A row is named by the aggregate type of its table's events,
+    /// or by the table's name if only queries read the table.
     pub fn find(own: &Connection, named: &BTreeSet<AggregateKey>) -> Result<Self> {
         let mut found = Self::default();
         let Some(state) = State::read(own, None)? else { return Ok(found) };
-        let rows: BTreeSet<_> = named.iter().filter_map(|it| own_row(&state, it)).chain(named.clone()).collect();
+        let rows: BTreeSet<_> = named.iter().filter_map(|it| base_row(&state, it)).chain(named.clone()).collect();
         for (capture, record) in &state.records {
             let Some(query) = &record.query else { continue };
             let aggregate_type = &record.spec.aggregate_type;
@@ -92,8 +94,8 @@ impl QuotingDocuments {
     }
 }
 
-/// Returns the row that a document stands for, if the two have the same key.
-fn own_row(state: &State, document: &AggregateKey) -> Option<AggregateKey> {
+/// Returns the row that a document is built on, if the document's key is also the key of that row's table.
+fn base_row(state: &State, document: &AggregateKey) -> Option<AggregateKey> {
     let record = state.records.values().find(|record| record.spec.aggregate_type == *document.kind)?;
     let input = record.query.as_ref()?.inputs.iter().find(|input| input.document_key == input.key)?;
     Some(AggregateKey::new(&input.table, &document.id))

@@ -18,25 +18,25 @@ use crate::sqlite::statements::CachedStatements;
 /// The rows that one transaction deletes.
 const ROWS_PER_TRANSACTION: usize = 250;
 
-/// The rows of some aggregates.
+/// The rows of the emit table that belong to the aggregates which are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EmittedRows {
     /// The application's file.
     path: PathBuf,
     rows: Vec<Mark>,
-    /// How many of them have no event yet, by aggregate.
+    /// How many of the rows have no event yet, by aggregate.
     pub unsent: BTreeMap<AggregateKey, u64>,
-    /// The ids of those.
+    /// The event ids of the rows that have no event yet.
     pub unsent_ids: Vec<String>,
 }
 
 impl EmittedRows {
-    /// Finds none unless the database captures from another file.
+    /// Finds the rows of `aggregates`. The result is empty unless the database has an external capture.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {
         let Some(Source { path, .. }) = Source::read(own)? else { return Ok(Self::default()) };
-        let none = Self { path: path.clone(), ..Self::default() };
-        let found = read_if_owned(own, &path, |snapshot| none.clone().search(own, snapshot, aggregates))?;
-        Ok(found.unwrap_or(none))
+        let empty = Self { path: path.clone(), ..Self::default() };
+        let found = read_if_owned(own, &path, |snapshot| empty.clone().search(own, snapshot, aggregates))?;
+        Ok(found.unwrap_or(empty))
     }
 
     fn search(mut self, own: &Connection, snapshot: &Connection, wanted: &BTreeSet<AggregateKey>) -> Result<Self> {
@@ -79,7 +79,8 @@ impl EmittedRows {
     }
 }
 
-/// Returns the wanted aggregates that have a row. Finds none unless the database captures from another file.
+/// Returns the wanted aggregates that have a row in the emit table. The result is empty unless the database has an
+/// external capture.
 pub(crate) fn aggregates(
     own: &Connection,
     is_wanted: impl Fn(&AggregateKey) -> bool,
@@ -114,8 +115,8 @@ fn delete(application: &Transaction<'_>, rows: &[Mark]) -> Result<()> {
     Ok(())
 }
 
-/// Keeps a row with this id from getting an event, also if a restore brings it back. Returns false if it has got one
-/// since it was found.
+/// Prevents the row with this event id from getting an event, even if a restore brings the row back. Returns false if
+/// the row has got an event since the erasure found it.
 pub(crate) fn suppress(tx: &Transaction<'_>, event_id: &str) -> Result<bool> {
     const HAS_EVENT: &str = concat!("SELECT 1 FROM outbox_events WHERE event_id = ?1 AND NOT ", is_erased!());
     store::create_tables(tx)?;

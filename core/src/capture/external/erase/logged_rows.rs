@@ -1,6 +1,6 @@
-//! Finds the rows of aggregates in the change log, and prunes the log past them.
+//! Finds the rows of erased aggregates in the change log, and prunes the log past those rows.
 //!
-//! A row cannot be deleted or changed by itself, because the reader would take that for a gap.
+//! A single row of the log cannot be deleted or changed, because the reader would mistake that for a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -26,22 +26,22 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
 
-/// What a capture from another file holds about some aggregates.
+/// What an external capture holds about the aggregates that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoggedRows {
     /// The application's file.
     pub path: PathBuf,
-    /// The number of rows in the log.
+    /// The number of rows that these aggregates have in the log.
     pub rows: u64,
-    /// How many of them have not been read, by aggregate.
+    /// How many of those rows the reader has not read, by aggregate.
     pub unread: BTreeMap<AggregateKey, u64>,
     /// The aggregates that have a hash, because their table had the row when it was last read.
     pub hashed: Vec<AggregateKey>,
-    /// Those whose rows are gone, which a read-only capture has yet to notice.
+    /// The aggregates in `hashed` whose rows are gone, although a read-only capture has not noticed that yet.
     pub deleted: Vec<AggregateKey>,
-    /// The aggregate types among them whose key is the rowid, which a rebuild or VACUUM can change.
+    /// The types of the erased aggregates whose key is the rowid, which a rebuild or VACUUM can change.
     pub renumbered: BTreeSet<String>,
-    /// Their events in an outbox that the application's file has of its own.
+    /// The number of events that these aggregates have in an inline outbox in the application's file.
     pub inline_events: u64,
     /// Some of the aggregates are captured rows, which get a tombstone.
     pub has_captured_rows: bool,
@@ -52,7 +52,7 @@ pub struct LoggedRows {
 }
 
 impl LoggedRows {
-    /// Returns `None` unless the database captures from another file.
+    /// Returns `None` unless the database has an external capture.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Option<Self>> {
         let Some(state) = State::read(own, None)? else { return Ok(None) };
         let mut found = Self { path: state.source.path.clone(), ..Self::default() };
@@ -75,7 +75,10 @@ impl LoggedRows {
         if state.source.is_read_only() {
             if found.rows > 0 {
                 let advice = read_only::removal_advice();
-                return Err(StoreError::Refused(format!("the log and its triggers are no longer used; {advice}")));
+                return Err(StoreError::Refused(format!(
+                    "the change log outboxd_changes still has rows to erase, but this read-only capture no longer uses \
+                     the log and its triggers, and cannot prune the log; {advice}"
+                )));
             }
             found.deleted = found.find_deleted(own, &state)?;
         }
@@ -130,7 +133,8 @@ impl LoggedRows {
         Ok(self)
     }
 
-    /// Prunes the log up to where it ended. Returns false, and changes nothing, if it has not been read that far.
+    /// Prunes the log up to where it ended when it was searched. Returns false, and changes nothing, if the reader has
+    /// not read that far.
     pub fn prune(&self, own: &Connection) -> Result<bool> {
         let position = State::read(own, None)?.and_then(|state| state.cursor.position);
         let Some(position) = position.filter(|position| position.seq >= self.end) else { return Ok(false) };

@@ -2,9 +2,9 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `logged_rows` | Find their rows in the change log, and prune the log past those rows |
-//! | `emitted_rows` | Find and delete their rows in the emit table |
-//! | `documents` | Find the documents of captured queries that have read their rows |
+//! | `logged_rows` | Find the aggregates' rows in the change log, and prune the log past those rows |
+//! | `emitted_rows` | Find and delete the aggregates' rows in the emit table |
+//! | `documents` | Find the documents of captured queries that have read the aggregates' rows |
 
 pub mod documents;
 #[cfg(feature = "daemon")]

@@ -14,8 +14,8 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::guest::Locking;
 use crate::sqlite::statements::CachedStatements;
 
-/// Returns the file of the outbox that captures from this database, if there is one. A copy of a captured file has its
-/// log, but no outbox.
+/// Returns the path of the outbox that captures from this database, if there is one. Returns `None` for a copy of a
+/// captured file, which has the original's log but no outbox.
 pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
     let marker = log::marker(application)?.map(|(marker, _)| marker);
     Ok(marker
@@ -23,18 +23,20 @@ pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
         .map(|marker| marker.outbox))
 }
 
-/// Returns the path that the outbox of a captured file had, also in a copy of that file.
+/// Returns the path of the outbox that the log's marker names, even if the file is a copy of the captured file.
 pub fn recorded_outbox(application: &Connection) -> Result<Option<PathBuf>> {
     Ok(log::marker(application)?.map(|(marker, _)| marker.outbox))
 }
 
-/// Returns whether a captured file has an outbox of its own with pending events. That needs a daemon of its own.
+/// Returns whether the application's file also has an inline outbox with pending events. Only a separate daemon on that
+/// file delivers those events.
 pub fn has_pending_events(application: &Connection) -> bool {
     const SQL: &str = "SELECT 1 FROM outbox_events WHERE status = 'pending' AND EXISTS (SELECT 1 FROM outboxd_meta)";
     application.exists(SQL, []).unwrap_or(false)
 }
 
-/// Refuses to capture no table, unless that leaves the emit table to deliver and removes no capture.
+/// Checks a configuration that declares no table. It is accepted only if the application's file has an emit table, and
+/// no existing capture would be removed.
 ///
 /// # Errors
 /// [`StoreError::Refused`] with the reason, or an error of one of the files.
@@ -76,7 +78,8 @@ pub fn describe_failure(error: &StoreError, path: &Path) -> String {
     }
 }
 
-/// Returns the kind and the name of each of our objects in the application's file, in the order of their removal.
+/// Returns the kind and the name of each object that outboxd has installed in the application's file, in the order of
+/// their removal.
 pub(crate) fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
     let triggers = Schema::read(application)?.log_triggers().into_iter().map(|name| ("trigger", name));
     let mut objects = Vec::from_iter(triggers);

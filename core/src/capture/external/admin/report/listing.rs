@@ -68,6 +68,8 @@ impl Report {
         self.state.sorted().into_iter().map(describe).collect()
     }
 
+    /// Describes what the named `tables` publish. If no table is named, describes every captured table, and skips the
+    /// tables that cannot be described.
     pub(crate) fn published(&self, application: &Connection, tables: &[String]) -> Result<PublishedTables> {
         let describe = |name: &String| {
             let (_, record) = self.find_table(name)?;
@@ -75,13 +77,13 @@ impl Report {
         };
         let mut published = tables.iter().map(describe).collect::<Result<Vec<_>>>()?;
         let mut skipped = Vec::new();
-        for (name, _) in self.specs().iter().filter(|_| tables.is_empty()) {
-            match split_rejection(describe(name))? {
-                Ok(table) => published.push(table),
-                Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
-            }
-        }
         if tables.is_empty() {
+            for (name, _) in &self.specs() {
+                match split_rejection(describe(name))? {
+                    Ok(table) => published.push(table),
+                    Err(reason) => skipped.push(format!("{name}: skipped; {reason}")),
+                }
+            }
             let schema = Schema::read(application)?;
             let awaiting = self.awaiting_triggers(&schema);
             skipped.extend(awaiting.map(|record| format!("{}: skipped; its capture is being updated", record.table)));

@@ -1,6 +1,13 @@
-//! What commands read about a capture from another file, and what they change in it.
+//! What commands read about an external capture, and what they change in it.
 //!
-//! outboxd's file records the path of the application's, so none of this needs the configuration.
+//! outboxd's file records the path of the application's file, so these modules do not need the configuration.
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `summary` | The summary that is part of the status |
+//! | `listing` | Describe each captured table and query |
+//! | `requests` | Ask the reader for a backfill, a resync or a verification |
+//! | `application_file` | Inspect and remove what is installed in the application's file |
 
 mod application_file;
 mod listing;
@@ -35,7 +42,7 @@ pub use requests::request_backfill;
 pub(crate) use requests::{continue_resync, request_verification};
 pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count_captures};
 
-/// The state for the views of a database that captures from another file.
+/// The stored state of an external capture, from which commands get what they show.
 pub struct Report {
     state: State,
 }
@@ -113,9 +120,11 @@ impl Report {
         tables.map(|record| (record.table.clone(), record.spec.clone())).collect()
     }
 
+    /// Returns why a table or a query is not being captured at present, or `None` if it is being captured.
     fn fault(&self, record: &Record) -> Option<String> {
-        const GONE: &str = "the table is gone; if it comes back, it is compared with what it had";
-        let why = if record.query.is_some() { "its tables are getting their triggers" } else { GONE };
+        const GONE: &str = "the table is gone; if it is created again, its rows are compared with their last events";
+        const AWAITS_TRIGGERS: &str = "the triggers on the query's tables are not installed yet";
+        let why = if record.query.is_some() { AWAITS_TRIGGERS } else { GONE };
         let gone = record.definition.is_none().then_some(why);
         self.skip_reason(record).or(gone).map(String::from)
     }
@@ -140,7 +149,8 @@ impl Report {
         Ok((id, record))
     }
 
-    /// Finds a table by its name, or a query by its type. The two may differ only in case.
+    /// Finds a table by its name, or a query by its type, ignoring case. An exact match wins, because a table's name
+    /// and a query's type can be the same except for case.
     fn find(&self, table: &str) -> Result<(i64, &Record)> {
         let named = self.state.sorted().into_iter().filter(|(_, record)| record.table.eq_ignore_ascii_case(table));
         let found = named.min_by_key(|(_, record)| record.table != table);
@@ -148,13 +158,15 @@ impl Report {
             let similar = did_you_mean(table, self.records().map(|record| &record.table));
             StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
         })?;
-        match self.fault(record).filter(|_| record.definition.is_none()) {
-            Some(reason) => Err(StoreError::Refused(format!("{table}: {reason}"))),
-            None => Ok((id, record)),
+        if record.definition.is_none()
+            && let Some(reason) = self.fault(record)
+        {
+            return Err(StoreError::Refused(format!("{table}: {reason}")));
         }
+        Ok((id, record))
     }
 
-    /// Returns the number of rows of the log that have not been read, or `None` if it has a gap.
+    /// Returns the number of unread rows in the log, or `None` if the log has a gap.
     pub fn unread(&self, application: &Connection) -> Result<Option<u64>> {
         if self.is_read_only() && !self.state.cursor.follows_log() {
             return Ok(Some(0));
@@ -167,7 +179,8 @@ impl Report {
         })
     }
 
-    /// Returns at most how many rows of a table are about to get an event, or `None` if any of them may.
+    /// Returns an upper bound on the number of a table's rows that are about to get an event, or `None` if every row
+    /// may get one.
     pub(crate) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
         let sends_rows = |comparison: &Comparison| {
             comparison.priority == Priority::Urgent && comparison.unknown.or(comparison.backfill).is_some()
@@ -186,8 +199,8 @@ impl Report {
         Ok(Some(counts.filter(|(op, _)| !is_of_other_table(*op)).map(|(_, rows)| rows.unsigned_abs()).sum()))
     }
 
-    /// Returns whether the log in the application's file is this outbox's, or nobody's. A copy of the outbox does not own
-    /// the log of the original.
+    /// Returns whether the log in the application's file belongs to this outbox, or to no outbox. A copy of the outbox
+    /// does not own the log of the original.
     pub(crate) fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
@@ -195,7 +208,7 @@ impl Report {
         Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.source.owner && !is_elsewhere(&marker.outbox)))
     }
 
-    /// Returns the captured tables that the application has changed since the daemon last looked.
+    /// Returns the captured tables whose schema has changed since the daemon last updated their triggers.
     pub fn outdated(&self, application: &Connection) -> Result<Vec<String>> {
         let schema = Schema::read(application)?;
         let has_changed =
@@ -204,7 +217,7 @@ impl Report {
         Ok(changed.map(|record| record.table.clone()).collect())
     }
 
-    /// Returns the records of the tables that the daemon has planned new triggers for, which are not in place yet.
+    /// Returns the records of the tables whose new triggers are planned but not in place yet.
     fn awaiting_triggers<'a>(&'a self, schema: &'a Schema) -> impl Iterator<Item = &'a Record> {
         self.records().filter(|record| {
             let is_wanted = !record.is_undeclared && record.query.is_none() && self.skip_reason(record).is_none();

@@ -59,7 +59,7 @@ impl Report {
         Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
     }
 
-    /// Returns how many rows the backfill of `table` has read, or `None` if there is none.
+    /// Returns how many rows the backfill of `table` has read, or `None` if no backfill is running.
     pub fn backfilled_rows(&self, table: &str) -> Result<Option<u64>> {
         let comparison = self.state.comparison(self.find(table)?.0).filter(|comparison| comparison.backfill.is_some());
         check_readable(table, comparison)?;
@@ -79,7 +79,7 @@ fn check_readable(table: &str, comparison: Option<&Comparison>) -> Result<()> {
     }
 }
 
-/// Makes the reader compare all tables, if another file is captured.
+/// Makes the reader compare all tables. Does nothing unless the database has an external capture.
 pub(crate) fn request_verification(tx: &Transaction<'_>) -> Result<()> {
     let Some(report) = Report::read(tx)? else { return Ok(()) };
     for (id, _) in report.state.sorted() {
@@ -90,7 +90,8 @@ pub(crate) fn request_verification(tx: &Transaction<'_>) -> Result<()> {
 
 /// Makes the reader write an event for every row of a table, unless it is doing so already.
 pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: BackfillKind) -> Result<()> {
-    let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
+    let report =
+        Report::read(tx)?.ok_or_else(|| StoreError::NotFound("this database has no external capture".into()))?;
     let (id, record) = report.find(table)?;
     let kind = event_kind(kind);
     let unfinished = report.state.comparison(id);
@@ -102,9 +103,11 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
 }
 
-/// Hands a scan that `is_new` to the reader. Returns the number of its events so far, or `None` once it has ended.
+/// Hands the scan of a resync to the reader if the scan `is_new`. Returns the number of events that the scan has
+/// written so far, or `None` once the scan has ended.
 pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
-    let report = Report::read(tx)?.ok_or_else(|| StoreError::NotFound("no other file is captured".into()))?;
+    let report =
+        Report::read(tx)?.ok_or_else(|| StoreError::NotFound("this database has no external capture".into()))?;
     let (id, _) = report.find(&scan.end.table)?;
     let unfinished = report.state.comparison(id);
     if is_new {

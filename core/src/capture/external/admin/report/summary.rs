@@ -14,7 +14,7 @@ use crate::event::time;
 use crate::sqlite::error::Result;
 use crate::text::count_with;
 
-/// The captures from another file.
+/// The captures of the external setup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ExternalCaptures {
@@ -25,17 +25,18 @@ pub struct ExternalCaptures {
     pub is_read_only: bool,
     /// The number of its tables that are captured.
     pub tables: u64,
-    /// The types of the captured queries. The lists below have a query under its type. Absent if there are none.
+    /// The types of the captured queries. In the lists below, a query appears under its type. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub queries: Vec<String>,
-    /// The tables that are being compared with their last events, or wait for that.
+    /// The tables that are being compared with their last events, or are waiting to be compared.
     pub comparing: Vec<ComparisonProgress>,
     /// What the comparisons of each captured table have found.
     pub verified: Vec<TableVerification>,
-    /// The tables of which webhooks may have received later rows than a restore has brought back, until their next
+    /// The tables whose rows may be newer at a webhook than in the restored database. A table is listed until its next
     /// backfill.
     pub receivers_ahead: Vec<String>,
-    /// The erased rows that a comparison has found again, as `TYPE/ID`, until their next erasure. At most 100.
+    /// The erased rows that a comparison has found again, as `TYPE/ID`. A row is listed until it is erased again. At
+    /// most 100.
     pub erased_rows_returned: Vec<String>,
     /// Present if the file has the table `outboxd_emit`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,7 +50,8 @@ impl ExternalCaptures {
     }
 }
 
-/// Counts tables and queries, and leaves out a kind of which there is none.
+/// Describes a number of tables and queries, such as "3 tables and 1 query". A count of zero is left out, unless both
+/// counts are zero.
 pub fn count_captures(tables: u64, queries: u64) -> String {
     let of_tables = count_with(tables, "table", "tables");
     let of_queries = count_with(queries, "query", "queries");
@@ -66,21 +68,22 @@ pub fn count_captures(tables: u64, queries: u64) -> String {
 pub struct TableVerification {
     /// The name of the table.
     pub table: String,
-    /// When a comparison has last ended. Null before the first.
+    /// When the last comparison ended. Null until the first comparison has ended.
     pub verified_at: Option<String>,
-    /// The changes that its triggers have missed without a sign, and that got their events from a verification.
+    /// The number of changes that the table's triggers missed, and that a verification found and turned into events.
     pub unlogged: u64,
-    /// The rows that have no events, because their key is NULL or has the same id as another.
+    /// The number of rows that have no events, because their key is NULL or gives the same aggregate id as another
+    /// row's key.
     pub without_key: u64,
     /// Why the table cannot be compared, and what to do. Empty if it can.
     pub failure: String,
-    /// It is a query. Absent if false.
+    /// The entry describes a query, not a table. Absent if false.
     #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
     pub is_query: bool,
 }
 
 impl TableVerification {
-    /// Returns why the events may not give the table, and what to do.
+    /// Returns why the events may not reflect the table, and what to do. Returns `None` if there is no such doubt.
     pub fn doubt(&self) -> Option<String> {
         if !self.is_doubtful() {
             return None;
@@ -89,8 +92,8 @@ impl TableVerification {
             return Some(self.failure.clone());
         }
         Some(format!(
-            "{} no events, because the key is NULL or has the id of another row; change the keys, or set key = \
-             [\"rowid\"] in a [[capture.table]] with name = {:?}",
+            "{} no events, because the key is NULL or gives the same aggregate id as another row's key; change the \
+             keys, or set key = [\"rowid\"] in a [[capture.table]] with name = {:?}",
             count_with(self.without_key, "row has", "rows have"),
             self.table
         ))
