@@ -1,6 +1,6 @@
-//! A brief, ordinary connection to another program's database, for which the [gate](super::gate) has been asked.
+//! A short-lived, ordinary connection to the application's database. The caller must ask the [gate](super::gate) first.
 //!
-//! As the last connection it checkpoints and removes the WAL when it closes, as that of the `sqlite3` shell does.
+//! If this connection is the last to close, it checkpoints and removes the WAL, as the `sqlite3` shell does.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,20 +16,20 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::{descriptors, orphaned_wal};
 
-/// The timeout is for a read that meets a commit in rollback mode, or a connection that is closing. Checkpoints are left
-/// to the application or its replicator.
+/// The busy timeout covers a read that collides with a commit in rollback mode, or with a connection that is closing.
+/// Checkpoints are left to the application or its replicator.
 const SETTINGS: ConnectionSettings =
     ConnectionSettings { busy_timeout: Duration::from_millis(25), autocheckpoint: false };
 
 #[derive(Debug)]
 pub(super) struct GuestConnection {
-    /// `None` only while this is dropped.
+    /// `None` only during `drop`.
     conn: Option<Connection>,
     /// The canonical path.
     pub(super) path: PathBuf,
     identity: Option<FileIdentity>,
     wal: Option<FileIdentity>,
-    /// Another process had the locks of a connection in WAL mode when this one was opened.
+    /// Whether another process, the *peer*, held the locks of a WAL-mode connection when this connection was opened.
     had_peer: bool,
     _descriptors: RwLockReadGuard<'static, ()>,
 }
@@ -59,8 +59,8 @@ impl GuestConnection {
         self.conn.as_ref().expect("the connection is taken only when this is dropped")
     }
 
-    /// Returns whether the locks on which the gate has relied are gone. The other process has either closed the file or
-    /// lost them, which cannot be told apart while this connection has the WAL open too.
+    /// Returns whether the peer's locks, on which the gate relied, are gone. The peer has either closed the file or
+    /// lost its locks. The two cases cannot be told apart while this connection also has the WAL open.
     pub(super) fn has_lost_peer(&self) -> bool {
         self.had_peer && !gate::has_locked_wal(&self.path)
     }
@@ -75,11 +75,12 @@ impl GuestConnection {
 }
 
 impl Drop for GuestConnection {
-    /// Leaves the WAL to a process that has lost its locks meanwhile. If that process has closed the file instead, this
-    /// connection has kept it from removing the WAL, so a second connection does that.
+    /// Closes without removing the WAL if there was a peer, because the peer may have lost its locks and still be using
+    /// the WAL. If the peer has closed the file instead, this connection prevented it from removing the WAL. In that
+    /// case a second connection is opened and closed, which removes the WAL.
     fn drop(&mut self) {
         if self.ensure_in_place().is_err() {
-            // SQLite would leave the WAL where it corrupts the new database.
+            // The database was replaced. SQLite would leave the old WAL in place, where it corrupts the new database.
             if self.wal.is_some() && self.wal == FileIdentity::from_path(&sidecar(&self.path, "-wal")) {
                 orphaned_wal::detach(&self.path, None);
             }

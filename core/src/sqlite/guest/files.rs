@@ -1,7 +1,12 @@
-//! The descriptors from which one snapshot is read, and the evidence that nothing has changed under it.
+//! The file descriptors from which one snapshot is read, and the checks that the files did not change meanwhile.
 //!
-//! A snapshot is valid if nobody has held the exclusive lock at its start or at its end, and if in between the database
-//! file was not written and the WAL has kept its salt. Commits that only append to the WAL do not disturb it.
+//! A snapshot is valid if all of these are true:
+//!
+//! - No process held the exclusive lock at the start or at the end of the snapshot.
+//! - The database file was not written in between.
+//! - The WAL has kept its salt.
+//!
+//! A commit that only appends to the WAL does not invalidate a snapshot.
 
 use std::fs::File;
 use std::io;
@@ -25,12 +30,15 @@ pub fn lock_directory(database: &Path) -> PathBuf {
     sidecar(database, ".lock")
 }
 
-/// The state of a file's contents. Any write makes it differ, provided that it [is reliable](Self::is_reliable).
+/// Identifies the contents of a file at one moment. Any write produces a different version, provided that the earlier
+/// version [is reliable](Self::is_reliable).
 #[derive(Clone, Debug)]
 pub(super) struct Version {
     stamp: FileStamp,
-    /// The watch, and the last write that it had reported. File times are too coarse to show every write.
+    /// The watch on the file, and the last write that the watch had reported. File times are too coarse to show every
+    /// write.
     watch: Option<(Arc<WriteWatch>, u64)>,
+    /// Whether the file's timestamps were old enough that any later write changes the stamp.
     is_settled: bool,
 }
 
@@ -45,7 +53,8 @@ impl Version {
         Ok(Self { stamp, watch, is_settled: stamp.is_settled(read_at) })
     }
 
-    /// Without notifications, a file that is younger than its times can resolve may be written without a sign.
+    /// Returns whether every later write can be detected. Without a watch, a write goes unnoticed if it follows the
+    /// previous write so closely that both get the same timestamp.
     pub(super) fn is_reliable(&self) -> bool {
         self.watch.is_some() || self.is_settled
     }
@@ -78,7 +87,7 @@ struct Wal {
     identity: FileIdentity,
     salt: Salt,
     shm: LockInspector,
-    /// Read after the salt, so that a restart of the WAL in between shows.
+    /// The header of the WAL index. It is read after the salt, so that a restart of the WAL in between is detected.
     index: Option<IndexHeader>,
 }
 
@@ -98,7 +107,8 @@ impl Wal {
         Ok(Some(Self { file, identity, salt, shm, index }))
     }
 
-    /// A checkpoint takes no exclusive lock, and its writes are announced only afterwards, so its target is compared too.
+    /// Returns whether this WAL is `earlier` with nothing but commits added. The checkpoint target is compared too,
+    /// because a checkpoint takes no exclusive lock, and the watch reports its writes only afterwards.
     fn continues(&self, earlier: &Self) -> bool {
         let checkpoint_target = |wal: &Self| wal.index.as_ref().map(IndexHeader::checkpoint_target);
         self.identity == earlier.identity
@@ -123,7 +133,7 @@ impl Files {
         let version = Version::read(path)?;
         let database = descriptors::try_keep_open(path)?;
         let header = LockInspector::from(database.clone()).database_header();
-        // The WAL beside an empty database belongs to another one.
+        // A WAL beside an empty database file belongs to a different database.
         let wal = if header == DatabaseHeader::default() { None } else { Wal::open(path)? };
         Ok(Self { path: path.into(), database, version, header, wal })
     }
@@ -131,7 +141,7 @@ impl Files {
     /// Returns whether everything that was read since [`open`](Self::open) belongs to one state of the database. The caller
     /// must have found the file [unlocked](Self::is_locked) before its first read.
     ///
-    /// A write is announced only after it has happened, so the signs of a write in progress are checked first.
+    /// The watch reports a write only after it has happened, so the signs of a write in progress are checked first.
     pub(super) fn is_undisturbed(&self) -> bool {
         !self.is_locked() && self.has_same_wal() && self.has_same_database()
     }
@@ -153,12 +163,12 @@ impl Files {
         has_same_header && Version::read(&self.path).is_ok_and(|current| !current.differs_from(&self.version))
     }
 
-    /// Returns whether another process has locked all others out.
+    /// Returns whether another process holds the exclusive lock or has created a lock directory.
     pub(super) fn is_locked(&self) -> bool {
         self.locks().is_exclusive() || lock_directory(&self.path).is_dir()
     }
 
-    /// Returns whether a rollback journal has to undo a transaction whose process holds no lock.
+    /// Returns whether there is a hot journal: the rollback journal of a transaction whose process holds no lock.
     pub(super) fn has_hot_journal(&self) -> io::Result<bool> {
         let has_journal = || match File::open(sidecar(&self.path, "-journal")) {
             Ok(journal) => {
@@ -190,7 +200,7 @@ impl Files {
         self.wal.is_some()
     }
 
-    /// Returns the -shm file and its header, if that describes the WAL.
+    /// Returns the -shm file and its header, if the header describes the current WAL.
     pub(super) fn index(&self) -> Option<(&LockInspector, &IndexHeader)> {
         let wal = self.wal.as_ref()?;
         let header = wal.index.as_ref()?;
@@ -205,8 +215,8 @@ impl Files {
         self.with(part, |file| read_up_to(file, buffer, offset))
     }
 
-    /// Leaves out a last page of the database that a copy has written only in part. SQLite would fill it with zeros, but it
-    /// notices one that is missing.
+    /// Returns the size of a file. The size of the database excludes an incomplete last page, as left by a file copy
+    /// that is in progress. SQLite would pad an incomplete page with zeros, whereas it detects a missing page.
     pub(super) fn size(&self, part: Part) -> io::Result<u64> {
         let size = self.with(part, |file| Ok(file.metadata()?.len()))?;
         let page_size = if self.header.page_size == 1 { 1 << 16 } else { u64::from(self.header.page_size) };
@@ -216,7 +226,7 @@ impl Files {
         })
     }
 
-    /// A missing WAL reads as an empty one.
+    /// Runs `job` on the descriptor of `part`. A missing WAL is treated as an empty file.
     fn with<T: Default>(&self, part: Part, job: impl FnOnce(&File) -> io::Result<T>) -> io::Result<T> {
         match (part, &self.wal) {
             (Part::Database, _) => self.database.with(job).unwrap_or_else(|| Err(io::ErrorKind::NotFound.into())),

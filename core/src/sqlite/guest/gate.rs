@@ -1,7 +1,8 @@
 //! Decides whether outboxd may open an ordinary connection to another program's database now.
 //!
-//! SQLite trusts the locks that it sees. If it sees none, it rolls back a journal, resets the WAL index, and deletes the
-//! WAL when it closes. That destroys the work of a program that uses the files without those locks.
+//! SQLite trusts the locks that it sees. If it sees no locks, it rolls back a journal, resets the WAL index, and
+//! deletes the WAL when the connection closes. These steps destroy the work of a program that uses the files without
+//! SQLite's locks.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -16,16 +17,17 @@ use crate::sqlite::locks::LockInspector;
 use crate::sqlite::{descriptors, permissions};
 use crate::{platform, suggest};
 
-/// How long files that may be in the middle of a restore must have been unchanged.
+/// How long the files must have been unchanged before the daemon opens them, if a restore may be in progress.
 pub(crate) const STABLE: Duration = Duration::from_secs(5);
 
-/// The same for an operator's request, which hardly coincides with a restore.
+/// Replaces [`STABLE`] for an operator's request, which is unlikely to coincide with a restore.
 const STABLE_ON_REQUEST: Duration = Duration::from_secs(1);
 
 /// How long a command waits for the gate.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A connection that is opening or closing has files open without their locks, so a refusal takes several samples.
+/// How many samples in a row must fail before the gate refuses. One is not enough, because a connection that is opening
+/// or closing briefly has the files open without their locks.
 const SAMPLES: usize = 3;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -51,7 +53,7 @@ pub(crate) enum Occasion {
     Routine {
         /// The files have been unchanged for [`STABLE`].
         is_stable: bool,
-        /// Their last change was no commit.
+        /// The last change to the files was not a commit.
         is_overwritten: bool,
     },
 }
@@ -60,32 +62,37 @@ pub(crate) enum Occasion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error(
-        "a process has its WAL open without SQLite's locks, and another connection could crash that process; restart the \
-         application, which loses its locks when it reads its own database as a file, as for a backup"
+        "a process has the database's WAL open without SQLite's locks, and another connection could crash that \
+         process; restart the application. An application loses its locks when it reads its own database as a plain \
+         file, for example to make a backup"
     )]
     LostLocks,
     #[error(
-        "the application locks it with a .lock directory, which outboxd's own locks would ignore; stop the application, run \
-         `{prune}` and `{maintenance}`, and prefer capture.read_only, which needs no writes",
+        "the application locks the database with a .lock directory, which outboxd's own locks would ignore; stop the \
+         application, run `{prune}` and `{maintenance}`, and consider setting capture.read_only, with which outboxd \
+         never writes to the database",
         prune = suggest!(DbPrune), maintenance = suggest!(Maintenance, "--", "true")
     )]
     LockDirectory,
     #[error(
-        "its -wal or -journal file has to be recovered, but a process has the files open for writing without a lock; let \
-         that process finish, or let the application read its database, and do not delete any of the files"
+        "the database's -wal or -journal file has to be recovered, but a process has the files open for writing \
+         without a lock; let that process finish, or let the application read its database, and do not delete any of \
+         the files"
     )]
     OpenForWriting,
     #[error(
-        "nobody has locked its -wal or -journal file, and outboxd cannot tell whether that file is in use; start or restart \
-         the application, or run outboxd as the owner of the database"
+        "no process has locked the database's -wal or -journal file, and outboxd cannot tell whether that file is in \
+         use; start or restart the application, or run outboxd as the owner of the database"
     )]
     UseUnknown,
-    #[error("it has just been changed and is not locked, so a restore may be in progress; wait a few seconds")]
+    #[error(
+        "the database has just been changed and is not locked, so a restore may be in progress; wait a few seconds"
+    )]
     Unstable,
 }
 
 impl Refusal {
-    /// Returns whether it lasts even if the application goes on using its database.
+    /// Returns whether the refusal persists even if the application goes on using its database.
     pub(crate) fn needs_operator(self) -> bool {
         matches!(self, Self::LostLocks | Self::LockDirectory)
     }
@@ -100,7 +107,7 @@ impl Refusal {
 pub(super) enum Writers {
     None,
     Some,
-    /// Finding out needs Linux, and the rights of the file's owner.
+    /// The check is not possible. It needs Linux, and the rights of the file's owner.
     Unknown,
 }
 
@@ -129,18 +136,17 @@ impl Writers {
 /// What the files and their locks show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FileState {
+    /// A driver has locked the database by creating a `.lock` directory.
     HasLockDirectory,
-    /// It is in WAL mode, and another connection has the locks that keep ours from recovering or deleting anything.
+    /// The database is in WAL mode, and another connection holds the locks that prevent our connection from recovering
+    /// or deleting anything.
     Connected,
-    /// It has neither a WAL nor a hot journal.
+    /// The database has neither a WAL nor a hot journal.
     Plain(Journal),
-    UnlockedWal {
-        has_frames: bool,
-        writers: Writers,
-    },
-    HotJournal {
-        writers: Writers,
-    },
+    /// A WAL exists, but no connection holds its locks. `writers` refers to the -wal file.
+    UnlockedWal { has_frames: bool, writers: Writers },
+    /// An interrupted transaction has left a rollback journal. `writers` refers to the -journal file.
+    HotJournal { writers: Writers },
 }
 
 impl FileState {
@@ -165,14 +171,15 @@ impl FileState {
     }
 }
 
-/// Returns whether another process has the locks of a connection in WAL mode. Its lock on the database keeps others from
-/// deleting the WAL, and its lock on the -shm file keeps them from truncating that.
+/// Returns whether another process holds the locks of a connection in WAL mode. The lock on the database prevents other
+/// connections from deleting the WAL. The lock on the -shm file prevents them from truncating the -shm file.
 pub(super) fn has_locked_wal(database: &Path) -> bool {
     let locks = LockInspector::new(database);
     locks.is_exclusive() || locks.is_connected() && LockInspector::new(&sidecar(database, "-shm")).is_mapped()
 }
 
-/// Returns why the file must not be opened, if there is a reason. `database_writers` is called only if that matters.
+/// Returns why the file must not be opened, or `None` if it may be opened. `database_writers` is called only if the
+/// decision depends on its result.
 fn decide(
     state: FileState,
     request: Request,
@@ -216,7 +223,7 @@ fn decide(
 /// Returns why outboxd must not open an ordinary connection to the database now, or `None` if it may.
 ///
 /// # Errors
-/// Those of [`check_access`].
+/// The errors of [`check_access`].
 pub(crate) fn check(database: &Path, request: Request) -> Result<Option<Refusal>> {
     check_access(database)?;
     let database = &database.canonicalize().map_err(|error| explain(&error, database))?;
@@ -237,7 +244,7 @@ pub(crate) fn check(database: &Path, request: Request) -> Result<Option<Refusal>
     sample()
 }
 
-/// Like [`check`], but gives a refusal a few seconds to pass, and returns it as an error.
+/// Like [`check`], but retries for a few seconds, and returns a refusal that persists as an error.
 pub(super) fn wait(database: &Path, request: Request) -> Result<()> {
     let started = Instant::now();
     while let Some(refusal) = check(database, request)? {
@@ -252,7 +259,7 @@ pub(super) fn wait(database: &Path, request: Request) -> Result<()> {
 /// Fails unless this user can write the database without harm to its owner.
 pub(crate) fn check_access(database: &Path) -> Result<()> {
     let canonical = database.canonicalize().map_err(|error| explain(&error, database))?;
-    // SQLite would delete the WAL or the journal of an empty file, although the database may be copied next.
+    // SQLite would delete the WAL or the journal of an empty file, although a restore may be about to fill that file.
     check_not_empty(database)?;
     // The application must be able to write the files that SQLite creates beside the database.
     let denial = permissions::diagnose_foreign_sidecars(&canonical);
@@ -264,7 +271,10 @@ pub(crate) fn check_access(database: &Path) -> Result<()> {
 
 pub(crate) fn check_not_empty(database: &Path) -> Result<()> {
     if database.metadata().is_ok_and(|file| file.len() == 0) {
-        return Err(StoreError::Unsuitable { path: database.into(), why: "it is empty; start the application".into() });
+        return Err(StoreError::Unsuitable {
+            path: database.into(),
+            why: "the file is empty; start the application".into(),
+        });
     }
     Ok(())
 }

@@ -6,10 +6,11 @@ use crate::sqlite::locks::LockInspector;
 
 pub(super) const REGION_BYTES: usize = 32_768;
 
-/// A region has the page number of each of its frames, and then a hash table of those frames.
+/// A region of the index holds the page number of each of its frames, followed by a hash table of those frames.
 const HASH_TABLE_OFFSET: usize = 16_384;
 
-/// The header precedes the page numbers of the first region. It has two copies of [`COMMIT`], and the checkpoint's state.
+/// The header precedes the page numbers of the first region. It holds two copies of [`COMMIT`] and the checkpoint
+/// state.
 const HEADER_BYTES: usize = 136;
 const COMMIT: Range<usize> = 0..48;
 const COMMIT_COPY: Range<usize> = 48..96;
@@ -35,7 +36,8 @@ impl IndexHeader {
         u32::from_ne_bytes(std::array::from_fn(|index| self.0[offset + index]))
     }
 
-    /// Returns the last frame that a checkpoint has set out to copy. SQLite stores it before it writes the database.
+    /// Returns the last frame that a checkpoint has attempted to copy (`nBackfillAttempted`). SQLite stores this number
+    /// before the checkpoint writes to the database file.
     pub(super) fn checkpoint_target(&self) -> u32 {
         self.word(CHECKPOINT_TARGET_OFFSET)
     }
@@ -49,9 +51,10 @@ impl IndexHeader {
         self.0[COMMIT] == other.0[COMMIT]
     }
 
-    /// Returns the index as of this header. Entries of later commits may be among its bytes, and SQLite ignores those.
+    /// Returns the index as of this header. The copy may also contain entries of later commits, which SQLite ignores.
     ///
-    /// Returns `None` if an entry is missing, because the first connection after a crash has emptied the file meanwhile.
+    /// Returns `None` if an entry is missing. This happens when the first connection after a crash empties the -shm
+    /// file while it is being copied.
     pub(super) fn copy_index(&self, shm: &LockInspector) -> Option<Vec<u8>> {
         let mut remaining = self.word(FRAMES_OFFSET) as usize;
         let mut bytes = Vec::new();

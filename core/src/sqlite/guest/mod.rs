@@ -1,15 +1,18 @@
-//! Access to a database that belongs to another program, which must not notice it.
+//! Access to a database that belongs to another program, the application, without disturbing that program.
+//!
+//! A *snapshot* is a read transaction that takes no lock. The snapshot is *kept* if the files did not change while they
+//! were read. Otherwise it is *discarded*, together with everything that was read in it.
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `reader` | Reads a snapshot without a lock, and keeps it only if the file has stayed the same |
-//! | `files` | The descriptors of one snapshot, and the check for changes |
-//! | `session` | The pages, the WAL index and the parsed schema that one snapshot leaves to the next |
-//! | `index` | Copies the WAL index of the other program |
+//! | `reader` | Reads a snapshot without a lock, and keeps the snapshot only if the file has not changed |
+//! | `files` | The file descriptors of one snapshot, and the check for changes to the files |
+//! | `session` | The pages, the WAL index and the parsed schema that are reused from one snapshot to the next |
+//! | `index` | Copies the WAL index of the application |
 //! | `vfs` | The VFS that cannot create, write, delete or lock a file |
 //! | `gate` | Decides whether an ordinary connection may be opened now |
 //! | `connection` | An ordinary connection that has passed the gate |
-//! | `writer` | Runs write transactions in the gaps between those of the other program |
+//! | `writer` | Runs write transactions in the gaps between the transactions of the application |
 
 mod connection;
 mod files;

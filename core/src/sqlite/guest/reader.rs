@@ -1,6 +1,7 @@
-//! Reads snapshots of a database without a lock, and keeps each only if the file has stayed the same.
+//! Reads snapshots of a database without a lock, and keeps a snapshot only if the file did not change meanwhile.
 //!
-//! The job of a snapshot may see torn pages. It must therefore have no effect other than its result.
+//! A *job* is the closure that runs its queries on a snapshot. A job may see torn pages, so it must have no side
+//! effects.
 
 use std::io;
 use std::ops::Deref;
@@ -22,16 +23,17 @@ use crate::sqlite::locks::LockInspector;
 use crate::sqlite::stamp::FINE_GRANULARITY;
 use crate::sqlite::{descriptors, permissions};
 
-/// How long snapshots may be discarded before one is read under SQLite's shared lock.
+/// How long a reader retries without a lock before it reads a snapshot under SQLite's shared lock.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 
-/// An exclusive lock that lasts this long is not that of an ordinary commit.
+/// An ordinary commit holds the exclusive lock for less time than this.
 pub(crate) const LONG_LOCK: Duration = Duration::from_secs(1);
 
 /// The pause before a command repeats a snapshot.
 const RETRY: Duration = Duration::from_micros(500);
 
-/// The attempts under one shared lock. In WAL mode it still allows one checkpoint, or one restart of the WAL.
+/// The number of attempts under one shared lock. Several are needed, because in WAL mode the lock still allows one
+/// checkpoint or one restart of the WAL.
 const LOCKED_ATTEMPTS: usize = 4;
 
 /// Whether a read that makes no progress may take SQLite's shared lock.
@@ -54,18 +56,19 @@ pub enum Attempt<T> {
     Failed(Obstacle),
 }
 
-/// Why there is no snapshot.
+/// Why an attempt to read a snapshot has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The file has changed under the snapshot, which was discarded.
+    /// The file changed while it was being read, so the snapshot was discarded.
     Changed,
-    /// Another process has the exclusive lock. The number differs for its next transaction.
+    /// Another process holds the exclusive lock. `commits` changes with each commit, which distinguishes one long
+    /// transaction from a series of short transactions.
     Locked { commits: u32 },
     /// An interrupted transaction has not been rolled back.
     HotJournal,
 }
 
-/// A connection in a read transaction, and the state of its file at the start.
+/// A connection in a read transaction, and the state of the file when the transaction began.
 #[derive(Debug)]
 pub struct Snapshot<'a> {
     conn: &'a Connection,
@@ -74,11 +77,12 @@ pub struct Snapshot<'a> {
     pub(crate) schema: SchemaId,
     /// Changes with each commit.
     pub(crate) commits: u32,
-    /// Another process had a write transaction open, whose commit may have been announced already.
+    /// Another process had a write transaction open. The notification of that transaction's commit may already have
+    /// arrived.
     pub(crate) is_writing: bool,
     /// The file is in WAL mode, and another process has it open.
     pub(crate) is_shared: bool,
-    /// The last change of the database or of its WAL was no commit. It may be the first part of a restore.
+    /// The last change to the database or its WAL was not a commit. The change may be the first part of a restore.
     pub(crate) is_overwritten: bool,
 }
 
@@ -96,14 +100,14 @@ pub struct GuestReader {
     path: PathBuf,
     locking: Locking,
     session: Option<Session>,
-    /// The canonical path and the file whose descriptors are open.
+    /// The canonical path and the identity of the file whose descriptors are open.
     opened: Option<(PathBuf, FileIdentity)>,
     last_kept: Option<KeptState>,
-    /// The database file when it was last synced in WAL mode.
-    synced: Option<Version>,
+    /// The version of the database file when it was last synced in WAL mode.
+    synced_version: Option<Version>,
 }
 
-/// The database file at the last snapshot that was kept.
+/// The state of the database file at the last snapshot that was kept.
 #[derive(Debug)]
 struct KeptState {
     version: Version,
@@ -112,13 +116,13 @@ struct KeptState {
 }
 
 impl GuestReader {
-    /// The first snapshot opens the file.
+    /// Creates a reader. The file is not opened until the first snapshot.
     pub fn new(path: &Path) -> Self {
         Self::with_locking(path, Locking::AsLastResort)
     }
 
     pub fn with_locking(path: &Path, locking: Locking) -> Self {
-        Self { path: path.into(), locking, session: None, opened: None, last_kept: None, synced: None }
+        Self { path: path.into(), locking, session: None, opened: None, last_kept: None, synced_version: None }
     }
 
     pub fn path(&self) -> &Path {
@@ -161,13 +165,14 @@ impl GuestReader {
         self.attempt(true, job)
     }
 
-    /// Repeats `job` until its snapshot is kept. It takes the shared lock only after [`PATIENCE`].
+    /// Repeats `job` until its snapshot is kept. Takes the shared lock only after [`PATIENCE`] has passed.
     ///
     /// # Errors
     /// [`StoreError::Busy`] if the file stays locked. Also fails for a hot journal, and as [`Self::try_read`] does.
     pub fn read<T>(&mut self, mut job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
         let started = Instant::now();
-        let mut last = (Obstacle::Changed, started);
+        let mut obstacle = Obstacle::Changed;
+        let mut obstacle_since = started;
         loop {
             let attempt = if started.elapsed() < PATIENCE {
                 self.try_read(&mut job)?
@@ -176,19 +181,30 @@ impl GuestReader {
             };
             match attempt {
                 Attempt::Kept(result) => return Ok(result),
-                Attempt::Failed(obstacle) if obstacle != last.0 => last = (obstacle, Instant::now()),
+                Attempt::Failed(new) if new != obstacle => {
+                    obstacle = new;
+                    obstacle_since = Instant::now();
+                }
                 Attempt::Failed(_) => {}
             }
-            let (obstacle, since) = last;
             match obstacle {
-                Obstacle::HotJournal if since.elapsed() >= LONG_LOCK => {
-                    return Err(StoreError::with_code(STEP, ffi::SQLITE_READONLY_ROLLBACK, "it has a hot journal"));
+                Obstacle::HotJournal if obstacle_since.elapsed() >= LONG_LOCK => {
+                    return Err(StoreError::with_code(
+                        STEP,
+                        ffi::SQLITE_READONLY_ROLLBACK,
+                        "the database has a hot journal, left by an interrupted transaction",
+                    ));
                 }
-                Obstacle::Locked { .. } if since.elapsed() >= PATIENCE => {
-                    let why = "it has the exclusive lock, or has left a .lock directory beside the file";
+                Obstacle::Locked { .. } if obstacle_since.elapsed() >= PATIENCE => {
+                    let why = "that process holds the exclusive lock, or has left a .lock directory beside the file";
                     return Err(StoreError::busy(STEP, why));
                 }
-                _ if started.elapsed() >= 3 * PATIENCE => return Err(StoreError::busy(STEP, "it never stops writing")),
+                _ if started.elapsed() >= 3 * PATIENCE => {
+                    return Err(StoreError::busy(
+                        STEP,
+                        "that process never stops writing for long enough to allow a consistent read",
+                    ));
+                }
                 _ => std::thread::sleep(RETRY),
             }
         }
@@ -197,7 +213,7 @@ impl GuestReader {
     fn attempt<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
         let attempt = self.read_once(has_lock, job);
         let is_denied = matches!(attempt, Err(StoreError::NoAccess { .. }));
-        // The usual advice asks for permission to write.
+        // The default error advises granting write permission, which a read-only capture does not need.
         if is_denied
             && self.locking == Locking::Never
             && let Some(why) = permissions::diagnose_reading(&self.path)
@@ -212,7 +228,8 @@ impl GuestReader {
         if self.session.is_none() {
             connection::check_suitable(&path)?;
         }
-        // These precede the header of the index, so that no commit is both finished and missing from the snapshot.
+        // Check the locks before reading the header of the WAL index. In the opposite order, a transaction could commit
+        // in between, and would be neither in the snapshot nor reported as open.
         let shm = LockInspector::new(&sidecar(&path, "-shm"));
         let is_writing_to_wal = shm.is_writing();
         let is_index_live = shm.is_index_live();
@@ -245,7 +262,7 @@ impl GuestReader {
 
     fn is_overwritten(&self, files: &Files) -> bool {
         match (files.journal(), &self.last_kept) {
-            // SQLite writes no WAL without its index, unless it is in exclusive locking mode.
+            // SQLite writes a WAL without an index only in exclusive locking mode.
             (Journal::Wal, _) => files.has_wal() && files.index().is_none(),
             (Journal::Rollback, None) => false,
             (Journal::Rollback, Some(kept)) if files.header.commits > kept.commits => false,
@@ -253,22 +270,22 @@ impl GuestReader {
         }
     }
 
-    /// Brings every commit that a snapshot has shown to disk, whatever the `synchronous` setting of its writer.
+    /// Syncs every commit that a snapshot has shown to disk, whatever the application's `synchronous` setting.
     pub(crate) fn sync(&mut self) -> Result<()> {
         let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
         Journal::Wal.sync(&path)?;
         // By now, a checkpoint may have moved those commits into the database file.
         let files = Files::open(&path).map_err(|error| explain(&error, &path))?;
-        let is_synced = self.synced.as_ref().is_some_and(|synced| files.version.is_same_as(synced));
+        let is_synced = self.synced_version.as_ref().is_some_and(|synced| files.version.is_same_as(synced));
         if !is_synced {
             Journal::Rollback.sync(&path)?;
         }
-        self.synced = (files.journal() == Journal::Wal).then_some(files.version);
+        self.synced_version = (files.journal() == Journal::Wal).then_some(files.version);
         Ok(())
     }
 
     /// Closes the descriptors, which otherwise stay open for as long as the file exists. This process must have no
-    /// connection to the file other than through this module, because that connection would lose its locks.
+    /// connection to the file outside this module, because closing a descriptor drops that connection's locks.
     pub fn close(&mut self) {
         self.session = None;
         if let Some((path, identity)) = self.opened.take() {
@@ -283,7 +300,8 @@ fn find_obstacle(files: &Files, has_lock: bool) -> Result<Option<Obstacle>> {
         return Ok(Some(locked));
     }
     if files.has_hot_journal().map_err(|error| explain(&error, &files.path))? {
-        // The locks of another thread, such as that of an erasure, do not show.
+        // The journal may belong to another thread of this process, for example during an erasure. A process cannot see
+        // its own locks.
         let is_own = platform::is_written_by_this_process(&sidecar(&files.path, "-journal"));
         return Ok(Some(if is_own { locked } else { Obstacle::HotJournal }));
     }

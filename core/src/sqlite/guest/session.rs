@@ -1,8 +1,9 @@
-//! What one snapshot leaves to the next: the page cache, the WAL index and the parsed schema.
+//! The state that is reused from one snapshot to the next: the page cache, the WAL index and the parsed schema.
 //!
-//! SQLite trusts these while a few counters stay the same, which proves nothing after a torn read or a restore. The pages
-//! and the index are therefore dropped after any write of the database file, and after a discarded snapshot. The parsed
-//! schema is compared with `sqlite_master` instead, because parsing can take longer than the gap between two commits.
+//! SQLite trusts this state as long as a few counters stay the same, but equal counters prove nothing after a torn read
+//! or a restore. The pages and the index are therefore dropped after any write to the database file, and after a
+//! discarded snapshot. The parsed schema is not dropped, because parsing can take longer than the gap between two
+//! commits. It is compared with `sqlite_master` instead.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -20,14 +21,15 @@ use crate::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "read the database";
 
-/// Identifies the contents of `sqlite_master`. After a restore, another schema can have the same version.
+/// Identifies the contents of `sqlite_master`. The version alone is not enough: after a restore, a different schema can
+/// have the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SchemaId {
     version: i64,
     digest: u64,
 }
 
-/// What a connection cannot follow once it has read the file.
+/// The properties of a file that must not change once a connection has read it. A change requires a new session.
 #[derive(Debug, PartialEq, Eq)]
 struct Format {
     identity: FileIdentity,
@@ -44,11 +46,13 @@ impl Format {
 /// Where the connection's WAL index comes from.
 #[derive(Debug)]
 enum IndexSource {
+    /// The connection has no index that can be trusted.
     Unknown,
+    /// The database has no WAL, so no index is needed.
     NoWal,
-    /// The -shm file, when it had this header.
+    /// The index was copied from the -shm file when that file had this header.
     Copied(IndexHeader),
-    /// SQLite has built it from this version of the WAL.
+    /// SQLite has rebuilt the index from this version of the WAL.
     Rebuilt(Version),
 }
 
@@ -56,8 +60,8 @@ enum IndexSource {
 pub(super) struct Session {
     unlocked: UnlockedConnection,
     format: Format,
-    /// The database file from which the cached pages come. `None` if they may be torn.
-    cached: Option<Version>,
+    /// The version of the database file from which the cached pages were read. `None` if the pages may be torn.
+    cached_version: Option<Version>,
     index: IndexSource,
     /// The schema that the connection has parsed.
     schema: Option<SchemaId>,
@@ -77,15 +81,30 @@ impl Session {
             Err(error) => return files.is_undisturbed().then_some(Err(error)),
         };
         let result = session.run_checked(files, |conn| job(conn, schema));
-        session.cached = result.is_some().then(|| files.version.clone());
-        session.unlocked.attach(None);
+        if result.is_some() {
+            session.trust_cached_pages(files);
+        } else {
+            session.distrust_cached_pages();
+        }
+        session.unlocked.detach();
         if session.unlocked.conn().execute_cached("ROLLBACK", []).is_ok() {
             *slot = Some(session);
         }
         result
     }
 
-    /// A job that needs only cached pages, such as those of the schema, is kept however long it takes.
+    /// Lets the next snapshot reuse the cached pages, provided that the database file is not written until then.
+    fn trust_cached_pages(&mut self, files: &Files) {
+        self.cached_version = Some(files.version.clone());
+    }
+
+    /// Makes the next snapshot drop the cached pages, because a discarded snapshot may have read torn pages.
+    fn distrust_cached_pages(&mut self) {
+        self.cached_version = None;
+    }
+
+    /// Runs `job`, and returns its result if the snapshot is still valid. If the job reads only cached pages, such as
+    /// the schema's, its result is kept even if the files change while it runs.
     fn run_checked<T>(&self, files: &Files, job: impl FnOnce(&Connection) -> T) -> Option<T> {
         if !files.is_undisturbed() {
             return None;
@@ -96,7 +115,7 @@ impl Session {
         is_valid.then_some(result)
     }
 
-    /// Begins a transaction, in a new session if the previous one does not fit the file.
+    /// Begins a transaction. Opens a new session if the previous session does not match the file's format or schema.
     fn resume_or_open(previous: Option<Self>, files: &Arc<Files>, is_index_live: bool) -> Result<(Self, SchemaId)> {
         if let Some(mut session) = previous.filter(|session| session.format == Format::of(files)) {
             let parsed = session.schema;
@@ -114,12 +133,18 @@ impl Session {
     fn open(files: &Arc<Files>) -> Result<Self> {
         let unlocked = UnlockedConnection::open(&files.path, files.clone()).step("open the database")?;
         connection::configure_queries(unlocked.conn(), Access::Read)?;
-        Ok(Self { unlocked, format: Format::of(files), cached: None, index: IndexSource::Unknown, schema: None })
+        Ok(Self {
+            unlocked,
+            format: Format::of(files),
+            cached_version: None,
+            index: IndexSource::Unknown,
+            schema: None,
+        })
     }
 
     fn begin(&mut self, files: &Arc<Files>, is_index_live: bool) -> Result<SchemaId> {
-        self.unlocked.attach(Some(files.clone()));
-        let has_valid_pages = self.cached.as_ref().is_some_and(|cached| files.version.is_same_as(cached));
+        self.unlocked.attach(files.clone());
+        let has_valid_pages = self.cached_version.as_ref().is_some_and(|cached| files.version.is_same_as(cached));
         if !has_valid_pages {
             self.unlocked.conn().release_memory().step(STEP)?;
             self.index = IndexSource::Unknown;
@@ -136,7 +161,8 @@ impl Session {
         Ok(schema)
     }
 
-    /// Gives the connection an index of the current WAL. Returns whether only commits have happened since the last index.
+    /// Gives the connection an index of the current WAL. Returns true if nothing but commits has happened since the
+    /// previous index.
     fn update_index(&mut self, files: &Files, is_index_live: bool) -> bool {
         let previous = std::mem::replace(&mut self.index, IndexSource::Unknown);
         if is_index_live && let Some((shm, header)) = files.index() {
@@ -167,8 +193,8 @@ impl Session {
     }
 }
 
-/// If this query makes SQLite parse the schema, it then reads the same pages from the cache. The digest is thus that of
-/// the parsed schema, even in a snapshot that is discarded.
+/// Hashes `sqlite_master`. If the query makes SQLite parse the schema, the query then reads the same pages from the
+/// cache. The digest therefore describes the parsed schema, even in a snapshot that is discarded.
 fn schema_digest(conn: &Connection) -> rusqlite::Result<u64> {
     let mut statement = conn.prepare_cached("SELECT rowid, rootpage, sql FROM sqlite_master")?;
     let mut objects = statement.query([])?;

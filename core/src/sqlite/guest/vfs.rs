@@ -1,7 +1,8 @@
 //! A connection whose VFS cannot create, write, delete or lock anything.
 //!
-//! The VFS opens no file either. SQLite reads from the descriptors that [`UnlockedConnection::attach`] has supplied, and
-//! its WAL index is private memory. Each connection registers a VFS of its own, whose `pAppData` is that state.
+//! The VFS does not open files either. SQLite reads from the descriptors that [`UnlockedConnection::attach`] has
+//! supplied, and keeps its WAL index in private memory. Each connection registers its own VFS, whose `pAppData` points
+//! to the descriptors and the index.
 #![allow(unsafe_code, reason = "a VFS is a C interface")]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -20,13 +21,14 @@ use super::index::REGION_BYTES;
 struct State {
     /// `None` between two snapshots.
     files: Option<Arc<Files>>,
-    /// The WAL index. SQLite keeps pointers to the regions, so none is moved or freed, and no slice of one is made.
+    /// The WAL index. SQLite keeps pointers to the regions, so a region must never be moved, freed or borrowed as a
+    /// slice.
     regions: Vec<Vec<u64>>,
     reads: u64,
 }
 
 impl State {
-    /// Returns the start of a region, which has [`REGION_BYTES`].
+    /// Returns a pointer to the start of a region, which is [`REGION_BYTES`] long.
     fn region(&mut self, number: usize) -> *mut u8 {
         while self.regions.len() <= number {
             self.regions.push(vec![0; REGION_BYTES / size_of::<u64>()]);
@@ -54,16 +56,22 @@ impl UnlockedConnection {
         &self.conn
     }
 
-    /// Sets the files that SQLite reads. Without files, every read fails.
-    pub(super) fn attach(&mut self, files: Option<Arc<Files>>) {
-        self.vfs.state.lock().files = files;
+    /// Sets the files that SQLite reads.
+    pub(super) fn attach(&mut self, files: Arc<Files>) {
+        self.vfs.state.lock().files = Some(files);
+    }
+
+    /// Releases the files. Every read fails until the next call of [`attach`](Self::attach).
+    pub(super) fn detach(&mut self) {
+        self.vfs.state.lock().files = None;
     }
 
     /// Overwrites the start of the WAL index.
     pub(super) fn set_index(&mut self, bytes: &[u8]) {
         let mut state = self.vfs.state.lock();
         for (number, part) in bytes.chunks(REGION_BYTES).enumerate() {
-            // SAFETY: A region has room for a part. SQLite is not using it, because the connection is borrowed mutably.
+            // SAFETY: `part` is no longer than a region. SQLite is not using the region, because the connection is
+            // borrowed mutably.
             unsafe { ptr::copy_nonoverlapping(part.as_ptr(), state.region(number), part.len()) };
         }
     }
@@ -270,7 +278,7 @@ extern "C" fn refuse_delete(_: *mut sqlite3_vfs, _path: *const c_char, _syncs_di
     ffi::SQLITE_READONLY
 }
 
-/// SQLite asks only if it sees a journal.
+/// SQLite checks for a reserved lock only if it sees a journal, and [`exists`] hides the journal.
 extern "C" fn refuse_lock_query(_: *mut sqlite3_file, _answer: *mut c_int) -> c_int {
     ffi::SQLITE_IOERR_CHECKRESERVEDLOCK
 }
@@ -283,7 +291,8 @@ extern "C" fn do_nothing(_: *mut sqlite3_file, _: c_int) -> c_int {
     ffi::SQLITE_OK
 }
 
-/// Stands for success, for the default sector size, and for a device without special properties.
+/// Returns 0, which means success for `xClose`, the default size for `xSectorSize`, and no special properties for
+/// `xDeviceCharacteristics`.
 extern "C" fn zero(_: *mut sqlite3_file) -> c_int {
     0
 }

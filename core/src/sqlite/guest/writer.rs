@@ -16,23 +16,23 @@ use crate::sqlite::writes::yielder::Yielder;
 
 const COMMIT: &str = "commit to the application's file";
 
-/// How long a write waits for the readers of a database in rollback mode, after it has found no gap. New readers are
-/// locked out meanwhile.
+/// How long a write in rollback mode waits for readers to finish, after it has found no gap between transactions. New
+/// readers are locked out meanwhile.
 const READERS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The pause between two checks of the locks.
 const POLL: Duration = Duration::from_micros(200);
 
-/// What a write does if the other program leaves no gap.
+/// What a write does if the application leaves no gap between its transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// It can be tried again later, so in rollback mode it gives up.
+    /// The write can be tried again later, so in rollback mode it gives up.
     Optional,
-    /// It waits for a gap, and then competes for the lock.
+    /// The write waits for a gap, and then competes for the lock.
     Required,
     /// Like `Required`, but waits longer, because a data migration can read for seconds before its first write.
     DuringMigration,
-    /// Like `Required`, but nothing repeats it, so it waits longer for the lock, and also for the gate.
+    /// Like `Required`, but waits longer for the lock and also waits for the gate, because nothing retries a command.
     Command,
 }
 
@@ -57,7 +57,7 @@ pub(crate) fn may_lack_space(error: &StoreError) -> bool {
     matches!(error, StoreError::Full(_) | StoreError::Io(_))
 }
 
-/// Runs a series of write transactions, with a pause between two of them. The file stays open until this is dropped.
+/// Runs a series of write transactions, with a pause between them. The file stays open until the writer is dropped.
 #[derive(Debug)]
 pub(crate) struct GuestWriter {
     path: PathBuf,
@@ -65,13 +65,13 @@ pub(crate) struct GuestWriter {
     urgency: Urgency,
     connection: Option<(GuestConnection, Journal)>,
     pacer: Pacer,
-    /// How long the last transaction has held the lock, until the pause for it is over.
-    held: Option<Duration>,
+    /// How long the last transaction held the lock. `None` once the writer has paused after that transaction.
+    lock_held_for: Option<Duration>,
     has_lacked_space: bool,
 }
 
 impl GuestWriter {
-    /// The first use asks the gate, and opens the file.
+    /// Creates a writer. The gate is asked and the file is opened on first use.
     pub(crate) fn new(path: &Path, request: Request, urgency: Urgency) -> Self {
         Self {
             path: path.into(),
@@ -79,12 +79,12 @@ impl GuestWriter {
             urgency,
             connection: None,
             pacer: Pacer::default(),
-            held: None,
+            lock_held_for: None,
             has_lacked_space: false,
         }
     }
 
-    /// Opens the file unless it is open, which rolls back a hot journal.
+    /// Opens the file unless it is already open. Opening rolls back a hot journal.
     ///
     /// # Errors
     /// If the gate refuses: [`StoreError::Unsuitable`] for a command, and otherwise [`StoreError::Conflict`].
@@ -104,20 +104,22 @@ impl GuestWriter {
             return Err(StoreError::Conflict(refusal.to_string()));
         }
         let connection = GuestConnection::open(&self.path, self.urgency.lock_timeout())?;
-        // Asking SQLite would parse the schema under the shared lock, which fails the application's COMMIT. Some programs
-        // never recover from that, so the schema is parsed under the exclusive lock, where their transactions cannot begin.
+        // Read the journal mode from the header. Asking SQLite would parse the schema under the shared lock, which
+        // makes the application's COMMIT fail, and some programs never recover from a failed COMMIT. The schema is
+        // parsed later under the exclusive lock, while the application cannot begin a transaction.
         if !LockInspector::new(&connection.path).database_header().is_wal {
             return Ok((connection, Journal::Rollback));
         }
-        // A sync under the write lock makes the application wait. A rollback journal is safe only with the default, FULL.
+        // A sync under the write lock makes the application wait, so WAL mode uses NORMAL. Rollback mode keeps the
+        // default, FULL, because no other setting is safe there.
         connection::set_synchronous(connection.conn(), Synchronous::Normal)?;
         Ok((connection, Journal::Wal))
     }
 
-    /// Runs `job` in a transaction. It may run more than once, and only its last run is committed.
+    /// Runs `job` in a transaction. The job may run more than once, and only its last run is committed.
     ///
     /// # Errors
-    /// [`StoreError::Busy`] if the lock was not to be had, and those of [`Self::connect`].
+    /// [`StoreError::Busy`] if the lock could not be acquired, and the errors of [`Self::connect`].
     pub(crate) fn write<T>(&mut self, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
         self.pause();
         loop {
@@ -169,19 +171,19 @@ impl GuestWriter {
         Ok(true)
     }
 
-    /// Closes the file, and gives the writers that have waited for the last transaction their turn.
+    /// Closes the file and pauses, so that writers which waited for the last transaction get their turn.
     pub(crate) fn close_and_pause(mut self) {
         self.connection = None;
         self.pause();
     }
 
     fn pause(&mut self) {
-        if let Some(held) = self.held.take() {
+        if let Some(held) = self.lock_held_for.take() {
             std::thread::sleep(self.pacer.pause_after(held));
         }
     }
 
-    /// Brings the transactions to disk.
+    /// Syncs the committed transactions to disk.
     pub(crate) fn sync(&self) -> Result<()> {
         self.connection.as_ref().map_or(Ok(()), |(connection, journal)| journal.sync(&connection.path))
     }
@@ -207,14 +209,15 @@ impl GuestWriter {
             if yielder.may_commit(&tx)? {
                 connection.ensure_in_place()?;
                 tx.commit().step(COMMIT)?;
-                self.held = Some(started.elapsed());
+                self.lock_held_for = Some(started.elapsed());
                 return Ok(Some(result));
             }
         }
     }
 
-    /// A transaction that reads beside ours would fail at its first write, whatever its busy timeout. One that finds the
-    /// file locked exclusively waits instead.
+    /// Writes in rollback mode, under the exclusive lock. With a weaker lock, the application could begin a transaction
+    /// by reading, and its first write would then fail whatever its busy timeout. The exclusive lock makes the
+    /// application wait instead.
     fn write_exclusively<T>(
         &mut self,
         connection: &GuestConnection,
@@ -225,7 +228,7 @@ impl GuestWriter {
         let result = job(&tx)?;
         connection.ensure_in_place()?;
         tx.commit().step(COMMIT)?;
-        self.held = Some(started.elapsed());
+        self.lock_held_for = Some(started.elapsed());
         Ok(result)
     }
 
@@ -247,7 +250,7 @@ impl GuestWriter {
             std::thread::sleep(POLL);
         }
         match self.urgency {
-            Urgency::Optional => Err(StoreError::busy(STEP, "it has a transaction open")),
+            Urgency::Optional => Err(StoreError::busy(STEP, "that process has a transaction open")),
             Urgency::Required | Urgency::DuringMigration => begin(READERS_TIMEOUT),
             Urgency::Command => begin(self.urgency.lock_timeout()),
         }
