@@ -119,8 +119,8 @@ pub enum EnqueueError {
     #[cfg(feature = "rusqlite")]
     /// The database has neither an outbox nor the table `outboxd_emit`.
     #[error(
-        "the database has no outbox; create it with `outboxd db init` or by calling `init`, or in a file that is \
-         captured from outside, create the table of `outboxd db schema --emit-table`"
+        "the database has no outbox; create it with `outboxd db init` or by calling `init`. In the external setup, \
+         create the table that `outboxd db schema --emit-table` prints instead"
     )]
     NoOutbox,
     #[cfg(feature = "rusqlite")]

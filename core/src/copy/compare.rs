@@ -20,7 +20,8 @@ use crate::suggest;
 
 const STEP: &str = "compare a table with its copy";
 
-const NULL_KEY: &str = "rows whose key is NULL have no events; give them a key, or capture the table by another one";
+const NULL_KEY: &str = "rows whose key is NULL have no events; give those rows a key, or capture the table with a \
+    different key";
 
 /// The most and the fewest rows in a page.
 const PAGE_ROWS: usize = 1_000;
@@ -237,7 +238,11 @@ impl<'a> Side<'a> {
         let is_in_key = |(name, _): &(String, String)| names.iter().any(|key| key.eq_ignore_ascii_case(name));
         let mut unique = definition.indexes.iter().filter(|index| index.is_unique).flat_map(|index| &index.columns);
         let Some(index) = unique.find(|terms| terms.iter().all(is_in_key)) else {
-            let advice = if source_column.is_none() { "; if it merges sources, pass --source-column" } else { "" };
+            let advice = if source_column.is_none() {
+                "; if the table merges several sources, pass --source-column"
+            } else {
+                ""
+            };
             return refuse(format!("the copy's table {table} has no unique key on {}{advice}", names.join(", ")));
         };
         for (at, collation) in &mut key {

@@ -96,8 +96,8 @@ impl TableDdl {
             let before = schema::cookie(tx)?;
             tx.execute_batch(sql).step("create an index of a copy").map_err(|error| match error {
                 StoreError::Constraint(cause) | StoreError::Sqlite(cause) => StoreError::Refused(format!(
-                    "cannot create the index {name} on {table}: {cause}; if the copy is behind, try again later, and \
-                     otherwise add --alter"
+                    "cannot create the index {name} on {table}: {cause}; if the copy is behind, try again when it has \
+                     caught up; otherwise run the command with --alter"
                 )),
                 other => other,
             })?;
@@ -138,8 +138,8 @@ impl TableDdl {
         match self.source_column.as_ref().filter(|name| existing.column(name).is_none()) {
             None => Ok(()),
             Some(name) => Err(StoreError::Refused(format!(
-                "the copy's table {} has no column {name}, which cannot be added to its key; drop the table or use a \
-                 new file",
+                "the copy's table {} has no column {name}, and a source column cannot be added to its key afterwards; \
+                 drop the table or use a new file",
                 self.table
             ))),
         }
@@ -196,14 +196,14 @@ impl Generator<'_> {
         let names: Vec<String> =
             self.definition.columns.iter().map(|c| format!("NULL AS {}", quote(&c.name))).collect();
         let obstacle = match self.unavailable_column(expression) {
-            _ if is_key => Some("it is in the key".into()),
+            _ if is_key => Some("the column is part of the key".into()),
             Some(reason) => Some(reason),
             None => compile_error(&scratch()?, &format!("SELECT {expression} FROM (SELECT {})", names.join(", "))),
         };
         let Some(reason) = obstacle else {
             return Ok(format!(" GENERATED ALWAYS AS {expression}{}", if column.is_stored { " STORED" } else { "" }));
         };
-        self.note(format!("the generated column {} is an ordinary column; {reason}", column.name));
+        self.note(format!("the generated column {} is an ordinary column in the copy; {reason}", column.name));
         Ok(String::new())
     }
 
@@ -268,7 +268,7 @@ impl Generator<'_> {
                 self.source_term(index)
             );
             match self.unavailable_column(terms).or_else(|| compile_error(&scratch, &sql)) {
-                Some(reason) => self.note(format!("the index {} is left out; {reason}", index.name)),
+                Some(reason) => self.note(format!("the index {} is left out of the copy; {reason}", index.name)),
                 None => indexes.push((index.name.clone(), sql)),
             }
         }
@@ -280,7 +280,7 @@ impl Generator<'_> {
     fn unavailable_column(&self, sql: &str) -> Option<String> {
         let mut names = self.definition.columns.iter().map(|column| column.name.as_str());
         let name = names.find(|name| self.copy.source.label(name) != Some(name) && mentions(sql, name))?;
-        Some(format!("events have no column {name}"))
+        Some(format!("it uses the column {name}, which the events do not contain under that name"))
     }
 
     fn note(&mut self, text: String) {

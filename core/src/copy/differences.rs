@@ -66,7 +66,7 @@ impl fmt::Display for SchemaDifference {
         match self {
             Self::MissingColumn { column } => write!(f, "the copy lacks the column {column}"),
             Self::PossibleRename { from, to } => {
-                write!(f, "the column {from} may have been renamed to {to}, for which older rows have no value")
+                write!(f, "the column {from} may have been renamed to {to}; older rows have no value for {to}")
             }
             Self::FormerColumn { column } => write!(f, "the source no longer publishes the column {column}"),
             Self::OwnColumn { column } => write!(f, "the column {column} is only in the copy"),

@@ -60,7 +60,7 @@ fn replace(
     tx.execute_batch(&format!("DROP TABLE {FORMER}")).step(STEP)?;
     let mut notes = Vec::new();
     if lost > 0 {
-        notes.push(format!("{table}: {} did not fit", count(lost, "row")));
+        notes.push(format!("{table}: {} did not fit the new definition and could not be kept", count(lost, "row")));
     }
     for (kind, name, sql) in objects.iter().filter(|(_, name, _)| !ddl.has_index(name)) {
         let is_obsolete = existing.indexes.iter().any(|index| {
@@ -73,7 +73,10 @@ fn replace(
         if is_obsolete {
             notes.push(format!("{table}: index {name} dropped"));
         } else if let Some(column) = lost_column {
-            notes.push(format!("{table}: {kind} {name} dropped, because it uses {}; it was {sql}", column.name));
+            notes.push(format!(
+                "{table}: {kind} {name} dropped, because it uses {}; its definition was: {sql}",
+                column.name
+            ));
         } else if let Err(error) = tx.execute_batch(sql) {
             notes.push(format!("{table}: {kind} {name} dropped; {error}"));
         }

@@ -72,7 +72,9 @@ pub fn start(tx: &Transaction<'_>, actor: &str, table: &str) -> Result<ResyncPro
     };
     if !has_rows(&spec) {
         let table = &start.table;
-        return Err(StoreError::Refused(format!("the events of {table} have only its key, so it has no copies")));
+        return Err(StoreError::Refused(format!(
+            "the events of {table} have only its key, so the table cannot be copied or resynced"
+        )));
     }
     let id = uuid::Uuid::now_v7().to_string();
     start.write(tx, &id, &spec.aggregate_type)?;

@@ -166,7 +166,9 @@ impl CopySetup {
                 registry::rename(tx, table, name)?;
                 result.notes.push(format!("{table}: renamed to {name}"));
             } else {
-                result.notes.push(format!("{table}: the source's table is named {name}; --alter renames the copy's"));
+                result.notes.push(format!(
+                    "{table}: the source's table is named {name}; pass --alter to rename the copy's table too"
+                ));
             }
         }
         Ok(result)
@@ -232,7 +234,8 @@ impl SetupResult {
             self.add(tx, ddl)?;
         }
         self.notes.push(format!(
-            "{table}: its sources define it in {} ways, so it was not compared; run this again when all are migrated",
+            "{table}: its sources define it in {} ways, so the table was not compared with them; run this command \
+             again when all sources are migrated",
             definitions.len()
         ));
         Ok(())

@@ -67,7 +67,9 @@ impl DevDirectory {
         }
         let metadata = std::fs::symlink_metadata(&self.path)?;
         if !metadata.is_dir() || metadata.uid() != rustix::process::geteuid().as_raw() {
-            return Err(io::Error::other("it is not a directory of this user; run as its owner, or move it away"));
+            return Err(io::Error::other(
+                "it is not a directory that this user owns; run outboxd as its owner, or move it away",
+            ));
         }
         Ok(())
     }

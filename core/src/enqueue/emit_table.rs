@@ -19,7 +19,8 @@ pub(super) fn exists(conn: &Connection) -> bool {
 pub(super) fn enqueue(event: &Event, conn: &Connection) -> Result<Receipt, EnqueueError> {
     if event.version.is_some() || event.not_before.is_some() {
         return Err(EnqueueError::Invalid(
-            "`version` and `not_before` need an outbox in this file, which has only the table outboxd_emit".into(),
+            "`version` and `not_before` need an outbox in this file, but the file has only the table outboxd_emit"
+                .into(),
         ));
     }
     // The daemon assigns the version, so a placeholder is enough to validate the rest.

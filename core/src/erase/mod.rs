@@ -192,7 +192,11 @@ impl EraseStep {
             }
             Self::ReadBack { envelopes } => each(envelopes, |envelope| deletions::read_back(tx, envelope)),
             Self::Rows { place, rows, force } => {
-                let unknown = || StoreError::Refused(format!("this daemon cannot erase {place:?}; restart it"));
+                let unknown = || {
+                    StoreError::Refused(format!(
+                        "this daemon cannot erase {place:?}; restart it with the same outboxd version as this command"
+                    ))
+                };
                 let place = PLACES.iter().find(|known| known.name == place).ok_or_else(unknown)?;
                 let eraser = Eraser::new(tx, *force)?;
                 each(rows, |row| (place.erase)(&eraser, *row))

@@ -19,11 +19,11 @@ use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
 use crate::text::count;
 
-pub(crate) const NO_HISTORY: &str = "the previous file is missing, unreadable or another outbox, so nothing shows what was erased \
-    since the backup was made; repeat those erasures before you start the daemon";
+pub(crate) const NO_HISTORY: &str = "the previous file is missing, is unreadable or belongs to another outbox, so \
+    outboxd cannot tell what was erased since the backup was made; repeat those erasures before you start the daemon";
 
-const NO_AUDIT_LOG: &str = "the audit log of the previous file is unreadable, so nothing shows what was erased since the \
-    backup was made; repeat those erasures before you start the daemon";
+const NO_AUDIT_LOG: &str = "the audit log of the previous file is unreadable, so outboxd cannot tell what was erased \
+    since the backup was made; repeat those erasures before you start the daemon";
 
 /// The most aggregates that the note names.
 const NAMED: usize = 10;
@@ -71,8 +71,8 @@ fn describe(aggregates: &Aggregates) -> String {
     let names = Vec::from_iter(aggregates.iter().take(NAMED).map(ToString::to_string)).join(", ");
     let others = if aggregates.len() > NAMED { ", and others in the audit log" } else { "" };
     format!(
-        "repeated the erasure of {} in this file ({names}{others}); if it has restored their rows in the \
-             application's tables, delete those again before a resync or a backfill publishes them",
+        "repeated the erasure of {} in this file ({names}{others}); if the restore has brought their rows back into \
+         the application's tables, delete those rows again before a resync or a backfill publishes them",
         count(aggregates.len() as u64, "aggregate")
     )
 }

@@ -91,7 +91,10 @@ pub fn apply(
         batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
     if previous > acked {
         let durable = &settings.durable;
-        let message = format!("durable {durable} is at sequence {acked}, but this batch continues from {previous}");
+        let message = format!(
+            "the durable consumer {durable} is at sequence {acked} in the database, but this batch of messages \
+             continues from {previous}"
+        );
         return Err(StoreError::Conflict(message));
     }
     let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;

@@ -49,7 +49,7 @@ impl HandlerError {
         match self {
             Self::Failed(reason) | Self::Blocked(reason) => reason,
             Self::NeedsHttpDelivery => "the event has to be posted to the application".into(),
-            Self::LeftOut => "the copy leaves out the event's table".into(),
+            Self::LeftOut => "the event's table is not part of this copy".into(),
             Self::Store(error) => chain(&error),
         }
     }
@@ -119,8 +119,8 @@ pub(crate) fn is_missing_object_error(text: &str) -> bool {
 
 /// Adds the remedy to a message of SQLite about a missing function, collation, module or tokenizer.
 pub(crate) fn with_advice(text: &str) -> String {
-    const ADVICE: &str = "outboxd lacks the functions, collations and modules that the application registers; \
-        if the table needs one, let the application write it, with apply = \"store\" or \"http\"";
+    const ADVICE: &str = "outboxd lacks the functions, collations and modules that the application registers; if the \
+        table needs one of them, let the application write the table, with apply = \"store\" or \"http\"";
     if MISSING_EXTENSION.iter().any(|part| text.contains(part)) { format!("{text}; {ADVICE}") } else { text.into() }
 }
 

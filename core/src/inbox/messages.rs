@@ -322,7 +322,8 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     })?;
     if is_emptied {
         let seq = message.stream_seq;
-        let detail = format!("its content was not stored; it was message {seq} of stream {stream}");
+        let detail =
+            format!("its content was not stored, so it cannot be retried; it was message {seq} of stream {stream}");
         return Ok(DeadLetterRetry { id, state: RetryState::Dead, detail });
     }
     match reapply(tx, inbox, id, (&stream, &message), now)? {
@@ -375,7 +376,7 @@ fn reapply(
             Ok("skipped, because a later event of its row has been applied".to_owned())
         }
         Ok(Disposition::Skipped) | Err(HandlerError::LeftOut) => Ok("skipped".to_owned()),
-        Ok(Disposition::Stale) => Err("a newer version has already been applied; discard this one".to_owned()),
+        Ok(Disposition::Stale) => Err("a newer version has already been applied; discard this message".to_owned()),
         Ok(_) => Ok("it has since been applied under another stream sequence".to_owned()),
         Err(HandlerError::Store(error)) => return Err(error),
         Err(HandlerError::Failed(reason) | HandlerError::Blocked(reason)) => Err(reason),

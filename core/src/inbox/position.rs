@@ -86,8 +86,10 @@ fn may_skip_events(conn: &Connection, settings: &InboxSettings, next: &InboxPosi
 pub(crate) fn acked_seq(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<u64> {
     match read(tx, durable)? {
         Some(position) if position.stream_created == stream_created => Ok(position.acked_seq),
-        Some(_) => Err(StoreError::Conflict(format!("durable {durable} has moved to another stream"))),
-        None => Err(StoreError::Conflict(format!("the position of durable {durable} is not recorded"))),
+        Some(_) => Err(StoreError::Conflict(format!("the durable consumer {durable} has moved to another stream"))),
+        None => Err(StoreError::Conflict(format!(
+            "the position of the durable consumer {durable} is not recorded in the database"
+        ))),
     }
 }
 

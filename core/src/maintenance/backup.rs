@@ -44,7 +44,7 @@ pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
     let mode = |path: &Path| fs::metadata(path).map_or(0, |meta| meta.mode());
     if mode(file) & !mode(path) & 0o066 != 0 {
         copied.notes.push(format!(
-            "its file system did not accept the permissions of the database; the backup has mode {:04o}",
+            "the backup's file system did not accept the permissions of the database; the backup has mode {:04o}",
             mode(file) & 0o777
         ));
     }
@@ -128,7 +128,9 @@ fn write(source: &Connection, part: &Path) -> Result<()> {
     // All pages in one step, and so from one snapshot.
     match Backup::new(source, &mut open_part(part)?).and_then(|backup| backup.step(-1)).step(STEP)? {
         StepResult::Done => Ok(()),
-        _ => Err(StoreError::Refused(format!("cannot {STEP}: another process holds its lock; try again"))),
+        _ => {
+            Err(StoreError::Refused(format!("cannot {STEP}: another process holds a lock on the database; try again")))
+        }
     }
 }
 

@@ -140,9 +140,13 @@ fn virtual_table(
 ) -> Finding {
     let rebuild = format!("INSERT INTO {0} ({0}) VALUES ('rebuild')", quote(&table));
     if has_external_content {
-        Finding::warn(check, detail, format!("if it should match its content table: {rebuild}"))
+        Finding::warn(check, detail, format!("if the index should match its content table, run: {rebuild}"))
     } else {
-        Finding::fail(check, detail, format!("rebuild it or restore a backup; for a full-text index: {rebuild}"))
+        Finding::fail(
+            check,
+            detail,
+            format!("rebuild the table or restore a backup; to rebuild a full-text index, run: {rebuild}"),
+        )
     }
 }
 
@@ -210,7 +214,7 @@ fn triggers(conn: &Connection) -> Result<Finding> {
         Finding::warn(
             NAME,
             format!("triggers on outbox_events run whenever outboxd updates or deletes a row: {}", slow.join(", ")),
-            format!("{}, unless the application needs it", drop.join("; ")),
+            format!("{}, unless the application needs these triggers", drop.join("; ")),
         )
     })
 }
@@ -338,7 +342,7 @@ const WEBHOOK_CHECKS: &[RowCheck] = &[
         description: "events have a status that contradicts their deliveries to webhooks",
         fix: || {
             let list = suggest!(EventsList, "--status", "failed");
-            format!("compare `{list}` with and without --webhook NAME, then retry or discard")
+            format!("compare `{list}` with and without --webhook NAME, then retry or discard the events that differ")
         },
     },
 ];

@@ -98,8 +98,8 @@ pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
         let conn = connection::open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
         if let Some(table) = capture::application_tables(&conn)?.first() {
             let why = format!(
-                "it has an application's table, {table}, and the outbox of an external capture needs a file of its own; \
-                 name the application's file only with --capture-from or capture.database"
+                "it has an application's table, {table}, but the outbox of an external capture needs a file of its \
+                 own; pass the application's file only with --capture-from or capture.database"
             );
             return Err(StoreError::Unsuitable { path: path.into(), why });
         }

@@ -145,8 +145,8 @@ impl ExclusiveLock {
         }
         if !wait(LEADER_EXIT_TIMEOUT, || !lock_file::is_locked(&session::resolve(database))) {
             return Err(StoreError::Refused(format!(
-                "a daemon that does not respond to maintenance relays {shown}, probably of an earlier release; restart or stop \
-                 it and try again"
+                "a daemon is using {shown} and does not respond to maintenance requests, probably because it is an \
+                 earlier release; restart or stop that daemon and try again"
             )));
         }
         Ok(Self { _file: file, _request_file: request_file })

@@ -222,7 +222,7 @@ fn swap_files(copy: &Path, database: &Path, kept: &Path) -> Result<()> {
     let undone = move_sidecars(kept, database).and_then(|()| ignore_not_found(std::fs::remove_file(kept)));
     let state = match undone {
         Ok(()) => format!("{name} is unchanged"),
-        Err(e) => format!("{} and its WAL belong to {name}, but cannot be moved back: {e}", kept.display()),
+        Err(e) => format!("the WAL of {name} was set aside with {}, and undoing that failed: {e}", kept.display()),
     };
     Err(StoreError::Refused(format!("cannot replace the database with the backup: {why}; {state}")))
 }

@@ -105,7 +105,10 @@ impl Maintenance {
         let has_source = schema::stored_sql(&conn, "outboxd_meta")?.is_some();
         self.repair_schema(&conn, observer)?;
         if has_source && claim.is_of_other_database(&conn)? {
-            observer.info("the file was replaced by one with another source, so its rows are not compared");
+            observer.info(
+                "the file was replaced by a database with another source, so its rows are not compared with those \
+                 from before the maintenance",
+            );
             return claim.delete();
         }
         self.update_captures(&mut conn, observer)?;

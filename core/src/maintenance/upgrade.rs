@@ -85,7 +85,12 @@ pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Resu
     if version == SCHEMA_1B53C8F {
         keep_asset_versions(&tx)?;
         let tools = migration_tools::find(&tx)?.into_iter().filter(migration_tools::MigrationTool::lists_tables);
-        messages.extend(tools.map(|tool| format!("the table {WAITING} is new; update the list for {tool}")));
+        messages.extend(tools.map(|tool| {
+            format!(
+                "the table {WAITING} is new; update the list for {tool}, which names the tables that migrations must \
+                 ignore"
+            )
+        }));
     }
     schema::meta_set(&tx, "schema_version", ddl::VERSION)?;
     audit::write(&tx, "outboxd", "upgrade", "schema", &messages[0])?;

@@ -71,7 +71,7 @@ pub(crate) fn end_backoff(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> 
 /// Returns what [`end_backoff`] would do. Until the first attempt, `available_at` is the application's schedule.
 pub(crate) fn would_end_backoff(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
     const SQL: &str = "SELECT status = 'pending' AND attempt_count > 0 FROM outbox_events WHERE event_id = ?1";
-    partition_events(conn, ids, SQL, |row| Ok((!row.get::<_, bool>(0)?).then_some("it does not wait for a retry")))
+    partition_events(conn, ids, SQL, |row| Ok((!row.get::<_, bool>(0)?).then_some("it is not waiting for a retry")))
 }
 
 /// Splits events into those that can be changed and those that cannot. `sql` selects an event by its ID, and

@@ -96,7 +96,12 @@ pub fn webhook_tables_hint(conn: &Connection) -> Result<Option<String>> {
     let deliveries = webhooks::DELIVERIES.name;
     let webhooks = webhooks::WEBHOOKS.name;
     let tool = find(conn)?.into_iter().find(MigrationTool::lists_tables);
-    Ok(tool.map(|tool| format!("the tables {webhooks} and {deliveries} are new; update the list for {tool}")))
+    Ok(tool.map(|tool| {
+        format!(
+            "the tables {webhooks} and {deliveries} are new; update the list for {tool}, which names the tables that \
+             migrations must ignore"
+        )
+    }))
 }
 
 /// Returns the advice for Prisma, which lists every table because Prisma does not support patterns. The webhook tables

@@ -127,8 +127,8 @@ pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
         tx.execute(START, [START_KEY]).step(STEP)?;
     }
     Ok(format!(
-        "the progress of the webhooks was lost, so they restart with the pending events; if the relay has a stream, \
-         send published events that a webhook has missed with `{}`",
+        "the progress of the webhooks was lost, so they restart with the pending events; if the daemon also publishes \
+         to a stream, a webhook may have missed published events; send them with `{}`",
         suggest!(EventsReplay, "--webhook", "NAME", "--from", "1h")
     ))
 }

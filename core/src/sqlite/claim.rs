@@ -52,7 +52,7 @@ impl FileClaim {
             return Err(StoreError::Unsuitable { path: path.into(), why: "it is not a regular file".into() });
         }
         let Some(reservation) = Reservation::acquire(canonical, FileIdentity::of(&metadata)) else {
-            let why = "outboxd is still closing it, or has it open under another name";
+            let why = "outboxd is still closing the file, or has the file open under another name";
             return Err(StoreError::busy("open the database", why));
         };
         Ok(Self { file: descriptors::keep_open(&reservation.path), reservation })

@@ -215,7 +215,9 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
     match existed {
         Some(_) => check_suitable(path)?,
         None if path.as_os_str().as_encoded_bytes().ends_with(b"/") => {
-            let why = "its slash at the end makes it a directory; name a file in it, such as app.db".into();
+            let why =
+                "the path ends with a slash, so it names a directory; name a file in that directory, such as app.db"
+                    .into();
             return Err(StoreError::Unsuitable { path: path.into(), why });
         }
         None if access != Access::Create => return Err(StoreError::missing_or_inaccessible(path)),

@@ -65,20 +65,23 @@ pub enum StoreError {
     /// The file cannot be used safely.
     #[error("{} cannot be used: {why}", path.display())]
     Unsuitable { path: PathBuf, why: String },
-    #[error("{} has no outboxd tables; create them with `{init}`, or pass its outbox if it is captured read-only", path.display(), init = suggest!(DbInit))]
+    #[error(
+        "{} has no outboxd tables; create them with `{init}`. If this file has a read-only external capture, pass the \
+         file of its outbox instead",
+        path.display(), init = suggest!(DbInit)
+    )]
     NoTables { path: PathBuf },
     /// The file has the change log of an external capture, and no outbox.
     #[error(
-        "{} is captured from outside, and its outbox is {}; pass that file with --database, add a table for custom events \
-         with `{emit}`, or end the capture with `{end}`",
+        "{} has an external capture, and its outbox is {}; pass that file with --database. To add a table for custom \
+         events, use `{emit}`. To end the capture, run `{end}`",
         path.display(), outbox.display(), emit = suggest!(DbSchema, "--emit-table"), end = suggest!(DbUninstall, "--database", path.display())
     )]
     Captured { path: PathBuf, outbox: PathBuf },
     /// The file has the emit table, and has not been captured yet.
     #[error(
-        "{} has the table outboxd_emit, whose events an outbox in another file delivers; pass it to the \
-         daemon with --capture-from instead of --database, or drop that table once it is empty to have an outbox in this \
-         file",
+        "{} has the table outboxd_emit, which is for the external setup; pass the file to the daemon with \
+         --capture-from instead of --database. To use the inline setup instead, drop outboxd_emit once it is empty",
         path.display()
     )]
     HasEmitTable { path: PathBuf },
@@ -125,7 +128,7 @@ fn pid_suffix(pid: Option<i32>) -> String {
 fn downgrade_advice(database: &Path, version: i64) -> String {
     let copy = upgrade_backup_path(database, version);
     if !copy.exists() {
-        return "install the outboxd that wrote it, or a later one".into();
+        return "install the outboxd that wrote the file, or a later version".into();
     }
     format!(
         "reinstall the newer outboxd, or restore the backup from before the upgrade: `{}`",

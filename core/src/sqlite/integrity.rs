@@ -160,7 +160,8 @@ impl IntegrityReport {
             match attempt(run(conn, depth, Some(&table)))? {
                 Ok(lines) if !lines.is_empty() && inexact.contains(&table) => {
                     self.corruption.extend(run(conn, CheckDepth::Quick, Some(&table)).step(STEP)?);
-                    let why = "they differ, which may be due to the rounding of logarithms in another SQLite version";
+                    let why = "they differ from the computed values, which may be due to the rounding of logarithms in \
+                        another SQLite version";
                     self.unchecked.push(format!("the index entries of {table} ({why})"));
                 }
                 Ok(lines) => self.corruption.extend(lines),

@@ -117,8 +117,9 @@ pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     let owner = SystemAccounts.user_name(file.uid());
     let user = SystemAccounts.user_name(uid);
     Some(format!(
-        "{} belongs to {owner}, who could not write the -wal and -shm files that {user} would create for it; run outboxd \
-         as {owner} or as root, or give the file and its directory a group of both users, with the modes g+rw and g+rwxs",
+        "{} belongs to {owner}, who could not write the -wal and -shm files that {user} would create for it; run \
+         outboxd as {owner} or as root, or assign the file and its directory to a group that both users are in, with \
+         mode g+rw for the file and g+rwxs for the directory",
         database.display()
     ))
 }
@@ -151,7 +152,7 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
                     )
                 }
                 None if mode == 0 => {
-                    "if systemd hides it, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
+                    "if systemd hides the path, set `ProtectHome=no` and `ReadWritePaths=DIRECTORY` in a drop-in".into()
                 }
                 None if required == Access::READ_OK => {
                     format!("assign it to one of that user's groups, and run `chmod g+r {shown}`")

@@ -115,7 +115,9 @@ impl TenantFiles {
     pub fn remove(&self, force: bool) -> Result<()> {
         if !force && session::is_unfinished(&self.target) {
             let path = self.path.display();
-            return Err(StoreError::Refused(format!("{path} has an unfinished maintenance; nothing was removed")));
+            return Err(StoreError::Refused(format!(
+                "{path} has an unfinished maintenance session; nothing was removed"
+            )));
         }
         // No commit may come between counting the events and removing them.
         let _locked_out = match self.lock_out_others() {

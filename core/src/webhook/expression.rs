@@ -199,7 +199,11 @@ impl BatchParameters<'_> {
     fn problem(name: Option<&str>) -> Option<String> {
         match name {
             Some(":batch" | ":source" | ":tenant") => None,
-            _ => Some("a batch has only the parameters :batch, :source and :tenant; read an event in body".into()),
+            _ => Some(
+                "a batch has only the parameters :batch, :source and :tenant; use the parameters of a single event in \
+                 the body setting"
+                    .into(),
+            ),
         }
     }
 

@@ -67,7 +67,8 @@ pub fn is_only_destination(conn: &Connection) -> Result<bool> {
 /// Says how to remove a webhook that is configured. A daemon cannot reload into a configuration without a destination.
 pub fn remedy_if_configured(is_only_destination: bool) -> String {
     if is_only_destination {
-        "it is the only destination, so stop the daemon, delete the [[webhook]] section if there is one, and try again"
+        "the webhook is the only destination, so stop the daemon, delete the [[webhook]] section if there is one, and \
+         try again"
             .into()
     } else {
         format!(

@@ -83,8 +83,8 @@ fn add_columns(
     }
     if let Some(vanished) = vanished.find(|name| was_published(name)) {
         return Err(HandlerError::Blocked(format!(
-            "table {0} has no column named {first}, and the event lacks {vanished}; if that was renamed, run ALTER TABLE \
-             {1} RENAME COLUMN {2} TO {3} on the copy, and otherwise add the column",
+            "table {0} has no column named {first}, and the event lacks {vanished}; if {vanished} was renamed to \
+             {first}, run ALTER TABLE {1} RENAME COLUMN {2} TO {3} on the copy; otherwise add the column",
             table.name,
             quote(&table.name),
             quote(vanished),

@@ -71,21 +71,34 @@ impl fmt::Display for Divergence {
         match self {
             Self::MissedEvents => f.write_str("the copy has missed events"),
             Self::DiscardedEvents => f.write_str("events were discarded"),
-            Self::RestartedVersions => f.write_str("the source's versions have started again, as after a restore"),
-            Self::ChangedType { column } => write!(f, "the type of the column {column} changes the source's values, or its formula differs"),
+            Self::RestartedVersions => {
+                f.write_str("the source's versions have started again from a lower number, for example after a restore")
+            }
+            Self::ChangedType { column } => write!(
+                f,
+                "the type of the column {column} changes the source's values when the copy stores them, or the column \
+                 is generated with a different expression"
+            ),
             Self::RenamedColumn { from, to } => {
-                write!(f, "the column {from} may have been renamed to {to}, which older rows lack")
+                write!(f, "the column {from} may have been renamed to {to}, and older rows have no value for {to}")
             }
             Self::AddedColumn { column } => write!(f, "older rows have no value for the new column {column}"),
-            Self::ReturnedColumn { column } => write!(f, "the column {column} was dropped and added again, or withheld for a time"),
-            Self::OlderRows { .. } => f.write_str("it lacks rows from before the capture"),
-            Self::StreamGap { .. } => f.write_str("its earlier events went only to webhooks or to another stream"),
-            Self::FormerKey => f.write_str("events from before a change of the key were skipped"),
-            Self::ReplacedTable => f.write_str("two tables of the source have had its name"),
+            Self::ReturnedColumn { column } => {
+                write!(f, "the column {column} was dropped and added again, or withheld for a time")
+            }
+            Self::OlderRows { .. } => f.write_str("the table lacks rows from before the capture started"),
+            Self::StreamGap { .. } => {
+                f.write_str("the table's earlier events went only to webhooks or to another stream")
+            }
+            Self::FormerKey => f.write_str("the table's key was changed, and events with the old key were skipped"),
+            Self::ReplacedTable => {
+                f.write_str("the source has replaced the table with a different table of the same name")
+            }
             Self::SourceGap => f.write_str("the source has missed changes, and its backfill brings no deletions"),
-            Self::Altered => f.write_str("it was recreated or altered, or a source was moved or removed"),
+            Self::Altered => f.write_str("the table was recreated or altered, or a source was moved or removed"),
             Self::ResyncWithoutStart => f.write_str(
-                "a resync arrived without its start; inbox.filter_subjects must include the aggregate type outboxd_resync",
+                "a resync arrived without its start event; inbox.filter_subjects must include the aggregate type \
+                 outboxd_resync",
             ),
             Self::ResyncUnfinished => {
                 f.write_str("a resync was interrupted, or some of its events have failed or are waiting")
@@ -94,8 +107,8 @@ impl fmt::Display for Divergence {
                 "a resync was older than the copy's rows, because it was replayed or the source's clock was set back",
             ),
             Self::Unswept => f.write_str(
-                "it may have rows that the source has deleted, which a resync keeps while this database writes the table \
-                 too; first stop those writes, and let the source receive them",
+                "the table may have rows that the source has deleted. A resync keeps such rows as long as this \
+                 database also writes the table; first stop those writes, and wait until the source has received them",
             ),
             Self::SweepFailed { reason } => write!(f, "a resync could not remove the extra rows ({reason})"),
         }

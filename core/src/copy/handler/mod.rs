@@ -144,8 +144,8 @@ impl TableHandler {
         }
         if image == Some(Image::Key) && !plan.has_only_key() {
             return Err(HandlerError::Failed(format!(
-                "the event has only the key of a row of {}; capture the table with `--image after --refresh` and \
-                 backfill it",
+                "the event has only the key of a row of {}, but a copy needs the whole row; at the source, capture \
+                 the table with `--image after --refresh` and backfill it",
                 row.table
             )));
         }

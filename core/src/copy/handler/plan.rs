@@ -214,8 +214,8 @@ impl WritePlan {
             Err(error) => return Err(error.into()),
         };
         Ok(Written::Conflict(format!(
-            "another row of {:?} has one of this row's unique values ({constraint}); the row is written once that one \
-             changes. If the source no longer has that constraint, run `{}` and then a resync",
+            "another row of {:?} has one of this row's unique values ({constraint}); the row is written once the \
+             other row changes. If the source no longer has that constraint, run `{}` and then a resync",
             self.table.name,
             suggest!(CopyInit, "SOURCE", "COPY", "--alter")
         )))
@@ -256,8 +256,8 @@ fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> 
         Some(Ok(Some(table))) => Ok(table),
         Some(Err(error @ HandlerError::Store(_))) => Err(error),
         _ => Err(HandlerError::Blocked(format!(
-            "no such table: {}; create it with the statements that `{}` prints, or name \
-             another with `table` in the handler",
+            "no such table: {}; create it with the statements that `{}` prints, or name another table with `table` in \
+             the handler",
             row.table,
             suggest!(CopySchema, "SOURCE").args(source_column.iter().flat_map(|name| ["--source-column", name]))
         ))),
@@ -266,7 +266,7 @@ fn find_table(conn: &Connection, row: &Row<'_>, source_column: Option<&str>) -> 
 
 fn missing_column(table: &TargetTable, column: &str) -> String {
     format!(
-        "table {} has no column named {column}; add it with `{init}` and any --table options of the copy. If the \
+        "table {} has no column named {column}; add it with `{init}`, repeating the copy's --table options. If the \
          source is on another machine, run `{alter}` on the copy or set add_columns in its handler, and then run \
          `{resync}` at the source. If the source no longer has the column, either outboxd command is enough",
         table.name,
@@ -285,7 +285,7 @@ fn key_columns(table: &TargetTable, row: &Row<'_>, source_column: Option<&str>) 
     }
     if key.is_empty() {
         return Err(HandlerError::Blocked(format!(
-            "the event does not name its key, and table {} has no primary key; give it one",
+            "the event does not name its key, and table {} has no primary key; add a primary key to the table",
             table.name
         )));
     }
@@ -359,9 +359,12 @@ fn check_columns(
         let target = target.ok_or_else(|| missing_column(table, name))?;
         if std::mem::replace(&mut is_given[target], true) {
             return Err(if source_column.is_some_and(|source| source.eq_ignore_ascii_case(name)) {
-                format!("the source's table has a column named {name}; choose another source_column")
+                format!(
+                    "the source's table has a column named {name}, which is also the handler's source_column; choose \
+                     another source_column"
+                )
             } else {
-                format!("the event has two values for the column {name}; discard it")
+                format!("the event has two values for the column {name}; discard the event")
             });
         }
     }
@@ -371,7 +374,8 @@ fn check_columns(
     };
     match (0..table.columns.len()).find(is_lacking) {
         Some(at) => Err(format!(
-            "the column {} of table {} is NOT NULL, but the event has no value for it; give it a default or drop it",
+            "the column {} of table {} is NOT NULL, but the event has no value for it; give the column a default or \
+             drop the column",
             table.columns[at].name, table.name
         )),
         None => Ok(()),

@@ -212,11 +212,12 @@ pub(crate) fn take_over(
     let mut notes = Vec::new();
     for table in tables {
         let forgotten = table.take_over(tx, now)?;
-        notes.extend(
-            forgotten
-                .iter()
-                .map(|source| format!("{}: the rows of the source {source} count as this one's", table.table)),
-        );
+        notes.extend(forgotten.iter().map(|source| {
+            format!(
+                "{}: the rows of the source {source} are treated as rows of the given source database from now on",
+                table.table
+            )
+        }));
     }
     if extent != Extent::All {
         return Ok(notes);

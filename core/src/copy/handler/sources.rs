@@ -190,7 +190,7 @@ pub fn relabel(tx: &Transaction<'_>, from: &str, to: &str) -> Result<Vec<SourceR
                 continue;
             }
             return Err(HandlerError::Failed(format!(
-                "{to} has rows of another source in {table}; if they are obsolete, run `{}` first",
+                "{to} has rows of another source in {table}; if those rows are obsolete, run `{}` first",
                 suggest!(CopyRemove, stranger.source)
             )));
         }

@@ -123,22 +123,22 @@ impl fmt::Display for SourceConflict {
             Self::Shared { table, sources } => write!(
                 f,
                 "the sources {} overwrite each other's rows in {table}; keep them apart with a source column or with \
-                 inbox.filter_subjects, and run `{}` for one that does not belong. If a new database has replaced \
-                 the source, run `{}` instead",
+                 inbox.filter_subjects, and run `{}` for a source that does not belong in the copy. If a new database \
+                 has replaced the source, run `{}` instead",
                 sources.join(", "),
                 suggest!(CopyRemove, "NAME"),
                 suggest!(CopyInit, "SOURCE", "COPY", "--alter")
             ),
             Self::Reused { name, earlier } => write!(
                 f,
-                "{name} is a new database, and has inherited the rows of an earlier one with that name; remove those \
-                 with `{}`",
+                "{name} is a new database, and the copy still has the rows of an earlier database with that name; \
+                 remove the old rows with `{}`",
                 suggest!(CopyRemove, earlier)
             ),
             Self::Renamed { from, to } => {
                 write!(
                     f,
-                    "{from} was renamed to {to}, and has left its rows behind; run `{}`",
+                    "{from} was renamed to {to}, but the copy still has its rows under the old name; run `{}`",
                     suggest!(CopyMove, from, to)
                 )
             }

@@ -708,7 +708,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
     let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!(
         (retried.state, retried.detail.as_str()),
-        (RetryState::Dead, "a newer version has already been applied; discard this one")
+        (RetryState::Dead, "a newer version has already been applied; discard this message")
     );
 }
 
@@ -958,7 +958,10 @@ fn dead_letters_are_limited_in_size_and_number() {
     assert!(row.reason.as_ref().unwrap().starts_with("no identity"), "{row:?}");
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, row.id, NOW).unwrap();
-    assert_eq!(retried.detail, "its content was not stored; it was message 2 of stream EVENTS");
+    assert_eq!(
+        retried.detail,
+        "its content was not stored, so it cannot be retried; it was message 2 of stream EVENTS"
+    );
 
     // The number of dead letters is limited too.
     let many = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1)

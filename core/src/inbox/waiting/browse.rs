@@ -341,7 +341,7 @@ pub fn show(conn: &Connection, inboxes: &Inboxes, id: WaitingId, now: Millis) ->
 
 pub(super) fn not_found(id: WaitingId) -> StoreError {
     StoreError::NotFound(format!(
-        "no event {id} is waiting; `{list}` shows those that are",
+        "no event {id} is waiting; `{list}` shows the waiting events",
         list = suggest!(InboxList, "--state", "waiting")
     ))
 }

@@ -51,7 +51,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
     let left = |detail| Ok((RetryState::Left, detail));
     let row = browse::show(tx, inboxes, id, now)?.row;
     if let Some(head) = row.behind {
-        return left(format!("it is behind {head} in its aggregate; retry or discard that one first"));
+        return left(format!("it is behind {head} in its aggregate; retry or discard {head} first"));
     }
     let Some(inbox) = inboxes.by_stored_name(&row.inbox) else {
         return left("the inbox that received it is no longer configured".into());

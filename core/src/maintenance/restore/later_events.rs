@@ -14,8 +14,9 @@ use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, StoreError};
 use crate::text::{count, count_with};
 
-const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent with their current state, so earlier \
-    states are missing if they were undelivered, and a new row may arrive as `updated` instead of `created`";
+const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent with their current state, so \
+    receivers miss any earlier state that was still undelivered; a new row may arrive as `updated` instead of \
+    `created`";
 const CUSTOM_EVENTS_REPEAT: &str = "custom events that are still in outboxd_emit are read again, so webhooks may \
     receive them twice, with the same id";
 
@@ -68,7 +69,7 @@ impl LaterEvents {
             }
             Self::Merged(merged) => return describe_merge(merged),
             Self::Appended(events) => format!(
-                "carried over {} from the previous file, which does not continue the backup",
+                "carried over {} from the previous file, whose history does not continue from the backup",
                 count(*events, "undelivered event")
             ),
             Self::Unknown => "no events were carried over, because the previous file is missing or unreadable".into(),
@@ -90,7 +91,8 @@ fn describe_merge(merged: &Merged) -> Vec<String> {
     let mut notes = vec![format!("carried over {events} from the previous file; undelivered: {}", merged.unfinished)];
     if merged.revived > 0 {
         notes.push(format!(
-            "{} undelivered in the backup and gone from the previous file will be sent, even if delivered or discarded since",
+            "{} undelivered in the backup and gone from the previous file will be sent, even if delivered or \
+             discarded after the backup was made",
             count_with(merged.revived, "event that is", "events that are")
         ));
     }

@@ -141,7 +141,8 @@ fn find_revived(backup: &Connection, replaced: &Connection) -> Result<Vec<Revive
 /// Adds the later events with their `seq`, and updates the status of the others. Returns whether all were readable.
 fn take_events(tx: &Transaction<'_>, replaced: &Connection, backup_end: Seq) -> Result<bool> {
     const FIRST: &str = "SELECT coalesce(min(seq), ?1 + 1) FROM outbox_events";
-    let diverged = || StoreError::Conflict("the previous file is no later state of the backup".into());
+    let diverged =
+        || StoreError::Conflict("the previous file is not a later state of the database in the backup".into());
     let first = tx.fetch_one(FIRST, [backup_end], |row| row.get(0)).step(STEP)?;
     let last = generation::highest_seq(replaced)?;
     if last < backup_end {

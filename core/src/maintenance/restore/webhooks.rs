@@ -135,7 +135,7 @@ fn describe_backlogs(conn: &Connection) -> Result<Vec<String>> {
             0 => format!("webhook {name}: nothing will be sent again"),
             owed => format!(
                 "webhook {name}: up to {} undelivered in the backup will be sent, even if delivered or discarded \
-                 since; a repeat has the same webhook-id",
+                 after the backup was made; a repeated event has the same webhook-id",
                 count_with(owed, "event that is", "events that are")
             ),
         };

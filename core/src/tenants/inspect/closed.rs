@@ -45,8 +45,10 @@ impl Inspector<'_> {
         let path = claim.path();
         lock::check(path)?;
         if let Some(wal) = orphaned_wal::missing_from(path) {
-            let why =
-                format!("it was renamed without its WAL, and waits until {} is put back or deleted", wal.display());
+            let why = format!(
+                "the file was renamed without its WAL, and is not opened until {} is put back or deleted",
+                wal.display()
+            );
             return Ok(Inspection::Unavailable(why).into());
         }
         for _ in 0..ATTEMPTS {
