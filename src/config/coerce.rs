@@ -162,7 +162,9 @@ pub(super) fn duration_texts<'a>(value: &'a DeValue<'_>) -> Result<Vec<&'a str>,
 /// Reads a list of HTTP statuses, which is a TOML list, one status, or one comma-separated string.
 fn statuses(value: &DeValue<'_>, min: u16) -> Result<Vec<u16>, String> {
     let status = |item: &DeValue<'_>| match integer(item).and_then(|number| u16::try_from(number).ok()) {
-        Some(status @ (429 | 503)) => Err(format!(": {status} asks to try again later, so it is always retried")),
+        Some(status @ (429 | 503)) => {
+            Err(format!(": {status} asks to try again later, so the request is always retried"))
+        }
         Some(status) if (min..600).contains(&status) => Ok(status),
         _ => Err(format!(", not {}", describe_value(item))),
     };

@@ -179,7 +179,10 @@ impl Inbox {
 impl Handler {
     /// Returns `host:port` of the application that an HTTP handler posts to, or `None` for other handlers.
     pub(crate) fn http_authority(&self) -> Option<String> {
-        endpoint_url::host_and_port(&self.url).filter(|_| self.apply == Apply::Http)
+        if self.apply != Apply::Http {
+            return None;
+        }
+        endpoint_url::host_and_port(&self.url)
     }
 }
 

@@ -355,30 +355,31 @@ keys! {
 
     [database] Database {
         path: PathBuf, Path { required: true }, "\"outboxd.db\"", Restart,
-            "The SQLite database that has the outbox: the application's, or outboxd's own if capture.database is set. \
-             With {tenant} in a file or directory name, as in \"tenants/{tenant}.db\", every matching file is served.";
+            "The SQLite database that contains the outbox. In the inline setup, this is the application's file. In \
+             the external setup (capture.database is set), it is outboxd's own file. With {tenant} in a file or \
+             directory name, as in \"tenants/{tenant}.db\", the daemon serves every matching file.";
         synchronous: Synchronous, Choice(names::<Synchronous>), "\"full\"", Hot,
             "Durability of recorded publish results. \"full\" syncs every commit. With \"normal\", a power failure \
              can lose results, and those events are republished within the duplicate window. Leases and inbox, \
              ingest and asset writes always use \"full\".";
         busy_timeout: Duration, POSITIVE_DURATION, "\"5s\"", Restart,
             "How long a statement waits for another process's write lock before the daemon reports the delay. The \
-             daemon keeps waiting, and the wait does not count as an attempt of any event.";
+             daemon keeps waiting, and the wait does not count as a failed attempt for any event.";
         readers: usize, Count { min: 1, max: 64 }, "2", Restart,
-            "Number of read connections. With two, status and metrics queries do not delay the relay.";
+            "Number of read connections. With two connections, status and metrics queries do not delay the relay.";
         checkpoint: Checkpoint, Choice(names::<Checkpoint>), "\"passive\"", Restart,
-            "How a large WAL is truncated. \"passive\" truncates it if that blocks other connections for at most 5 \
-             ms, \"truncate\" waits up to 50 ms for readers, and \"off\" leaves checkpoints to Litestream. Unless it \
-             is \"off\", an idle database is also checkpointed within about two seconds.";
+            "How a large WAL is truncated. \"passive\" truncates the WAL only if doing so blocks other connections \
+             for at most 5 ms. \"truncate\" waits up to 50 ms for readers. \"off\" leaves checkpoints to Litestream. \
+             With \"passive\" or \"truncate\", an idle database is also checkpointed within about two seconds.";
         watch: Watch, Choice(names::<Watch>), "\"auto\"", Restart,
-            "How commits are noticed. \"auto\" uses inotify on Linux, and polls on macOS or if inotify is unavailable. \
-             \"poll\" looks every 10 ms.";
+            "How the daemon detects commits. \"auto\" uses inotify on Linux, and polls on macOS or if inotify is \
+             unavailable. \"poll\" checks every 10 ms.";
     }
 
     [tenants] Tenants {
         max_active: usize, Count { min: 1, max: 4_096 }, "32", Restart,
-            "Maximum number of tenants' files that are open at once, if database.path contains {tenant}. Files with \
-             work take turns, and idle files are closed.";
+            "Maximum number of tenants' files that are open at once, if database.path contains {tenant}. If more \
+             files have pending work, they take turns. Idle files are closed.";
     }
 
     [nats] Nats {
@@ -447,13 +448,15 @@ keys! {
         replicas: usize, Count { min: 1, max: 5 }, "1", Reconnect,
             "Number of replicas if outboxd creates the stream. Use 3 in a cluster.";
         max_age: Duration, DURATION_OR_ZERO, "\"0s\"", Reconnect,
-            "Maximum message age if outboxd creates the stream, or \"0s\" for no limit. Choose it by how long \
-             consumers may be offline. `outboxd doctor` warns about a stream without any limit.";
+            "Maximum message age if outboxd creates the stream, or \"0s\" for no limit. Choose an age that covers the \
+             longest time for which a consumer may be offline. `outboxd doctor` warns about a stream without any \
+             limit.";
         max_bytes: u64, Size { min: 0 }, "0", Reconnect,
             "Maximum size if outboxd creates the stream, or 0 for no limit.";
         duplicate_window: Duration, POSITIVE_DURATION, "\"2m\"", Reconnect,
             "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait, so \
-             that an event republished after a crash is deduplicated without a lookup.";
+             that the server deduplicates an event that is republished after a crash. Otherwise the daemon has to \
+             search the stream for the event first.";
     }
 
     [relay] Relay {
@@ -464,16 +467,17 @@ keys! {
              machine: the server limits a stream's throughput, so more publishers cost CPU and latency for little \
              gain.";
         batch: usize, Count { min: 1, max: 10_000 }, "512", Hot,
-            "Maximum number of events per batch. Two default batches put 1,024 messages in flight, beyond which \
-             JetStream gets no faster.";
+            "Maximum number of events per batch. With the default, two batches put 1,024 messages in flight. More \
+             messages in flight do not make JetStream faster.";
         batch_bytes: u64, Size { min: 1 }, "\"4MiB\"", Hot,
-            "Maximum size of a batch. A larger event is leased on its own.";
+            "Maximum size of a batch. An event that exceeds this size forms a batch of its own.";
         linger: Duration, DURATION_OR_ZERO, "\"0s\"", Hot,
             "How long new events wait so that they can be published together. At low event rates, \"100ms\" saves \
              most of the work, which helps on battery power (see docs/performance.md).";
         lease: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
-            "How long a publisher holds the lease on a batch. A standby replaces a frozen daemon after this time, \
-             and a dead one immediately.";
+            "How long a publisher holds the lease on a batch, which reserves the batch's events for that publisher. If \
+             the daemon freezes, a standby takes over after this time. If the daemon exits, a standby takes over \
+             immediately.";
         ack_wait: Duration, POSITIVE_DURATION, "\"5s\"", Reconnect,
             "How long to wait for the next acknowledgement before the results of in-flight events count as unknown. \
              Must be shorter than relay.lease.";
@@ -487,7 +491,7 @@ keys! {
             "Subject template. The placeholders are {aggregate_type}, {aggregate_id}, {event_type}, {event} (the \
              event type without its aggregate type prefix), {event_id}, {schema_version} and {source} (to separate \
              sites behind leaf nodes). Characters that are not allowed in a subject token are escaped as %XX. If \
-             database.path contains {tenant}, so can the subject, and the default is \
+             database.path contains {tenant}, the subject can also contain {tenant}, and the default is \
              \"events.{tenant}.{aggregate_type}.{aggregate_id}.{event}\".";
         format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
             "Message body. \"envelope\" publishes payload_json unchanged, and \"cloudevents\" wraps it in a \
@@ -506,7 +510,7 @@ keys! {
              up max_attempts.";
         barrier: bool, Bool, "true", Hot,
             "Sync the application's commits to disk before publishing them. If false, a power failure can roll back \
-             an event that was already published, or cause it to be published again.";
+             an event that was already published, or cause an event to be published again.";
         + backoff: Backoff;
         + max_rate: MaxRate;
     }
@@ -519,7 +523,7 @@ keys! {
         cap: Duration, POSITIVE_DURATION, "\"1m\"", Hot,
             "Maximum delay. Must be at least `initial`.";
         jitter: Jitter, Choice(names::<Jitter>), "\"full\"", Hot,
-            "\"full\" picks a random delay up to the computed one, so that aggregates do not retry in lockstep. \
+            "\"full\" picks a random delay up to the computed delay, so that aggregates do not retry in lockstep. \
              \"none\" uses the computed delay.";
     }
 
@@ -539,8 +543,9 @@ keys! {
                 check: validate::webhook_name,
             },
             "\"billing\"", Hot,
-            "Identifies the webhook in commands, logs and metrics. The database stores its progress under this name, \
-             so a renamed webhook is a new one. For several webhooks, repeat the table as [[webhook]].";
+            "Identifies the webhook in commands, logs and metrics. The database stores the webhook's progress under \
+             this name, so a renamed webhook counts as a new webhook. For several webhooks, repeat the table as \
+             [[webhook]].";
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "The HTTP or HTTPS endpoint to which events are posted. Set either url or url_file.";
         url_file: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
@@ -560,8 +565,8 @@ keys! {
             "[\"*\"]", Hot,
             "The event types to send. In a pattern, * matches any text, including dots.";
         filter: String, EXPRESSION, "\"\"", Hot,
-            "Sends only the events for which this expression is true, such as json_extract(:data, '$.total') > 100. \
-             It has the parameters of an inbox's SQL handler and cannot read tables.";
+            "An SQL expression that selects the events to send, such as json_extract(:data, '$.total') > 100. It can \
+             use the same parameters as an inbox's SQL handler, such as :event_type and :data. It cannot read tables.";
         method: String,
             Text {
                 description: "POST, PUT, PATCH, DELETE, or an SQL expression for one of them",
@@ -569,26 +574,28 @@ keys! {
                 check: validate::method,
             },
             "\"POST\"", Hot,
-            "The request method, or an expression such as iif(:event_type LIKE '%.deleted', 'DELETE', 'PUT'). It has \
-             the same parameters as filter.";
+            "The request method, or an SQL expression such as iif(:event_type LIKE '%.deleted', 'DELETE', 'PUT'). It \
+             has the same parameters as filter.";
         path: String,
             Text { description: "an SQL expression, or \"\" for none", normalize: normalize::sql, check: validate::path },
             "\"\"", Hot,
-            "Computes a JSON array of segments to append to the URL's path, such as json_array('documents', \
-             :aggregate_id). Each is percent-encoded. It has the same parameters as filter.";
+            "An SQL expression that returns a JSON array of segments to append to the URL's path, such as \
+             json_array('documents', :aggregate_id). Each segment is percent-encoded. The expression has the same \
+             parameters as filter.";
         trailing_slash: bool, Bool, "false", Hot,
             "End the path with a slash, as Django REST framework expects.";
         body(Unlogged): String, EXPRESSION, "\"\"", Hot,
-            "Computes the request body, such as json_object('text', 'Order ' || :aggregate_id || ' paid'). It has \
-             the same parameters as filter. If empty, format decides. NULL means no body, for DELETE only.";
+            "An SQL expression that returns the request body, such as json_object('text', 'Order ' || :aggregate_id \
+             || ' paid'). It has the same parameters as filter. If this key is empty, format determines the body. A \
+             result of NULL sends no body, which is allowed only for DELETE.";
         format: BodyFormat, Choice(names::<BodyFormat>), "\"envelope\"", Hot,
             "Request body. \"envelope\" sends payload_json unchanged, and \"cloudevents\" wraps it in a structured \
              CloudEvent.";
         batch: usize, Count { min: 0, max: limits::WEBHOOK_BATCH as u64 }, "0", Hot,
-            "Maximum number of events in a request, or 0 for no batches. A batch has events of different aggregates \
-             with the same method and path, and never waits to fill.";
+            "Maximum number of events in one request, or 0 to disable batches. The events of a batch belong to \
+             different aggregates, and have the same method and path. The daemon never waits for a batch to fill.";
         batch_format: BatchFormat, Choice(names::<BatchFormat>), "\"array\"", Hot,
-            "Body of a batch. \"array\" is a JSON array of the events' bodies, and \"ndjson\" has one per line.";
+            "Body of a batch. \"array\" is a JSON array of the events' bodies, and \"ndjson\" has one body per line.";
         batch_body(Unlogged): String,
             Text {
                 description: "an SQL expression, or \"\" for none",
@@ -596,22 +603,23 @@ keys! {
                 check: validate::batch_body,
             },
             "\"\"", Hot,
-            "Computes the body of a batch from :batch, which is the array or the NDJSON text, such as \
-             json_object('records', json(:batch)). It can also use :source and :tenant.";
+            "An SQL expression that returns the body of a batch, such as json_object('records', json(:batch)). The \
+             parameter :batch is the JSON array or the NDJSON text. The expression can also use :source and :tenant.";
         delivered_statuses: MethodStatuses, ValueKind::StatusesByMethod, "[]", Hot,
-            "Statuses that deliver an event besides 2xx, such as { DELETE = [404] } for a repeated DELETE. A plain \
-             list applies to every method. A batch of several events that gets one is split.";
+            "HTTP statuses that count as a successful delivery in addition to 2xx, such as { DELETE = [404] } for a \
+             repeated DELETE. A plain list applies to every method. If a batch of several events gets one of these \
+             statuses, the batch is split.";
         rejected_statuses: Vec<u16>, StatusList { min: 300 }, "[]", Hot,
-            "Statuses that reject an event and count as an attempt, besides 400, 413 and 422.";
+            "HTTP statuses that reject an event in addition to 400, 413 and 422. A rejection counts as an attempt.";
         concurrency: usize, Count { min: 1, max: 256 }, "16", Hot,
-            "Maximum number of requests in flight. Each aggregate has at most one, and fewer are sent while the \
-             endpoint is overloaded.";
+            "Maximum number of requests in flight. Each aggregate has at most one request in flight. The daemon sends \
+             fewer requests while the endpoint is overloaded.";
         timeout: Duration, POSITIVE_DURATION, "\"15s\"", Hot,
             "How long to wait for the response to a request.";
         retry_schedule: Vec<Duration>, DurationList { max_len: 100 },
             "[\"5s\", \"1m\", \"5m\", \"30m\", \"2h\", \"5h\", \"10h\"]", Hot,
-            "The waits between the attempts of a rejected event. After the last attempt, the event has failed at \
-             this webhook. With [], the first rejection is final. Attempts during an outage do not count.";
+            "The delays between the attempts to deliver a rejected event. After the last attempt, the event is marked \
+             failed at this webhook. With [], the first rejection is final. Attempts during an outage do not count.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"hold\"", Hot,
             "\"hold\" blocks the later events of an aggregate at this webhook until its failed event is retried or \
              discarded. \"skip\" sends them anyway.";
@@ -638,25 +646,27 @@ keys! {
     [[inbox]] Inbox {
         enabled: bool, Bool, "false", Restart,
             "Consume events into this database. Requires at least one handler. For several inboxes, repeat the table \
-             as [[inbox]] with a different durable in each. Environment variables apply to the first.";
+             as [[inbox]] with a different durable in each. Environment variables apply to the first inbox.";
         stream: String, NAME, "\"EVENTS\"", Restart,
             "The stream to consume from.";
         domain: String, DOMAIN, "\"\"", Restart,
-            "JetStream domain of that stream.";
+            "JetStream domain of the stream to consume from.";
         durable: String, NAME, "\"outboxd\"", Restart,
-            "Name of the durable consumer. Each database needs its own.";
+            "Name of the durable consumer. Each database needs its own durable consumer.";
         name: String, INBOX_NAME, "\"\"", Restart,
-            "Name under which the database stores the deduplication records and waiting events of the second and \
-             later inboxes. If empty, the durable is used. When you change the durable, set this to the old one, or \
-             the inbox applies every event again.";
+            "Name under which the database stores this inbox's deduplication records and waiting events. It applies \
+             to the second and later inboxes. If empty, the value of durable is used. When you change durable, set \
+             this key to the previous value of durable. Otherwise the inbox applies every event again.";
         filter_subjects: Vec<String>, FILTERS, "[\"events.>\"]", Restart,
-            "Subjects to consume. The filter of a durable is fixed, so changing this requires a new durable.";
+            "Subjects to consume. The filter of a durable consumer is fixed, so if you change the subjects, you must \
+             also change durable.";
         deliver: Deliver, Choice(names::<Deliver>), "\"all\"", Restart,
-            "Where a new durable starts: \"all\" stored messages, or only \"new\" ones.";
+            "Where a new durable consumer starts: \"all\" reads every stored message, and \"new\" reads only the \
+             messages that arrive later.";
         batch: usize, Count { min: 1, max: 10_000 }, "256", Hot,
             "Number of messages per transaction. The default amortizes the fsync while holding the write lock for \
-             only milliseconds. During a backlog, a batch of 256 or more grows up to 2048 while it takes less \
-             than 20 ms.";
+             only milliseconds. During a backlog, a value of 256 or more is raised automatically up to 2048, as long \
+             as a batch takes less than 20 ms.";
         ack_wait: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "The server redelivers a message that is not acknowledged within this time.";
         max_deliver: u32, ATTEMPTS, "10", Hot,
@@ -666,11 +676,11 @@ keys! {
         own_events: OwnEventsPolicy, Choice(names::<OwnEventsPolicy>), "\"skip\"", Hot,
             "Whether to \"skip\" or \"apply\" events that have this database's own source.";
         unmatched: UnmatchedPolicy, Choice(names::<UnmatchedPolicy>), "\"skip\"", Hot,
-            "What to do with events that match no handler: \"skip\" them, \"store\" them, or make them \"dead\" \
-             letters. Events without an ID or a type always become dead letters.";
+            "What to do with events that match no handler: \"skip\" them, \"store\" them, or turn them into dead \
+             letters (\"dead\"). Events without an ID or a type always become dead letters.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
-            "\"skip\" applies the later events of an aggregate that has a dead letter. \"hold\" blocks them until it \
-             is retried or discarded.";
+            "\"skip\" applies the later events of an aggregate that has a dead letter. \"hold\" blocks those events \
+             until the dead letter is retried or discarded.";
         on_gap: OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
             "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
              their versions.";
@@ -683,28 +693,29 @@ keys! {
 
     [capture] Capture {
         database: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Restart,
-            "The application's database, to capture its tables from outside. It then gets only a change log and short \
-             triggers, and database.path is outboxd's own file, which is created if it is missing. If empty, the \
-             captured tables are in database.path.";
+            "The application's database, for the external setup. outboxd adds only a change log and short triggers to \
+             this file. database.path is then outboxd's own file, which is created if it is missing. If this key is \
+             empty, the setup is inline: the captured tables are in database.path.";
         read_only: bool, Bool, "false", Restart,
-            "Find the changes in capture.database by comparing its tables after each write, without triggers. The file \
-             is neither written nor locked. Changes to a row between two comparisons merge into one event, and there \
-             are no old values and no custom events.";
+            "Find the changes in capture.database by comparing its tables after each write, without triggers. The \
+             daemon neither writes nor locks the file. All changes to a row between two comparisons merge into one \
+             event. Events have no old values, and custom events are not supported.";
         tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
-            "The tables to capture, including those that appear later. In a pattern, * matches any text. Taking a table \
-             out of the list removes its triggers. Captures made with `outboxd capture add` are left alone.";
+            "The tables to capture, including matching tables that are created later. In a pattern, * matches any \
+             text. Taking a table out of the list removes its triggers. Captures made with `outboxd capture add` are \
+             left alone.";
         skip_tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "Tables that are not captured although `tables` matches them.";
         backfill: bool, Bool, "false", Hot,
-            "Write a snapshot for each existing row of a newly declared table or query. The rows of a table that appears \
-             later always get events.";
+            "Write a snapshot event for each existing row of a newly declared table or query. If a declared table is \
+             created later, its rows always get events.";
         restore: bool, Bool, "true", Restart,
             "Update a capture's triggers when a migration changes or rebuilds its table. If false, the difference is \
-             only reported. A capture from another file is always updated.";
+             only reported. An external capture is always updated.";
         verify: bool, Bool, "true", Hot,
-            "Compare the tables of capture.database with their events from time to time while the file is written, to \
-             find changes that fired no trigger. If false, they are compared only after a migration, a restore or \
-             `outboxd maintenance`.";
+            "While the application writes to capture.database, periodically compare its tables with their events, to \
+             find changes that fired no trigger. If false, the tables are compared only after a migration, a restore \
+             or `outboxd maintenance`.";
         + table: Vec<CaptureTable>;
         + query: Vec<CaptureQuery>;
     }
@@ -713,28 +724,33 @@ keys! {
         name(Required): String,
             Text { description: "a table name without SQL quotes", normalize: normalize::trim, check: validate::sql_name },
             "\"users\"", Hot,
-            "A table to capture with the options below. For several, repeat the table as [[capture.table]].";
+            "A table to capture with the options below. For several tables, write one [[capture.table]] for each.";
         key: Vec<String>, COLUMNS, "[]", Hot,
-            "The columns that identify a row. If empty, the primary key, or else a unique constraint on NOT NULL columns. \
-             A capture from another file also takes one that holds no NULL, or else [\"rowid\"].";
+            "The columns that identify a row. If empty, the primary key is used, or else a unique constraint on NOT \
+             NULL columns. If the table has neither, an external capture uses a unique constraint whose columns \
+             contain no NULL, or else [\"rowid\"].";
         r#type: String, SQL_NAME, "\"\"", Hot,
-            "The aggregate type and prefix of the event types. If empty, the name of the table.";
+            "The aggregate type of the table's events, which is also the prefix of their event types. If empty, the \
+             name of the table is used.";
         image: Image, Choice(names::<Image>), "\"after\"", Hot,
-            "What `data` holds: the row \"after\" the change, \"both\" the row before and after it, or only its \"key\".";
+            "What an event's `data` contains. \"after\" is the row after the change, \"both\" is the row before and \
+             after the change, and \"key\" is only the row's key.";
         exclude: Vec<String>, COLUMNS, "[]", Hot,
-            "Columns that no event carries.";
+            "Columns to leave out of every event.";
         include: Vec<String>, COLUMNS, "[]", Hot,
             "Columns to publish although they look like secrets.";
         columns: Vec<String>, COLUMNS, "[]", Hot,
             "If not empty, only these columns and the key are published, even if columns are added later.";
         skip_unchanged: bool, Bool, "false", Hot,
-            "Write no event for an UPDATE that changes no published column, nor for such a REPLACE in another file.";
+            "Write no event for an UPDATE that changes no published column. In an external capture, this also applies \
+             to a REPLACE that changes no published column.";
         follow: bool, Bool, "true", Hot,
-            "Publish added columns and the new names of renamed ones. If false, they wait until another key of this \
-             table changes.";
+            "Follow migrations: publish added columns, and publish renamed columns under their new names. If false, \
+             an added column is left out and a renamed column keeps its old name, until you change another option of \
+             this table.";
         by_name: bool, Bool, "false", Hot,
-            "Let a migration rename a column and then drop it, as `capture add --by-name` does. A capture from another \
-             file always allows that.";
+            "Let a migration rename a column and then drop it, as `capture add --by-name` does. An external capture \
+             always allows such a migration.";
         inbound: bool, Bool, "false", Hot,
             "Also capture the changes that the inbox makes to database.path.";
     }
@@ -743,15 +759,16 @@ keys! {
         r#type(Required): String,
             Text { description: "a name of at most 200 bytes", normalize: normalize::trim, check: validate::aggregate_type },
             "\"order\"", Hot,
-            "The aggregate type of the query's documents, which no captured table may have. For several queries, repeat \
-             the table as [[capture.query]].";
+            "The aggregate type of the query's documents. It must differ from the aggregate type of every captured \
+             table. For several queries, write one [[capture.query]] for each.";
         sql(Required): String,
             Text { description: "one SELECT statement", normalize: normalize::trim, check: query_check::check_text },
             "\"SELECT o.id, c.name FROM orders o JOIN customers c ON c.id = o.customer_id\"", Hot,
-            "A query of capture.database. Each of its rows is a document, which gets an event whenever it differs.";
+            "The query to run on capture.database. Each row of the result is a document, which gets an event whenever \
+             it changes.";
         key: Vec<String>, COLUMNS, "[]", Hot,
-            "The result columns that identify a document. They must be plain columns of one table. If empty, the first \
-             column.";
+            "The result columns that identify a document. They must be plain columns of one table. If empty, the \
+             first column is used.";
         include: Vec<String>,
             TextList { min_len: 0, description: "columns such as \"users.api_key\"", normalize: normalize::trim, check: validate::qualified_column },
             "[]", Hot,
@@ -761,8 +778,8 @@ keys! {
     [retention] Retention {
         published: Duration, DURATION_OR_ZERO, "\"7d\"", Hot,
             "How long published events are kept, which is how far back `verify` and `events replay` reach. Rows that \
-             another program published, or that a webhook still needs, are not removed. In this table, \"0s\" \
-             keeps rows forever.";
+             another program published, or that a webhook still needs, are not removed. For every key in [retention], \
+             \"0s\" keeps rows forever.";
         processed: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long deduplication records are kept. They detect events that arrive again with a different stream \
              sequence.";
@@ -789,8 +806,8 @@ keys! {
             "File that contains a single bearer token with full access. Use `tokens` to give each client a name and \
              a role.";
         tokens: Option<PathBuf>, OPTIONAL_PATH, "\"\"", Hot,
-            "File of named tokens, written by `outboxd token NAME ROLE`. Writes require a token. If `listen` is not \
-             a loopback address, so does everything except the health checks.";
+            "File of named tokens, written by `outboxd token NAME ROLE`. Writes require a token. If `listen` is not a \
+             loopback address, every request except the health checks requires a token.";
         produce_without_token: bool, Bool, "false", Hot,
             "Accept events and asset changes without a token if `listen` is a loopback address. Any local process \
              can then insert events.";
@@ -862,18 +879,20 @@ keys! {
              :aggregate_type, :aggregate_id, :aggregate_version, :source, :tenant, :event (JSON) and :data (JSON).";
         foreign_keys: bool, Bool, "true", Hot,
             "For \"sql\": check foreign keys and run their actions. Turn this off if a row's event can arrive before \
-             that of the row it refers to.";
+             the event of the row that it refers to.";
         table: String, SQL_NAME, "\"\"", Hot,
-            "For \"table\": the table to write. If empty, it has the name of the captured table.";
+            "For \"table\": the table to write to. If empty, the name of the captured table is used.";
         source_column: String, SQL_NAME, "\"\"", Hot,
-            "For \"table\": merges several databases into one table. This column gets the tenant or else the source of \
-             each event, and must be part of the table's key.";
+            "For \"table\": the column that tells the source databases apart when several are merged into one table. \
+             The column receives each event's tenant, or the event's source if it has no tenant. The column must be \
+             part of the table's key.";
         triggers: bool, Bool, "false", Hot,
-            "For \"table\": fire all triggers of the table. If false, only captures with --inbound and triggers that \
-             maintain a virtual table fire.";
+            "For \"table\": fire all triggers of the table. If false, only two kinds of triggers fire: those of a \
+             capture with --inbound, and those that maintain a virtual table.";
         add_columns: bool, Bool, "false", Hot,
-            "For \"table\": add a column that is new in the events to the table, unless another has vanished with it. If \
-             false, such events wait.";
+            "For \"table\": add a column to the table when it first appears in an event. The column is not added if \
+             another column has disappeared from the events at the same time. If false, events that have a new column \
+             wait.";
         url(Url): String, ENDPOINT_URL, "\"\"", Hot,
             "For \"http\": the application's HTTP or HTTPS endpoint, such as \"http://127.0.0.1:3000/outbox\".";
         secret_file: PathBuf, OPTIONAL_PATH, "\"\"", Hot,

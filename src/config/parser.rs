@@ -119,7 +119,7 @@ impl ConfigParser {
                 if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
             // A quoted name such as "webhook.url" could address a table that does not exist.
             let is_reachable = RepeatedTable::of(&path).is_none_or(|table| index < (table.len)(&self.config));
-            if let Some(key) = keys::find(&path).filter(|_| is_reachable) {
+            if is_reachable && let Some(key) = keys::find(&path) {
                 self.read_key(source, key, index, value);
             } else if let Some(repeated) = RepeatedTable::of(&path).filter(|table| table.name == path) {
                 self.read_repeated(source, repeated, value);
@@ -410,8 +410,11 @@ fn syntax_problem(source: &ValueSource<'_>, text: &str, error: &toml::de::Error)
     let span = error.span().unwrap_or(0..0);
     let cause = text.get(span.clone()).filter(|t| !t.trim().is_empty() && t.len() <= 40 && !t.contains('\n'));
     let line = line_at(text, span.start).unwrap_or_default();
-    let cause = cause.filter(|_| !["://", "url", "proxy", "secret", "headers"].iter().any(|word| line.contains(word)));
-    let cause = cause.map_or(String::new(), |t| format!(" at {}", quoted(t)));
+    let may_hold_secret = ["://", "url", "proxy", "secret", "headers"].iter().any(|word| line.contains(word));
+    let cause = match cause {
+        Some(cause) if !may_hold_secret => format!(" at {}", quoted(cause)),
+        _ => String::new(),
+    };
     let hint = syntax_hint(text, line).map_or(String::new(), |hint| format!("; {hint}"));
     Problem { location: source.location(span), message: format!("not valid TOML: {}{cause}{hint}", error.message()) }
 }

@@ -71,7 +71,7 @@ impl PathResolver<'_> {
             let candidate = self.expand(path)?;
             if (path.starts_with('$') || path.contains("${")) && !path.contains("${tenant}") && !exists(&candidate.path)
             {
-                return Err("it contains an unexpanded variable; write out its value".into());
+                return Err("it contains an unexpanded variable; write the variable's value instead".into());
             }
             candidates.push(candidate);
         }
@@ -118,7 +118,11 @@ impl PathResolver<'_> {
                 let here = here();
                 let is_hidden = exists(&here) && here.canonicalize().ok() != old.canonicalize().ok();
                 let warning = is_hidden.then(|| {
-                    format!("{} is used, not {}; write an absolute path to choose", old.display(), here.display())
+                    format!(
+                        "{} is used, not {}; both files exist, so write an absolute path to choose between them",
+                        old.display(),
+                        here.display()
+                    )
                 });
                 (old, warning)
             }

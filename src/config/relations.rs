@@ -161,13 +161,13 @@ fn capture_error(config: &Config) -> Option<&'static str> {
     let application = config.capture.database.as_ref()?;
     if config.tenant_pattern().is_some() || application.to_string_lossy().contains("{tenant}") {
         return Some(
-            "capture.database cannot be used with {tenant}; remove it and set database.path to the tenants' files, in \
-             which capture.tables are then captured",
+            "capture.database cannot be used with {tenant}; remove capture.database and set database.path to the \
+             tenants' files, and capture.tables then applies to each of those files",
         );
     }
     config.captures_own_database().then_some(
-        "capture.database and database.path are the same file; set database.path to a file for outboxd alone, or remove \
-         capture.database to keep the outbox in the application's",
+        "capture.database and database.path are the same file; for the external setup, set database.path to a \
+         separate file for outboxd; for the inline setup, remove capture.database",
     )
 }
 
@@ -175,11 +175,11 @@ fn query_errors(Config { capture, .. }: &Config, index: usize) -> Vec<Violation>
     let aggregate_type = &capture.query[index].r#type;
     let mut violations: Vec<Violation> = Vec::new();
     if capture.query[..index].iter().any(|other| other.r#type == *aggregate_type) {
-        let message = format!("two [[capture.query]] have the type \"{aggregate_type}\"; give each its own");
+        let message = format!("two [[capture.query]] have the type \"{aggregate_type}\"; give each its own type");
         violations.push((&["capture.query.type"], message));
     }
     if index == 0 && capture.database.is_none() {
-        let message = "a query is captured only from another file than the outbox, and not from tenants; set \
+        let message = "a query can be captured only in the external setup, which does not support tenants; set \
                        capture.database or pass --capture-from";
         violations.push((&["capture.query.type", "capture.database"], message.into()));
     }
@@ -195,14 +195,14 @@ fn read_only_errors(Config { capture, .. }: &Config, violations: &mut Vec<Violat
         violations.push((&["capture.read_only", "capture.database"], message.into()));
     }
     if !capture.verify {
-        let message = "capture.verify = false would leave capture.read_only without events, because it finds all \
-             changes by comparison; remove one of them";
+        let message = "capture.verify = false would leave capture.read_only without events, because a read-only \
+                       capture finds all changes by comparison; remove one of the two keys";
         violations.push((&["capture.verify", "capture.read_only"], message.into()));
     }
     for table in capture.table.iter().filter(|table| table.image == Image::Both) {
         let message = format!(
-            "image = \"both\" for the table {} needs triggers, because capture.read_only knows no old values; remove \
-             one of them",
+            "image = \"both\" for the table {} needs triggers, because capture.read_only cannot provide old values; \
+             remove one of the two keys",
             table.name
         );
         violations.push((&["capture.read_only"], message));
@@ -213,7 +213,7 @@ fn tenant_errors(config: &Config, violations: &mut Vec<Violation>) {
     let has_pattern = config.tenant_pattern().is_some();
     if has_pattern && !config.source.is_empty() {
         let message = "source cannot be set if database.path contains {tenant}, because the message IDs of different \
-                       files would collide; remove it, so that each file uses the source that is stored in it";
+                       files would collide; remove the key, so that each file uses its own stored source";
         violations.push((&["source", "database.path"], message.into()));
     }
     if has_pattern && !config.relay.enabled && !config.inboxes().any(|inbox| inbox.enabled) {
@@ -265,7 +265,8 @@ fn webhook_warnings(webhook: &Webhook) -> Vec<Violation> {
     let mut warnings: Vec<Violation> = Vec::new();
     warnings.extend(plain_http_warning(&webhook.url, has_tls_files).map(|text| (&["webhook.url"][..], text)));
     if webhook.url.contains("{tenant}") {
-        let text = "{tenant} in a URL is sent as it is; end the URL before it, and set path = \"json_array(:tenant)\"";
+        let text = "{tenant} in a URL is sent as it is, without being replaced; end the URL before the placeholder, \
+                    and set path = \"json_array(:tenant)\"";
         warnings.push((&["webhook.url"], text.into()));
     }
     if let Some(doubt) = expression::doubt_about_path(&webhook.path) {
@@ -367,15 +368,15 @@ fn inbox_errors(config: &Config, inbox: &Inbox, others: &[&str], brings_handlers
     applications.dedup();
     if let [one, other, ..] = &applications[..] {
         let message = format!(
-            "the handlers of an inbox must post to one application, but these post to {one} and {other}, so an \
-             outage of one would block the other; give each its own [[inbox]] and durable"
+            "the handlers of an inbox must post to one application, but these post to {one} and {other}, so an outage \
+             of one application would block the events of the other; give each its own [[inbox]] and durable"
         );
         violations.push((&["inbox.handler"], message));
     }
     if let Some(taken) = [inbox.durable.as_str(), inbox.name()].into_iter().find(|name| others.contains(name)) {
         let message = format!(
-            "two [[inbox]] tables use \"{taken}\" as their durable or name; each needs its own, because its position \
-             and records are stored under it"
+            "two [[inbox]] tables use \"{taken}\" as their durable or name; each inbox needs its own, because the \
+             database stores the inbox's position and deduplication records under that name"
         );
         violations.push((&["inbox.durable", "inbox.name"], message));
     }
@@ -392,8 +393,8 @@ fn warnings(config: &Config) -> Vec<Violation> {
         stream_only_warnings(&config.relay, &mut violations);
     }
     if config.capture.database.is_some() && config.capture.declarations().is_empty() {
-        let message = "capture.database is set, but no table is declared; set capture.tables or pass --capture, \
-                       with outboxd_emit for custom events alone";
+        let message = "capture.database is set, but no table is declared; set capture.tables or pass --capture; to \
+                       send only custom events, name outboxd_emit as the table";
         violations.push((&["capture.database"], message.into()));
     }
     retention_warnings(config, &mut violations);
@@ -422,8 +423,8 @@ fn stream_warnings(config: &Config, violations: &mut Vec<Violation>) {
         let window = format_duration(stream.duplicate_window);
         let needed = format_duration(needed);
         let message = format!(
-            "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}); otherwise \
-             every in-doubt event must be looked up in the stream after a crash"
+            "stream.duplicate_window ({window}) should exceed relay.lease + 2 x relay.ack_wait ({needed}); otherwise, \
+             after a crash, the daemon must search the stream for every event that was not acknowledged"
         );
         violations.push((&["stream.duplicate_window", "relay.lease", "relay.ack_wait"], message));
     }

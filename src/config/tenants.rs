@@ -13,8 +13,11 @@ impl Config {
     /// Returns the pattern of the tenants' files, or `None` if this is the configuration of a single file. That
     /// includes the result of [`Self::for_tenant`].
     pub fn tenant_pattern(&self) -> Option<TenantPattern> {
+        if self.tenant.is_some() {
+            return None;
+        }
         // An invalid pattern is rejected when the configuration is loaded.
-        TenantPattern::parse(&self.database.path).ok().flatten().filter(|_| self.tenant.is_none())
+        TenantPattern::parse(&self.database.path).ok().flatten()
     }
 
     /// Returns the configuration of one tenant's file, which works like that of a single file. The name must have
