@@ -92,7 +92,7 @@ fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
         Err(error) => RequestOutcome::Unknown(Fault::unavailable(
             format!("the daemon (pid {}) received the request but did not reply: {error}", greeting.pid),
             format!(
-                "check `{status}`, `{audit}` and the daemon's log to see whether it was executed",
+                "check `{status}`, `{audit}` and the daemon's log to see whether the request was executed",
                 status = suggest!(Status),
                 audit = suggest!(Audit)
             ),
@@ -114,7 +114,7 @@ fn connect_failure(path: &Path, error: &io::Error) -> RequestOutcome {
 fn unresponsive(path: &Path, error: &io::Error) -> RequestOutcome {
     RequestOutcome::Unresponsive(Fault::unavailable(
         format!("a daemon holds {} but is not responding ({error}); nothing was written", path.display()),
-        "check its log; if it is hung, stop it, and the command will work on the database directly",
+        "check the daemon's log; if the daemon is hung, stop it, and the command will work on the database directly",
     ))
 }
 

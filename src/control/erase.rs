@@ -245,7 +245,7 @@ struct Run<'a, F> {
 }
 
 impl<F: EraseFrontEnd> Run<'_, F> {
-    /// Adds the unread changes of a capture from another file to the inventory.
+    /// Adds the unread changes of an external capture to the inventory.
     fn check_log(
         &mut self,
         logged: Result<Option<LoggedRows>, StoreError>,
@@ -295,8 +295,9 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             self.report.leave(Remainder::PublishedByOthers(known.by_others));
         }
         let Some(Publishing { subjects, streams: eraser }) = self.publishing else {
-            let used = streams.into_keys().filter(|_| known.has_used_stream);
-            messages.failures.extend(used.map(|stream| Failure::NatsDisabled { stream }));
+            if known.has_used_stream {
+                messages.failures.extend(streams.into_keys().map(|stream| Failure::NatsDisabled { stream }));
+            }
             return Ok(messages);
         };
         streams.entry(eraser.stream()).or_default();

@@ -153,7 +153,7 @@ impl ControlHandler {
             }
             _ if self.services.tenants.is_some() => Reply::failed(Fault::new(
                 Exit::Failure,
-                "this daemon serves one file per tenant, and the request names none; nothing was written",
+                "this daemon serves one file per tenant, and the request names no tenant; nothing was written",
                 "run the command with the daemon's configuration and --tenant NAME",
             )),
             request => self.execute(request, actor, envelope.expires_at).await,

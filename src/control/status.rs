@@ -229,7 +229,7 @@ pub(crate) struct DatabaseStatus {
     pub orphaned_wals: Vec<String>,
     /// The estimated time until the disk is full, or null if it is not filling up.
     pub disk_full_in_seconds: Option<f64>,
-    /// Present if the tables of another file are captured.
+    /// Present in the external setup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub application: Option<Box<ApplicationFile>>,
     /// The estimated time until the application's disk is full. Present if that is another disk, and is filling up.

@@ -143,7 +143,7 @@ impl WebhookTester {
         };
         let class = self.webhook.settings().classify(method, &posted);
         let signed = self.webhook.secret_file.is_some();
-        let failure = status.filter(|_| class != ResultClass::Delivered);
+        let failure = if class == ResultClass::Delivered { None } else { status };
         WebhookTest {
             name: self.webhook.name.clone(),
             url: self.outline.origin.clone(),

@@ -39,7 +39,8 @@ fn describe_journal(journal: Journal, locking: Locking) -> Finding {
         Journal::Wal => "wal",
         Journal::Rollback if locking == Locking::Never => "rollback journal",
         Journal::Rollback => {
-            "rollback journal: the daemon's rare writes also block readers, so the application needs a busy timeout"
+            "the file uses a rollback journal, so the daemon's rare writes also block readers, and the application \
+             needs a busy timeout"
         }
     };
     Finding::ok("application journal", detail)
@@ -66,8 +67,8 @@ fn describe_integrity(path: &Path, integrity: Integrity, time_limit: Duration) -
         Integrity::IndexesDiffer(problems) => Finding::warn(
             INTEGRITY,
             format!("indexes of {path} differ from their tables: {}", summary(&problems)),
-            "run PRAGMA integrity_check in the application, with its collations and functions; if it agrees, run \
-             REINDEX there or restore a backup",
+            "run PRAGMA integrity_check in the application, with its collations and functions; if that check also \
+             reports errors, run REINDEX there or restore a backup",
         ),
     }
 }

@@ -33,7 +33,8 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     }
     found.extend(emit::report::aggregate_with_real_id(conn)?.as_ref().map(describe_real_id));
     for (table, warning) in captures.warnings(conn, |_| true)? {
-        let other_options = || format!("choose other options with `{}`", suggest!(CaptureAdd, table));
+        let other_options =
+            || format!("capture the table with other options by running `{}`", suggest!(CaptureAdd, table));
         let fix = warning.remedy.unwrap_or_else(other_options);
         found.push(Finding::warn(NAME, format!("{table}: {}", warning.what), fix));
     }
@@ -52,7 +53,10 @@ fn describe_skipped(captures: &Captures, SkippedTable { table, reason, .. }: &Sk
     const NAME: &str = "skipped tables";
     let detail = format!("{table}: {reason}");
     if matches!(captures, Captures::External(report) if report.is_held_as_temporary(table)) {
-        let fix = format!("if the table is permanent, wait, or add {table:?} to capture.tables; no row is lost");
+        let fix = format!(
+            "if the table is permanent, wait until the daemon captures it, or add {table:?} to capture.tables; no row \
+             is lost"
+        );
         return Finding::warn(NAME, detail, fix);
     }
     Finding::ok(NAME, detail)
@@ -60,8 +64,8 @@ fn describe_skipped(captures: &Captures, SkippedTable { table, reason, .. }: &Sk
 
 fn describe_real_id(aggregate: &AggregateKey) -> Finding {
     let detail = format!(
-        "a custom event is about {aggregate}, which is not the aggregate without \".0\"; JavaScript binds numbers as reals, \
-         and a text column stores them in this form"
+        "a custom event is about {aggregate}, which is a different aggregate from the same id without \".0\"; \
+         JavaScript binds numbers as reals, and a text column stores a real with this suffix"
     );
     let fix = format!(
         "pass String(id) for outboxd_emit.aggregate_id, or define that column as `{}` does; this warning ends when \

@@ -67,11 +67,11 @@ fn describe(report: &Report, unread: Option<u64>, outdated: &[String]) -> Findin
     let state = match unread {
         _ if report.is_read_only() => "none is needed, because the capture is read-only".into(),
         Some(rows) => count(rows, "unread row"),
-        None => "it has a gap, so the daemon compares the tables".into(),
+        None => "the change log has a gap, so the daemon compares the tables to find the missing changes".into(),
     };
     let mut detail = format!("{}: {state}", report.application_path().display());
     if !outdated.is_empty() {
-        detail += &format!("; the daemon has yet to follow {}", abridged(outdated));
+        detail += &format!("; the daemon has not yet updated the capture of {}", abridged(outdated));
     }
     Finding::ok("change log", detail)
 }

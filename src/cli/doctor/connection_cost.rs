@@ -19,8 +19,8 @@ use outboxd_core::sqlite::error::StoreError;
 /// A higher cost matters to a program that connects for each request.
 const NOTICEABLE: Duration = Duration::from_millis(2);
 
-const REMEDY: &str = "if the application has to connect for each request, capture its file from outside and without \
-    triggers: set capture.read_only = true, or pass --read-only";
+const REMEDY: &str = "if the application has to connect for each request, use a read-only external capture, which has \
+                      no triggers: set capture.read_only = true, or pass --read-only";
 
 /// Returns nothing without captures, or if the file cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Option<Finding> {

@@ -99,7 +99,9 @@ fn check_reload(status: &Status, loaded: Option<&LoadedConfig>) -> Finding {
         }
         // An earlier release does not report the digest of its file.
         None if loaded.is_without_file() => OTHER_SOURCES,
-        None if has_webhook_flag(status, loaded) => "not compared with the file, because --webhook adds to it",
+        None if has_webhook_flag(status, loaded) => {
+            "not compared with the file, because --webhook adds a webhook that the file does not contain"
+        }
         Some(_) | None => {
             let detail = format!("{} has changed since the daemon loaded it", loaded.path.display());
             return Finding::warn(NAME, detail, suggest!(Reload));

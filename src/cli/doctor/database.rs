@@ -76,7 +76,7 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
     let conn = direct::open(path)?;
     let mut findings = vec![match connection::file_system_warning(path) {
         None => Finding::ok("database", path.display().to_string()),
-        Some(caution) => Finding::warn("database", caution, "move it to a local disk"),
+        Some(caution) => Finding::warn("database", caution, "move the database to a local disk"),
     }];
     findings.extend(check::run_checks(&conn, Some(CHECK_TIMEOUT))?);
     let durables: Vec<&str> = context.config().inboxes().map(|inbox| inbox.durable.as_str()).collect();
@@ -132,7 +132,9 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::NoFile { .. } => format!("run `{init}`, or correct database.path", init = suggest!(DbInit)),
         StoreError::NoTables { .. } => suggest!(DbInit).to_string(),
         StoreError::Captured { outbox, .. } => format!("run `{}`", suggest!(Doctor, "--database", outbox.display())),
-        StoreError::HasEmitTable { .. } => "pass the file that is to have the outbox with --database".into(),
+        StoreError::HasEmitTable { .. } => {
+            "pass --database with the path of the file that should contain the outbox".into()
+        }
         StoreError::Classic { .. } => format!(
             "run `{dry_run}`, then `{migrate}`",
             dry_run = suggest!(DbMigrate, "--dry-run"),
@@ -141,7 +143,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::Older { .. } => {
             format!("run `{migrate}`, or start the daemon, which migrates automatically", migrate = suggest!(DbMigrate))
         }
-        StoreError::Newer { .. } => "install the version of outboxd that wrote it, or a later one".into(),
+        StoreError::Newer { .. } => "install the version of outboxd that wrote the database, or a later one".into(),
         StoreError::Foreign { .. } => "rename that table, or correct database.path".into(),
         StoreError::NotADatabase { .. } => "restore the file from a backup, or correct database.path".into(),
         StoreError::Unsuitable { .. } => {
@@ -229,7 +231,7 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
         None => Finding::warn(
             NAME,
             format!("created_at of event {} cannot be parsed", newest.event_id),
-            "omit created_at from the INSERT to use its default",
+            "omit created_at from the INSERT, so that the column's default is used",
         ),
         Some(at) if at > context::now() + MAX_CLOCK_SKEW_MS => Finding::warn(
             NAME,

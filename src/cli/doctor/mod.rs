@@ -133,12 +133,12 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     }
     let problems = Diagnosis::of_status(&status);
     // The counts of a database that cannot be read are not zero.
-    let counted = Some(&status).filter(|_| diagnostics.is_some());
+    let counted = if diagnostics.is_some() { Some(&status) } else { None };
     found.extend(nats::check(context, diagnostics.as_ref(), running));
     found.extend(webhooks::check(context.config(), running.or(counted), &problems));
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
-    let comparable = loaded.as_ref().filter(|_| !context.has_private_broker());
+    let comparable = if context.has_private_broker() { None } else { loaded.as_ref() };
     found.extend(daemon::check(context, &daemon, comparable, status.capture.external.as_deref()));
     found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));

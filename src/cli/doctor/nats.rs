@@ -30,8 +30,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const NEARLY_FULL: f64 = 0.8;
 
 /// The fix for a missing permission.
-const PERMISSIONS_FIX: &str =
-    "grant it under permissions { ... } in the server's configuration; docs/security.md lists what is required";
+const PERMISSIONS_FIX: &str = "grant the permission under permissions { ... } in the server's configuration; \
+                               docs/security.md lists what is required";
 
 /// A larger skew is worth a warning, because operators compare event timestamps with stream timestamps.
 const MAX_CLOCK_SKEW_MS: i64 = 5_000;
@@ -49,7 +49,7 @@ fn why_unused(context: &Context, daemon: Option<&Status>) -> Option<&'static str
         BrokerUse::Disabled => Some("nats.enabled is false"),
         _ if daemon.is_some_and(|status| !status.nats.enabled) => Some("the daemon runs without a broker"),
         BrokerUse::LastRunHadNone => {
-            Some("this database last ran with webhooks only; set nats.enabled = true to check it anyway")
+            Some("this database last ran with webhooks only; set nats.enabled = true to check NATS anyway")
         }
         BrokerUse::Used => None,
     }
@@ -170,9 +170,14 @@ fn no_stream(config: &Config, rival: Option<String>) -> Finding {
     let detail = format!("stream {} does not exist", stream.name);
     if let Some(rival) = rival {
         let subjects = stream.subjects.join(", ");
-        let fix =
-            format!("set stream.name = \"{rival}\" to publish there, or change stream.subjects and relay.subject");
-        return Finding::fail("stream", format!("{detail}, and stream {rival} has subjects of {subjects}"), fix);
+        let fix = format!(
+            "set stream.name = \"{rival}\" to publish to that stream, or change stream.subjects and relay.subject"
+        );
+        return Finding::fail(
+            "stream",
+            format!("{detail}, and stream {rival} has subjects that overlap {subjects}"),
+            fix,
+        );
     }
     match stream.manage {
         Manage::Create => Finding::ok("stream", format!("{detail} yet; the daemon will create it")),
@@ -291,10 +296,10 @@ fn check_publish(subject: &str, stream: &str, trial: TraceResult) -> Finding {
             format!(
                 "{stream} acknowledges and drops {subject}: retention is interest, and no consumer covers this subject"
             ),
-            format!("add a consumer for it, or run `nats stream edit {stream} --retention=limits`"),
+            format!("add a consumer for this subject, or run `nats stream edit {stream} --retention=limits`"),
         ),
         TraceResult::Imported { account } => Finding {
-            fix: "set allow_trace: true on the export so that doctor can trace it to the stream".into(),
+            fix: "set allow_trace: true on the export so that doctor can trace a message to the stream".into(),
             ..Finding::ok(NAME, format!("{subject} is allowed and goes to account {account}"))
         },
         TraceResult::Allowed => Finding::ok(NAME, format!("{subject} is allowed")),

@@ -206,7 +206,7 @@ pub(super) fn check_secrets(loaded: &LoadedConfig, reader: &Credentials) -> Find
         } else if is_ours {
             format!("chgrp {group} /etc/outboxd && chmod 0750 /etc/outboxd, then restart the daemon")
         } else if denied.required == SEARCH {
-            format!("move it to a directory that {who} can access, such as /etc/outboxd")
+            format!("move the file to a directory that {who} can access, such as /etc/outboxd")
         } else {
             format!("chgrp {group} {0} && chmod 0640 {0}, then {1}", shell_quote(&denied.path), suggest!(Reload))
         };

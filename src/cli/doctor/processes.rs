@@ -166,8 +166,8 @@ pub(super) fn check(processes: &[OtherProcess], alone: bool, can_inspect: bool) 
     if can_inspect {
         return vec![check_sqlite_versions(processes), check_attached(processes, alone)];
     }
-    let detail = "not checked on macOS: whether they use a SQLite with the WAL-reset bug (fixed in 3.51.3), or write \
-                  to ATTACHed databases";
+    let detail = "not checked on macOS: whether other processes use a SQLite with the WAL-reset bug (fixed in \
+                  3.51.3), or write to ATTACHed databases";
     vec![Finding::ok("other programs", detail)]
 }
 

@@ -81,9 +81,9 @@ pub(super) fn doctor(
         shared.push(Finding::ok("source", "no two files publish under the same source"));
     }
     for (name, of) in duplicates {
-        let detail = format!("it has the same source as tenant {of}, so its events are not published");
+        let detail = format!("the file has the same source as tenant {of}, so its events are not published");
         let fix = format!(
-            "if it is a copy, run `{}`; otherwise remove one of the files",
+            "if the file is a copy, run `{}`; otherwise remove one of the files",
             suggest!(DbNewSource).render(&Target::for_tenant(&name))
         );
         found.add(&name, [Finding::fail("source", detail, fix)]);

@@ -39,7 +39,7 @@ fn remedy(group: &WaitingGroup) -> Option<String> {
     let first = group.first;
     match group.cause {
         WaitCause::Handler => Some(format!(
-            "see `{show}` and correct the handler or the schema; retries are automatic. To give the event up, run \
+            "see `{show}` and correct the handler or the schema; retries are automatic. To discard the event, run \
              `{discard}`",
             show = suggest!(InboxShow, first),
             discard = suggest!(InboxDiscard, first)

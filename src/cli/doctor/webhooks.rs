@@ -32,15 +32,19 @@ fn check_client(webhook: &Webhook) -> Option<Finding> {
     }
     match HttpClient::new(ClientOptions::from(webhook)) {
         Err(error) => {
-            let fix =
-                format!("correct it, then run `{}`; the daemon does not start with it", suggest!(WebhookTest, name));
+            let fix = format!(
+                "correct the webhook's configuration, then run `{}`; the daemon does not start while this error \
+                 remains",
+                suggest!(WebhookTest, name)
+            );
             Some(Finding::fail(NAME, format!("{name}: {error}"), fix))
         }
         // The configuration has its own warning for a URL that it contains.
-        Ok(client) => url_file.as_ref().filter(|_| client.is_plaintext_remote()).map(|file| {
+        Ok(client) if client.is_plaintext_remote() => url_file.as_ref().map(|file| {
             let detail = format!("{name}: events are sent to {} unencrypted", client.origin());
             Finding::warn(NAME, detail, format!("use an https URL in {}", file.display()))
         }),
+        Ok(_) => None,
     }
 }
 

@@ -64,7 +64,7 @@ impl Erasure {
         let listed = self.obstacles[..self.obstacles.len().min(LISTED)].join("; ");
         let others = self.obstacles.len().saturating_sub(LISTED);
         let others = if others > 0 { format!("; and {others} more") } else { String::new() };
-        format!("nothing was erased, because that could keep a deletion from arriving: {listed}{others}")
+        format!("nothing was erased, because erasing now could keep a deletion from arriving: {listed}{others}")
     }
 
     pub(super) fn add_removed(&mut self, place: &'static str, rows: u64) {
@@ -81,7 +81,9 @@ impl Erasure {
                 }
                 Undelivered::InboundDeletion => count(*number, "unprocessed inbound deletion"),
                 Undelivered::Change => format!("{} in the change log", count(*number, "unread row")),
-                Undelivered::Deletion => "been deleted, which the read-only capture has yet to notice".into(),
+                Undelivered::Deletion => {
+                    "been deleted, but the read-only capture has not detected the deletion yet".into()
+                }
                 Undelivered::Emitted => format!("{} in outboxd_emit", count(*number, "unsent row")),
                 Undelivered::AtConsumer(name) => {
                     format!("{} that the durable consumer {name} has not acknowledged", count(*number, "message"))
@@ -141,7 +143,7 @@ impl fmt::Display for Failure {
                 let (one, many) = PLACES.iter().find(|known| known.name == *place).map_or(("row", "rows"), |p| p.nouns);
                 write!(
                     f,
-                    "{} still being delivered; if that lasts, run `{}`",
+                    "{} still being delivered; if the delivery does not finish, run `{}`",
                     count_with(*rows, one, many),
                     suggest!(Pause)
                 )
@@ -152,13 +154,13 @@ impl fmt::Display for Failure {
             }
             Self::UnknownConsumers { stream, why } => write!(
                 f,
-                "messages in stream {stream}, which a consumer may not have read: {why}; \
-                 allow that, or force the erasure"
+                "messages in stream {stream}, which a consumer may not have read: {why}; allow the NATS user to \
+                 inspect the stream's consumers, or force the erasure"
             ),
             Self::OtherSource { stream, source } => write!(
                 f,
-                "messages in stream {stream} that were published as source {source}; if that was this database, set \
-                 OUTBOXD_SOURCE to it"
+                "messages in stream {stream} that were published as source {source}; if this database published them, \
+                 set OUTBOXD_SOURCE to that source"
             ),
             Self::Related(why) => write!(f, "everything, because the related rows cannot be found: {why}"),
             Self::ChangeLog(why) => write!(f, "rows in the change log: {why}"),
@@ -166,7 +168,9 @@ impl fmt::Display for Failure {
                 write!(f, "rows in the change log of {}, which the daemon has to read first", path.display())
             }
             Self::EmitTable(why) => write!(f, "rows in outboxd_emit: {why}"),
-            Self::Wal => f.write_str("old pages in the WAL, which another program keeps in use; end its transaction"),
+            Self::Wal => {
+                f.write_str("old pages in the WAL, which another program keeps in use; end that program's transaction")
+            }
         }
     }
 }
@@ -219,7 +223,7 @@ pub(super) enum Remainder {
     Renumbered(String),
     StaleCopy(AggregateKey),
     FreeSpace {
-        /// The file of a capture from another file.
+        /// The application's file of an external capture.
         application: Option<PathBuf>,
     },
     /// Like `FreeSpace`, if the application may be using this file without SQLite's locks.
@@ -242,12 +246,15 @@ impl fmt::Display for Remainder {
                 write!(f, "stream {stream}, unless it was deleted: this server does not have it")
             }
             Self::UnsearchedStream { stream, why } => {
-                write!(f, "what an earlier database of this source has published to stream {stream}: {why}")
+                write!(
+                    f,
+                    "any messages that an earlier database with this source has published to stream {stream}: {why}"
+                )
             }
             Self::UnrelatedSources { stream, sources } => write!(
                 f,
                 "messages in stream {stream} with the same type and id from other sources ({}); if this database \
-                 replaces one of them, repeat the erasure with OUTBOXD_SOURCE set to it",
+                 replaces one of those sources, repeat the erasure with OUTBOXD_SOURCE set to that source",
                 sources.join(", ")
             ),
             Self::Related { table, events, has_stream } => {
@@ -260,8 +267,8 @@ impl fmt::Display for Remainder {
             }
             Self::Unsearchable(table) => write!(
                 f,
-                "events of {table} that may refer to the erased data, through a column that they lack or a table \
-                 that is not captured; name those rows with --aggregate"
+                "events of {table} that may refer to the erased data, through a column that the events omit or \
+                 through a table that is not captured; name those rows with --aggregate"
             ),
             Self::FormerTables(tables) => write!(
                 f,
@@ -278,8 +285,8 @@ impl fmt::Display for Remainder {
             }
             Self::FormerNames(rows) => write!(
                 f,
-                "the documents that have read {}; if that is the same row before its table was renamed, erase it too \
-                 with --related",
+                "the documents that have read {}; if that is the erased row under its table's former name, erase it \
+                 too with --related",
                 list(rows)
             ),
             Self::FormerQueries(types) => write!(
@@ -301,15 +308,19 @@ impl fmt::Display for Remainder {
                 write!(f, "the messages of the private nats-server in {}; delete that directory", path.display())
             }
             Self::Keys(rows) => {
-                write!(f, "the key of {}, whose deletion every destination still gets", count(*rows, "deleted row"))
+                write!(
+                    f,
+                    "the key of {}, because every destination still gets the deletion",
+                    count(*rows, "deleted row")
+                )
             }
             Self::PendingDeletions(events) => {
                 write!(f, "{} with only a key, which the daemon has yet to send", count(*events, "deletion"))
             }
             Self::InlineOutbox { application, events } => write!(
                 f,
-                "{} in the outbox that {} has of its own; repeat the erasure with --database and that file, and \
-                 without [capture]",
+                "{} in the outbox that {} contains (an inline outbox); repeat the erasure with that file as \
+                 --database, and with a configuration that has no [capture]",
                 count(*events, "event"),
                 application.display()
             ),
@@ -324,15 +335,20 @@ impl fmt::Display for Remainder {
                 write!(f, "the messages of {} that another program has published", count(*events, "event"))
             }
             Self::ReplicatedWal => {
-                f.write_str("old pages in the WAL, until its replicator restarts it (database.checkpoint is off)")
+                f.write_str("old pages in the WAL, until the replicator restarts the WAL (database.checkpoint is off)")
             }
             Self::OrphanedWal(path) => write!(
                 f,
-                "pages in {}, a WAL that was set aside; delete that file, or put it back and erase in its database",
+                "pages in {}, a WAL that was set aside; delete that file, or put it back and repeat the erasure in \
+                 the database that it belongs to",
                 path.display()
             ),
             Self::LiveRow(aggregate) => {
-                write!(f, "the row of {aggregate} and its hash: its table still had it when the daemon last read it")
+                write!(
+                    f,
+                    "the row of {aggregate} and its hash: the row was still in its table when the daemon last read \
+                     the table"
+                )
             }
             Self::Renumbered(aggregate_type) => write!(
                 f,

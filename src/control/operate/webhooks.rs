@@ -82,7 +82,10 @@ pub(super) fn mention_failures(conn: &Connection, rows: &mut [RowOutcome]) -> Re
     for (row, names) in rows.iter_mut().zip(failures) {
         let Some(first) = names.first() else { continue };
         let separator = if row.detail.is_empty() { "" } else { "; " };
-        row.detail += &format!("{separator}it has failed at {}, where it needs --webhook {first}", names.join(", "));
+        row.detail += &format!(
+            "{separator}it has failed at {}; to act on that failure, pass --webhook {first}",
+            names.join(", ")
+        );
     }
     Ok(())
 }

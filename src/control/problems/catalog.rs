@@ -128,16 +128,16 @@ catalog! {
     /// The application writes custom events, but the capture is read-only.
     EmitIgnored {} =>
         "emit_ignored", Capture, WARN, Check::new("custom events", Warn), None;
-    /// Tables that are declared by name, or that have been captured, are not.
+    /// A table that should be captured is being skipped.
     TablesSkipped { tables: &'a [SkippedTable] } =>
         "tables_skipped", Capture, WARN, Check::new("declared tables", Warn), Some(Warning);
-    /// The events of a table in another file may not give its rows.
+    /// The events of a table in an external capture may be incomplete.
     TablesUnverified { tables: &'a [TableVerification] } =>
         "tables_unverified", Capture, WARN, Check::new("verification", Warn), None;
     /// Rows of the application's emit table are invalid.
     EmitRejected { table: &'a EmitTableStatus } =>
         "emit_rejected", Capture, FAIL, Check::new("custom events", Warn), None;
-    /// A file that is captured from outside has pending events in an outbox of its own, which no daemon serves.
+    /// The application's file of an external capture has pending events in an inline outbox, which no daemon serves.
     EventsStranded { application: &'a str } =>
         "events_stranded", Capture, FAIL, Check::new("stranded events", Fail), None;
     /// A restore has taken back changes to captured tables that webhooks may have received.
@@ -468,7 +468,8 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Vec<Problem<'a>>) {
         Some(Problem::InboxWaiting { events, durable: Some(&durable.counts.durable), reason })
     }));
     // Without a running consumer, the database still tells whether events wait for their handler.
-    if let Some(reason) = present(&inbox.waiting.reason).filter(|_| found.len() == before) {
+    let is_reported = found.len() > before;
+    if !is_reported && let Some(reason) = present(&inbox.waiting.reason) {
         found.push(Problem::InboxWaiting { events: inbox.waiting.events, durable: None, reason });
     }
 }
@@ -538,15 +539,18 @@ impl Problem<'_> {
             )
             .in_list(why)
             .in_doctor(
-                format!("the daemon cannot write to it: {why}"),
+                format!("the daemon cannot write to the database: {why}"),
                 "free up disk space, or correct the file's owner and mode; publishing then resumes automatically",
             ),
             Self::Locked { by, seconds, path } | Self::LockedLong { by, seconds, path } => {
                 let held = format!("has held the write lock for {}", duration(seconds));
                 let headline = format!("{} {held}", present(by).unwrap_or("Another program"));
-                Description::new(&headline, "All other writes are blocked until it is released. No events are lost.")
-                    .in_list(headline)
-                    .in_doctor(format!("another process {held}"), format!("find the process with `fuser -v {path}`"))
+                Description::new(
+                    &headline,
+                    "All other writes are blocked until the lock is released. No events are lost.",
+                )
+                .in_list(headline)
+                .in_doctor(format!("another process {held}"), format!("find the process with `fuser -v {path}`"))
             }
             Self::NatsUnavailable { nats } => {
                 let headline =
@@ -556,11 +560,15 @@ impl Problem<'_> {
                 Description::new(headline, format!("{since}Events are kept and will be published in order.{reason}"))
                     .in_doctor(
                         format!("the daemon cannot publish{reason}"),
-                        "compare the daemon's [nats] and environment with this shell's; it retries automatically",
+                        "compare the daemon's [nats] and environment with this shell's; the daemon retries \
+                         automatically",
                     )
             }
             Self::StreamLostEvents { why } => {
-                let fix = format!("run `{}` to publish them again, after any newer events of their aggregates", suggest!(Verify, "--repair"));
+                let fix = format!(
+                    "run `{}` to publish them again, after any newer events of their aggregates",
+                    suggest!(Verify, "--repair")
+                );
                 let lost = format!("the stream has lost events: {why}");
                 Description::new("The stream has lost events", format!("The {why}; {fix}."))
                     .in_list(format!("{lost}; {fix}"))
@@ -568,20 +576,23 @@ impl Problem<'_> {
             }
             Self::CaptureStopped { why } => Description::new(
                 "The application's changes are not being captured",
-                format!("{why}. The daemon retries, and then sends what has changed."),
+                format!("{why}. The daemon retries, and will send the changes once it succeeds."),
             )
-            .in_doctor(why, "remove the cause; the daemon retries, and then sends what has changed"),
+            .in_doctor(why, "fix the cause; the daemon retries, and will send the changes once it succeeds"),
             Self::CaptureBehind { unread } => Description::new(
                 format!("The change log has {}", count(unread, "unread row")),
-                "They become events when the daemon reads them. Until then, the log takes space in the application's file.",
+                "These rows become events when the daemon reads them. Until then, the log takes up space in the \
+                 application's file.",
             )
             .in_doctor(
                 format!("the change log has {}", count(unread, "unread row")),
                 format!("keep the daemon running; `{}` shows its progress", suggest!(Status)),
             ),
-            Self::CaptureWriteOverdue { why } => Description::new("The application's file cannot be written safely", why)
-                .in_list(why)
-                .in_doctor(why, "remove the cause; the daemon keeps trying, and no change is lost"),
+            Self::CaptureWriteOverdue { why } => {
+                Description::new("The application's file cannot be written safely", why)
+                    .in_list(why)
+                    .in_doctor(why, "fix the cause; the daemon keeps trying, and no change is lost")
+            }
             Self::CaptureDelayed { seconds } => read_only::describe_delay(seconds),
             Self::TriggersUnused {} => read_only::describe_unused_triggers(),
             Self::EmitIgnored {} => read_only::describe_ignored_events(),
@@ -594,7 +605,10 @@ impl Problem<'_> {
                 let headline = format!("{captures} {verb} not captured as declared");
                 Description::new(&headline, shortlist(reasons.iter()).join(". "))
                     .in_list(format!("{headline}: {}", reasons[0]))
-                    .in_doctor(shortlist(reasons.iter()).join(". "), "change the table or its declaration")
+                    .in_doctor(
+                        shortlist(reasons.iter()).join(". "),
+                        "correct the table, or its declaration in the configuration",
+                    )
             }
             Self::DiskLow { disk, free } => disks::describe_low(disk, free),
             Self::DiskFilling { disk, seconds } => disks::describe_filling(disk, seconds),
@@ -606,13 +620,18 @@ impl Problem<'_> {
                 "The database is closed for maintenance",
                 "Events are kept and will be published when `outboxd maintenance` has finished.",
             )
-            .in_doctor("it has closed the database for maintenance", "wait; it reopens the database afterwards"),
+            .in_doctor(
+                "the daemon has closed the database for maintenance",
+                "wait; the daemon reopens the database when the maintenance has finished",
+            ),
             Self::MaintenanceUnfinished {} => {
                 let what = "`outboxd maintenance` was interrupted, so the migration's changes have no events yet";
                 let fix = finish_maintenance();
                 let finish = suggest!(Maintenance, "--", "true");
-                let detail =
-                    format!("Its changes to captured tables have no events yet. Start the daemon, or run `{finish}`.");
+                let detail = format!(
+                    "The migration's changes to captured tables have no events yet. Start the daemon, or run \
+                     `{finish}`."
+                );
                 Description::new("A maintenance was interrupted", detail)
                     .in_list(format!("{what}; {fix}"))
                     .in_doctor(what, fix)
@@ -645,7 +664,9 @@ impl Problem<'_> {
             }
             Self::SourceShared { host } => Description::new(
                 "Another relay publishes under the same source",
-                format!("It runs on {host}. One of the two databases is a copy and needs its own `source`."),
+                format!(
+                    "The other relay runs on {host}. One of the two databases is a copy and needs its own `source`."
+                ),
             )
             .in_doctor(
                 format!("a relay on {host} publishes under the same source"),
@@ -750,15 +771,19 @@ impl Problem<'_> {
                 let captures = count_captures(doubts.len() as u64 - queries, queries);
                 let headline = format!("The events of {captures} may be incomplete");
                 let detail = shortlist(doubts.iter()).join(". ");
-                Description::new(headline, &detail).in_doctor(detail, "change the table or its declaration")
+                Description::new(headline, &detail)
+                    .in_doctor(detail, "correct the table, or its declaration in the configuration")
             }
             Self::EmitRejected { table } => custom_events::describe_rejected(table),
             Self::EventsStranded { application } => custom_events::describe_stranded(application),
             Self::ReceiversAhead { tables } => {
-                let what = format!("webhooks may have received later rows of {} than were restored", abridged(tables));
+                let what = format!(
+                    "webhooks may have received changes to {} that are newer than the restored backup",
+                    abridged(tables)
+                );
                 let fix = format!(
-                    "reset the receivers that compare versions, run `{}`, and remove the rows from them that it does \
-                     not send",
+                    "reset the stored versions in receivers that compare versions, run `{}`, and then delete from \
+                     each receiver the rows that the backfill did not send",
                     suggest!(CaptureBackfill, "--all")
                 );
                 Description::new("Receivers may differ from the restored tables", format!("{what}; {fix}"))
@@ -767,29 +792,33 @@ impl Problem<'_> {
             Self::ErasedRowsReturned { rows } => {
                 let what = format!("{} appeared in the application's file again, as after a restore", abridged(rows));
                 let fix = format!(
-                    "delete those rows, or the erased rows that a document contains, unless their ids now belong to \
-                     others; then run `{}` for each, with --related if its first erasure had that",
+                    "delete those rows in the application (for a document, delete the erased rows that it contains), \
+                     unless their ids have been reused for other data; then run `{}` for each row, and add --related \
+                     if you used it for the first erasure",
                     suggest!(Erase, "--aggregate", "TYPE/ID", "--reason", "TEXT")
                 );
                 Description::new("Erased rows have come back", format!("{what}; {fix}")).in_doctor(what, fix)
             }
             Self::ResyncDue {} => {
-                let what = "a restore has taken back changes that copies and other readers of the stream still have";
+                let what = "a restore has undone changes that copies and other readers of the stream still have";
                 let fix = format!("run `{}`", suggest!(CopyResync));
                 let both = format!("{what}; {fix}");
                 Description::new("Copies may differ from this database", &both).in_list(both).in_doctor(what, fix)
             }
             Self::CopyDiverged { copy } => describe_divergence(copy),
             Self::CopySourcesMixed { conflicts } => {
-                const ADVICE: &str = "No rows are removed until you decide.";
+                const ADVICE: &str = "No rows are removed until you follow this advice.";
                 let items = shortlist(conflicts.iter().map(ToString::to_string));
-                Description::new("The copy does not keep its sources apart", items.join(". "))
-                    .in_doctor("its sources are not kept apart", items.join(". "))
+                Description::new("The copy mixes rows from different sources", items.join(". "))
+                    .in_doctor("rows from different sources are not kept apart", items.join(". "))
                     .with_items(items, ADVICE)
             }
 
             Self::InboxDisconnected { reason } => Description::new("The inbox is not receiving messages", reason)
-                .in_doctor(format!("the daemon is not pulling: {reason}"), "fix the cause; it retries automatically"),
+                .in_doctor(
+                    format!("the daemon is not pulling: {reason}"),
+                    "fix the cause; the daemon retries automatically",
+                ),
             Self::InboxWaiting { events, durable, reason } => {
                 let headline = match events {
                     0 => "The inbox is blocked".into(),
@@ -803,7 +832,8 @@ impl Problem<'_> {
                 let detail = match emptied {
                     0 => "These messages could not be applied.".into(),
                     _ => format!(
-                        "There are too many, so {emptied} of them keep only their subject, sequence and reason."
+                        "There are too many dead letters, so {emptied} of them keep only their subject, sequence and \
+                         reason."
                     ),
                 };
                 let list = suggest!(InboxList);
@@ -822,8 +852,8 @@ impl Problem<'_> {
             Self::WebhookRemoved { name, backlog: WebhookBacklog { pending, failed, .. } } => Description::new(
                 format!("Webhook {name} is no longer configured"),
                 format!(
-                    "Retention keeps the events that it has not received ({pending} pending, {failed} failed) and all \
-                     new ones. Configure it again, or run `{}`.",
+                    "The outbox keeps the events that this webhook has not received ({pending} pending, {failed} \
+                     failed), and all new events. Configure the webhook again, or run `{}`.",
                     suggest!(WebhookRemove, name)
                 ),
             )
@@ -832,12 +862,13 @@ impl Problem<'_> {
                 let delay = retry_after.as_ref().map_or(String::new(), |until| {
                     let resume = suggest!(Resume, "--webhook", name);
                     format!(
-                        "With Retry-After it has asked for no requests until {until}. To send earlier, run `{resume}`. "
+                        "The endpoint's Retry-After header has asked for no requests until {until}. To send earlier, \
+                         run `{resume}`. "
                     )
                 });
                 let advice = format!(
-                    "{}{delay}Events are kept and will be delivered in order. To check the endpoint with a sample \
-                     event, which an API may store, run `{}`.",
+                    "{}{delay}Events are kept and will be delivered in order. To check the endpoint, run `{}`. That \
+                     command sends a sample event, which the endpoint may store.",
                     since(outage_since.as_deref()),
                     suggest!(WebhookTest, name)
                 );
@@ -860,8 +891,8 @@ impl Problem<'_> {
             }
             Self::WebhookRejecting { name, retries } => {
                 let advice = format!(
-                    "{} for a retry, and each fails after its last attempt. {} Check the secret and the format with \
-                     `{}`, then run `{}`.",
+                    "{} for a retry, and each will be marked failed after its last attempt. {} Check the secret and \
+                     the format with `{}`, then run `{}`.",
                     waiting(retries),
                     blocked_by(retries),
                     suggest!(WebhookTest, name),
@@ -899,8 +930,8 @@ impl Problem<'_> {
             Self::WebhookLate { name, seconds, retries } => {
                 let headline =
                     format!("Webhook {name} is behind: its oldest event has been due for {}", duration(seconds));
-                let tune =
-                    "If it does not catch up, raise its `concurrency` or `max_rate`, or make the endpoint faster.";
+                let tune = "If the webhook does not catch up, raise its `concurrency` or `max_rate`, or make the \
+                            endpoint faster.";
                 let Some(retries) = retries else { return Description::new(headline, tune).of_webhook(name) };
                 let advice = format!(
                     "{} for a retry; `{}` shows the reasons.",
@@ -915,11 +946,11 @@ impl Problem<'_> {
                 of_tenant(
                     name,
                     "is not served",
-                    format!("{why}; it is retried when it changes, and `{doctor}` shows the fix"),
+                    format!("{why}; the daemon tries again when the file changes, and `{doctor}` shows the fix"),
                 )
             }
             Self::TenantDuplicate { name, of } => {
-                let fix = format!("if it is a copy, run `{}`", suggest!(DbNewSource));
+                let fix = format!("if the file is a copy, run `{}`", suggest!(DbNewSource));
                 of_tenant(
                     name,
                     "is not served",
@@ -927,7 +958,7 @@ impl Problem<'_> {
                 )
             }
             Self::TenantLocked { name, why } => {
-                of_tenant(name, "is not served", format!("{why}; it is retried every few seconds"))
+                of_tenant(name, "is not served", format!("{why}; the daemon tries again every few seconds"))
             }
             Self::TenantSchema { name, warnings } => {
                 of_tenant(name, "needs attention", Vec::from_iter(warnings.iter().map(ToString::to_string)).join("; "))
@@ -940,14 +971,14 @@ impl Problem<'_> {
                 let init = suggest!(DbInit);
                 Description::new(
                     format!("Tenant {name} does not have outboxd's tables"),
-                    format!("Its file is left alone until `{init}` or the application creates them."),
+                    format!("The tenant's file is left alone until `{init}` or the application creates the tables."),
                 )
                 .in_list(format!("it lacks outboxd's tables, so nothing is published; run `{init}`"))
             }
             Self::TenantUncaptured { name, tables, options } => {
                 let add = suggest!(CaptureAdd, tables.first().map_or("TABLE", String::as_str)).args(options);
                 let reason = format!(
-                    "changes to {} produce no events, unlike those of other tenants; run `{add}`, then `{}`",
+                    "changes to {} produce no events, unlike the same changes in other tenants; run `{add}`, then `{}`",
                     abridged(tables),
                     suggest!(CaptureBackfill, "--all")
                 );
@@ -982,7 +1013,10 @@ impl Problem<'_> {
 
 /// Returns the remedy for an interrupted maintenance, which is also that for everything that it has left undone.
 pub(crate) fn finish_maintenance() -> String {
-    format!("start the daemon or run `{}`, either of which finishes it", suggest!(Maintenance, "--", "true"))
+    format!(
+        "start the daemon or run `{}`, either of which finishes the maintenance",
+        suggest!(Maintenance, "--", "true")
+    )
 }
 
 /// Describes a backlog, whether or not it is a problem.

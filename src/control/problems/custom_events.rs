@@ -1,4 +1,4 @@
-//! What is said about the custom events of a file that is captured from outside.
+//! Describes the problems with the custom events of an external capture.
 
 use super::description::Description;
 use crate::telemetry::humanize::count_with;
@@ -7,7 +7,7 @@ use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
 pub(super) fn describe_rejected(table: &EmitTableStatus) -> Description {
-    const FIX: &str = "correct or delete those rows in the application's file";
+    const FIX: &str = "correct or delete the invalid rows in the application's file";
     let describe =
         |RejectedRow { rowid, aggregate, reason }: &RejectedRow| format!("row {rowid} ({aggregate}): {reason}");
     let items = Vec::from_iter(table.first_rejected.iter().map(describe));
@@ -29,8 +29,9 @@ pub(super) fn describe_stranded(application: &str) -> Description {
     let schema = suggest!(DbSchema, "--emit-table").render(&target);
     let found = format!("{application} has an outbox of its own with pending events, and no daemon serves it");
     let fix = format!(
-        "deliver them with `{run}`, where FILE has the destinations and no [capture]; to need only one daemon \
-         afterwards, replace that outbox with a table, by `{uninstall}` and the SQL of `{schema}`"
+        "deliver the events with `{run}`, where FILE is a configuration with the destinations and no [capture]; to \
+         need only one daemon afterwards, remove that outbox with `{uninstall}`, and create the table outboxd_emit \
+         with the SQL that `{schema}` prints"
     );
     Description::new("The application's custom events are not sent", format!("{found}; {fix}")).in_doctor(found, fix)
 }

@@ -25,6 +25,6 @@ pub(super) fn describe_unused_triggers() -> Description {
 
 pub(super) fn describe_ignored_events() -> Description {
     let what = "outboxd_emit has rows, which a read-only capture neither delivers nor deletes";
-    let fix = "to deliver them, remove capture.read_only or --read-only; otherwise delete them";
+    let fix = "to deliver the rows, remove capture.read_only or --read-only; otherwise delete the rows";
     describe("Custom events are not delivered", what, fix)
 }

@@ -29,7 +29,7 @@ pub(crate) struct CaptureStatus {
     /// Declared tables that are not captured. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<SkippedTable>,
-    /// Present if the tables of another file are captured.
+    /// Present in the external setup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<Box<ExternalCaptures>>,
     /// Present if this daemon reads the change log of that file, or if none is running and the log can be read.

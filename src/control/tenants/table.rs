@@ -258,7 +258,9 @@ impl TenantTable {
             database.parked = parked;
             database.parked_aggregates = parked_aggregates;
             stuck.extend(status.loops().stuck().iter().map(ToString::to_string));
-        } else if let Some(closed) = entry.remembered.as_ref().filter(|_| entry.parked().is_some()) {
+        } else if let Some(closed) = &entry.remembered
+            && entry.parked().is_some()
+        {
             database.parked = vec![closed.parked.clone()];
             database.parked_aggregates = vec![closed.parked_aggregates];
         }

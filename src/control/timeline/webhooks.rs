@@ -44,7 +44,7 @@ fn explain(outcome: DeliveryOutcome) -> &'static str {
     match outcome {
         DeliveryOutcome::Delivered => "the endpoint accepted it",
         DeliveryOutcome::Filtered => "no request was sent",
-        DeliveryOutcome::Discarded => "an operator gave it up",
+        DeliveryOutcome::Discarded => "an operator discarded it",
         DeliveryOutcome::NeverOwed => "the webhook was added later; a replay would send it",
         DeliveryOutcome::Unknown => "by an earlier release, which did not record whether it was sent",
     }
