@@ -71,9 +71,10 @@ impl BrokerLink {
 
     /// Replaces the connection if `plan` requires it. After an error, the previous connection remains in use.
     pub(super) async fn reconfigure(&self, config: &Config, plan: &ReloadPlan) -> Result<(), String> {
-        let Some(broker) = self.broker.as_ref().filter(|_| plan.needs_reconnect(&CONNECTION_TABLES)) else {
+        let Some(broker) = &self.broker else { return Ok(()) };
+        if !plan.needs_reconnect(&CONNECTION_TABLES) {
             return Ok(());
-        };
+        }
         broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
     }
 

@@ -217,7 +217,11 @@ impl Monitor {
         let DatabaseContext { store, writer, shared_status, .. } = &self.context;
         if store.read_for_monitoring(capture::inline::has_unregistered).await? {
             for table in writer.write(JobKind::Operate, |tx| capture::inline::register(tx, ACTOR)).await? {
-                tracing::info!(tenant = shared_status.tenant(), table, "a capture was registered from its triggers");
+                tracing::info!(
+                    tenant = shared_status.tenant(),
+                    table,
+                    "registered a capture whose triggers were already in the database"
+                );
             }
         }
         Ok(())
@@ -349,7 +353,7 @@ fn log_update(
         tracing::info!(tenant, table, what = detail, "a capture was updated");
     }
     for warning in warnings {
-        tracing::warn!(tenant, table, warning, "check the columns of a capture");
+        tracing::warn!(tenant, table, warning, "a capture has a warning about its columns");
     }
 }
 

@@ -48,7 +48,7 @@ pub(super) struct Database {
     /// Notified when the pause stored in the database may have changed.
     pub(super) pause_changed: Arc<Notify>,
     pub(super) monitors: Monitors,
-    /// Present if another file is captured.
+    /// Present in the external setup.
     log_capture: Option<LogCapture>,
     context: DatabaseContext,
     relay: ActorSlot<RelayMsg>,
@@ -183,7 +183,7 @@ impl Database {
         }
     }
 
-    /// Asks the capture of another file to stop. The future completes when that file is closed.
+    /// Asks the external capture to stop. The future completes when the application's file is closed.
     pub(super) fn stop_capture(&mut self) -> impl Future<Output = ()> + use<> {
         let closed = self.log_capture.as_mut().map(LogCapture::stop);
         async move {
@@ -218,7 +218,11 @@ pub(super) async fn resolve_source(config: &Config, store: &Store) -> Result<Str
     }
     let stored = store.read(|conn| outboxd_core::schema::meta_get(conn, "source")).await.map_err(store_failure)?;
     stored.filter(|source| !source.is_empty()).ok_or_else(|| {
-        fail(Exit::Config, "no source name", &"the database does not store one; set `source` in the configuration")
+        fail(
+            Exit::Config,
+            "no source name",
+            &"the database does not store a source name; set `source` in the configuration",
+        )
     })
 }
 

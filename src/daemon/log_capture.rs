@@ -67,7 +67,7 @@ pub(super) struct LogCapture {
     stop: Option<DropGuard>,
 }
 
-/// Returns the reader's settings, if another file is captured.
+/// Returns the reader's settings, or `None` in the inline setup.
 pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
     Some(ReaderSettings {
@@ -82,7 +82,10 @@ pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings>
 /// otherwise remove every trigger.
 pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), String> {
     let is_bare = load.capture_from.is_some() && config.capture.declarations().is_empty();
-    let Some(application) = config.capture.database.as_ref().filter(|_| is_bare) else { return Ok(()) };
+    if !is_bare {
+        return Ok(());
+    }
+    let Some(application) = &config.capture.database else { return Ok(()) };
     if config.capture.read_only {
         return Err("no table is declared; add --capture TABLE, or --capture '*' for all".into());
     }
@@ -323,14 +326,16 @@ impl Worker {
             || !self.problem.is_empty()
             || self.failing_since.is_some_and(|since| since.elapsed() >= REPORT_AFTER);
         let path = self.settings.borrow().application.clone();
-        let problem =
-            error.filter(|_| is_lasting).map(|error| report::describe_failure(error, &path)).unwrap_or_default();
+        let problem = match error {
+            Some(error) if is_lasting => report::describe_failure(error, &path),
+            _ => String::new(),
+        };
         if problem != self.problem && problem.is_empty() {
             tracing::info!(database = %path.display(), "capturing again");
         } else if problem != self.problem && path.metadata().map_or(true, |file| file.len() == 0) {
             tracing::warn!(why = problem, "waiting for the application's file");
         } else if problem != self.problem {
-            tracing::error!(why = problem, "cannot capture the application's changes; retrying, and none is lost");
+            tracing::error!(why = problem, "cannot capture the application's changes; retrying, and no change is lost");
         }
         let overdue_write = found.overdue_write.map(|write| write.to_string()).unwrap_or_default();
         if found.overdue_write != self.overdue_write && found.overdue_write.is_some() {

@@ -89,8 +89,10 @@ pub(super) async fn open(
         }
     }
     // The daemon can work without the lock. `maintenance` notices the relay's lock and refuses to run.
-    let lock =
-        lock.inspect_err(|error| tracing::warn!(tenant, error = %chain(error), "`outboxd maintenance` will not work"));
+    let lock = lock.inspect_err(|error| {
+        let error = chain(error);
+        tracing::warn!(tenant, %error, "cannot take the maintenance lock, so `outboxd maintenance` will not work");
+    });
     Ok((store, lock.ok()))
 }
 
@@ -159,7 +161,7 @@ async fn reopen(
 
 impl Daemon {
     /// Closes the database, waits for maintenance to finish and resumes. Breaks with an exit code if the daemon must
-    /// exit. The capture of another file must have stopped.
+    /// exit. The external capture must have stopped.
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<Exit> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
@@ -225,7 +227,7 @@ impl Daemon {
 
     async fn close(&mut self, is_drained: bool) {
         if !is_drained {
-            tracing::warn!("some results were not recorded; those events will be recovered after maintenance");
+            tracing::warn!("some delivery results were not recorded; their events will be recovered after maintenance");
         }
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;

@@ -99,7 +99,10 @@ impl DaemonUser {
 
     /// Checks that the daemon can read one file. `key` names the setting in the error message.
     pub(super) fn check_readable(&self, key: &str, path: &Path) -> Result<(), String> {
-        let Some((uid, gid)) = self.switched_to.filter(|_| is_denied(path)) else { return Ok(()) };
+        let Some((uid, gid)) = self.switched_to else { return Ok(()) };
+        if !is_denied(path) {
+            return Ok(());
+        }
         let path = path.display();
         Err(format!(
             "{key}: the daemon dropped root privileges and cannot read {path} as uid {uid}; grant access (`chgrp \
@@ -154,7 +157,10 @@ fn resolve_root_links(path: &Path) -> Option<PathBuf> {
             let entry = next.symlink_metadata().ok()?;
             if entry.is_symlink() {
                 links += 1;
-                let target = std::fs::read_link(&next).ok().filter(|_| entry.uid() == 0 && links <= MAX_LINKS)?;
+                if entry.uid() != 0 || links > MAX_LINKS {
+                    return None;
+                }
+                let target = std::fs::read_link(&next).ok()?;
                 rest = target.join(remainder);
                 continue;
             }

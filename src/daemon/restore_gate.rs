@@ -329,7 +329,10 @@ async fn compare<F: Future<Output = Result<Reconciliation, StoreError>>>(
     comparison.former_stream = former.as_ref().map(|former| former.stream().to_owned());
     while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < SCAN_TIMEOUT) {
         let required = comparison.is_needed();
-        let stream = former.as_mut().filter(|_| comparison.former_stream.is_some()).unwrap_or(&mut scan);
+        let stream = match &mut former {
+            Some(former) if comparison.former_stream.is_some() => former,
+            _ => &mut scan,
+        };
         let page = match stream.next_page(source).await {
             Ok(page) => page,
             // Skipping the former stream is safe because nothing is published to it any more.

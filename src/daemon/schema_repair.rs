@@ -145,7 +145,7 @@ async fn check(
     }
     let missing = store.read_for_monitoring(repair::missing).await?;
     let objects = repair::describe(&missing);
-    let settled = settled.filter(|_| checked.is_none());
+    let settled = if checked.is_none() { settled } else { None };
     if missing.is_empty() {
         *known = None;
     } else if known.as_ref().is_none_or(|known| known.names != names(&missing)) {

@@ -64,7 +64,8 @@ impl Startup {
         }
         if loaded.config.capture.declarations().has_pattern() {
             tracing::info!(
-                "a pattern publishes every column that is not excluded or recognized as a secret; check them with `{}`",
+                "a table that matches a pattern publishes every column that is not excluded or recognized as a \
+                 secret; check the columns with `{}`",
                 outboxd_core::suggest!(CaptureList)
             );
         }
@@ -287,7 +288,7 @@ pub(super) fn reload_before_takeover(control: mpsc::Sender<ControlMsg>) -> Reloa
     Arc::new(move || {
         let control = control.clone();
         Box::pin(async move {
-            tracing::info!("the relay has no leader; reloading the configuration before taking over");
+            tracing::info!("no daemon is the leader for this database; reloading the configuration before taking over");
             let (reply, reloaded) = oneshot::channel();
             // The send fails only if the daemon is exiting, in which case there is no takeover.
             if control.send(ControlMsg::Reload { reply }).await.is_ok() {

@@ -38,7 +38,7 @@ pub(super) async fn run(
 
 async fn resync_tables(context: &DatabaseContext) -> Result<(), StoreError> {
     for table in context.store.read(resync::tables_with_stream_gap).await? {
-        tracing::info!(table, "the stream lacks the earlier events of a table; sending its rows");
+        tracing::info!(table, "the stream lacks the earlier events of a table; sending the table's existing rows");
         let started = context.writer.write(JobKind::Operate, move |tx| resync::start(tx, "outboxd", &table)).await?;
         await_start(context, &started).await?;
         send_rows(context, &started).await?;
@@ -58,7 +58,7 @@ async fn await_start(context: &DatabaseContext, started: &ResyncProgress) -> Res
 }
 
 async fn send_rows(context: &DatabaseContext, started: &ResyncProgress) -> Result<(), StoreError> {
-    // The log reader sends the rows of another file, and a step only asks how far it has come.
+    // The log reader sends the rows of an external capture, and a step only asks how far it has come.
     let is_external = context.store.read(capture::application_path).await?.is_some();
     let mut pacer = Pacer::default();
     loop {

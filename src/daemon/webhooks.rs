@@ -72,7 +72,8 @@ impl WebhookClients {
         let mut clients = Clients::new();
         let mut testers = Vec::new();
         let mut problems = Vec::new();
-        for webhook in config.webhooks.iter().filter(|_| config.relay.enabled) {
+        let webhooks = if config.relay.enabled { config.webhooks.as_slice() } else { &[] };
+        for webhook in webhooks {
             match self.client_for(webhook, plan) {
                 Ok(client) => {
                     testers.push(WebhookTester::new(webhook, client.outline(), client.clone()));
@@ -92,7 +93,9 @@ impl WebhookClients {
         // The options can differ without a change in the plan: the first client may read copies of root-only files.
         let running =
             self.clients.get(name).map(|endpoint| &endpoint.client).filter(|client| *client.options() == options);
-        if let Some(client) = running.filter(|_| !plan.affects_webhook(name)) {
+        if let Some(client) = running
+            && !plan.affects_webhook(name)
+        {
             return Ok(client.clone());
         }
         let client = HttpClient::new(options).map_err(|error| format!("webhook {name}: {error}"))?;
@@ -146,7 +149,7 @@ impl fmt::Display for WebhookRemoval<'_> {
             let missed = if self.has_stream { "events that the stream has published" } else { "the failed events" };
             write!(f, "; a renamed webhook is a new one, and does not get {missed}")?;
         }
-        write!(f, "; configure it again as {name} to continue, or give up its events with {command}")
+        write!(f, "; configure it again as {name} to continue, or discard its events with {command}")
     }
 }
 
@@ -161,8 +164,8 @@ pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StoreE
     let Some(stream) = stream.await? else { return Ok(()) };
     let why = format!(
         "{} has published to the stream {stream}, which would receive no more events, because --webhook runs without \
-         NATS; to keep the stream, add a [[webhook]] table to the configuration and omit --webhook; to give it up, set \
-         nats.enabled = false (OUTBOXD_NATS_ENABLED=false)",
+         NATS; to keep the stream, add a [[webhook]] table to the configuration and omit --webhook; to stop \
+         publishing to the stream, set nats.enabled = false (OUTBOXD_NATS_ENABLED=false)",
         store.path().display()
     );
     Err(StoreError::Refused(why))

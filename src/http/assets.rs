@@ -164,7 +164,7 @@ fn apply_put(
     if let Some(idempotency_key) = idempotency_key
         && let Some(stored) = idempotency::find(tx, idempotency_key, now)?
     {
-        let response = serde_json::from_str(&stored.response).ok().filter(|_| stored.request == request);
+        let response = if stored.request == request { serde_json::from_str(&stored.response).ok() } else { None };
         let detail = "this Idempotency-Key was used for a different request in the last 24 h; use a new key";
         return Ok(response.ok_or_else(|| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, detail)));
     }
@@ -251,7 +251,9 @@ fn parse_versions(tags: &str) -> Option<Vec<i64>> {
         let (weak, tag) = rest.strip_prefix("W/").map_or((false, rest), |tag| (true, tag));
         let (inner, after) = tag.strip_prefix('"')?.split_once('"')?;
         let is_version = !weak && inner.bytes().all(|b| b.is_ascii_digit()) && !inner.starts_with('0');
-        versions.extend(inner.parse::<i64>().ok().filter(|_| is_version));
+        if is_version && let Ok(version) = inner.parse::<i64>() {
+            versions.push(version);
+        }
         rest = after.trim_start();
         if rest.is_empty() {
             return Some(versions);

@@ -53,7 +53,10 @@ pub(super) async fn post(
     let erasure =
         erase::erase(&mut front, &order, publishing.as_ref()).await.map_err(|error| ingest_problem(&app, &error))?;
     if erasure.is_refused() && !erasure.dry_run {
-        let detail = format!("{}. Try again once these are delivered, or set force to give them up", erasure.refusal());
+        let detail = format!(
+            "{}. Try again once these are delivered, or set force to erase them without delivering them",
+            erasure.refusal()
+        );
         return Err(Problem::new(StatusCode::CONFLICT, detail));
     }
     if !erasure.dry_run {

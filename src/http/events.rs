@@ -283,7 +283,10 @@ fn invalid_header(name: &str, reason: &str) -> Problem {
 /// are dropped from the end of `tracestate`, and then `traceparent` too.
 fn add_trace_context(members: &mut BTreeMap<String, String>, request_headers: &HeaderMap) {
     let is_set = |name: &str| members.keys().any(|key| key.eq_ignore_ascii_case(name));
-    let Some(parent) = trace_context::parent(request_headers).filter(|_| !is_set("traceparent")) else { return };
+    if is_set("traceparent") {
+        return;
+    }
+    let Some(parent) = trace_context::parent(request_headers) else { return };
     let state = if is_set("tracestate") { Vec::new() } else { trace_context::state(request_headers) };
     for length in (0..=state.len()).rev() {
         let mut traced = members.clone();

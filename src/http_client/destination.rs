@@ -78,7 +78,10 @@ impl Destination {
         });
         let tls = tls::client_config(&files, uses_tls)?;
         let proxy = proxy.map(|(_, proxy)| proxy);
-        let proxy_credentials = proxy.as_ref().filter(|_| url.scheme() == "http").and_then(|it| it.credentials.clone());
+        let proxy_credentials = match &proxy {
+            Some(proxy) if url.scheme() == "http" => proxy.credentials.clone(),
+            _ => None,
+        };
         let connector = Connector::new(tls, proxy, peer.connect_timeout);
         let connections = Connections::new(connector, options.concurrency, options.idle_timeout);
         let responses = ResponseReader::new(Arc::clone(&peer), redactor, options.concurrency);

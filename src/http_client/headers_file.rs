@@ -62,10 +62,14 @@ fn parse_line(line: &str) -> Result<(HeaderName, HeaderValue), String> {
     if value.is_empty() {
         return Err("has no value; add one or remove the line".into());
     }
-    let mut value = HeaderValue::try_from(value)
-        .ok()
-        .filter(|_| value.is_ascii())
-        .ok_or("has a character that is not printable ASCII, such as a typographic quote; retype the value")?;
+    let mut value = match HeaderValue::try_from(value) {
+        Ok(parsed) if value.is_ascii() => parsed,
+        _ => {
+            return Err(
+                "has a character that is not printable ASCII, such as a typographic quote; retype the value".into()
+            );
+        }
+    };
     value.set_sensitive(true);
     Ok((name, value))
 }

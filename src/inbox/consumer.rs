@@ -61,7 +61,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Describes the effect of too many waiting events, for the log and the status.
-const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until half of them are processed";
+const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until half of the waiting events are processed";
 
 /// The maximum number of waiting events retried in one transaction.
 const RETRY_BATCH: usize = 256;
@@ -527,7 +527,11 @@ impl ConsumerState {
         }
         if result.emptied > 0 {
             let events = result.emptied;
-            tracing::error!(durable, events, "inbox: too many dead letters; the content of these was not stored");
+            tracing::error!(
+                durable,
+                events,
+                "inbox: too many dead letters; the content of the new dead letters was not stored"
+            );
         }
         if stale > 0 {
             let events = stale;
@@ -560,8 +564,11 @@ impl ConsumerState {
         let was_full = self.is_full;
         self.is_full = self.waiting.is_full(was_full);
         let outage = self.http.problem();
-        let retry_reason = self.http.retry_reason().filter(|_| reason.is_empty());
-        let reason = outage.as_deref().or(retry_reason).filter(|_| *events > 0).unwrap_or(reason);
+        let retry_reason = if reason.is_empty() { self.http.retry_reason() } else { None };
+        let reason = match outage.as_deref().or(retry_reason) {
+            Some(http_reason) if *events > 0 => http_reason,
+            _ => reason,
+        };
         if self.is_full && !was_full {
             tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
         }
@@ -676,7 +683,8 @@ fn report_version_jumps(versions: &mut VersionTracker, args: &ConsumerArgs, appl
         aggregate,
         from,
         to,
-        "inbox: the version of an aggregate has jumped; receivers that compare versions ignore later events with lower ones"
+        "inbox: the version of an aggregate has jumped; receivers that compare versions ignore later events that have \
+         lower versions"
     );
 }
 

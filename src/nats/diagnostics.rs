@@ -232,7 +232,11 @@ impl Inspector {
             unacked: consumer.num_ack_pending,
             note: plan.warning,
             limits: consumer.config.limits(),
-            loses_messages_after: consumer.config.inactive_threshold().filter(|_| stream.has_interest_retention()),
+            loses_messages_after: if stream.has_interest_retention() {
+                consumer.config.inactive_threshold()
+            } else {
+                None
+            },
         })
     }
 

@@ -229,9 +229,11 @@ pub(super) fn evaluate(
         server_version: version.to_owned(),
         replicas: config.num_replicas,
     };
+    let mut findings = Vec::new();
     // A newly created stream is still electing its leader.
-    let mut findings: Vec<StreamFinding> =
-        missing_leader_finding(&info.cluster).filter(|_| !just_created).into_iter().collect();
+    if !just_created {
+        findings.extend(missing_leader_finding(&info.cluster));
+    }
     add_fatal_findings(config, settings, &mut findings);
     add_warnings(config, settings, version, &mut findings);
     StreamView {
@@ -365,7 +367,7 @@ fn add_warnings(config: &StreamConfig, settings: &PublishSettings, version: &str
     let is_unlimited = !limited && config.max_age <= 0 && config.max_msgs_per_subject <= 0;
     let wants_limit = !settings.stream.max_age.is_zero() || settings.stream.max_bytes > 0;
     if is_unlimited && wants_limit {
-        let actual = "unlimited, and so are max_bytes and max_msgs: the stream grows until the disk is full";
+        let actual = "unlimited, as are max_bytes and max_msgs: the stream grows until the disk is full";
         let fix = format!(
             "nats stream edit {name} --max-age=30d, or --max-bytes=...; stream.max_age only applies when outboxd \
              creates the stream"

@@ -192,7 +192,9 @@ impl PublisherState {
             max_rows_per_write: args.shared.context.store.writes().contended_row_limit(),
             tracing_enabled: trace::is_on(),
         };
-        match self.rate_share.as_ref().filter(|_| !args.machine.settings().max_rate.is_unlimited()) {
+        let is_limited = !args.machine.settings().max_rate.is_unlimited();
+        let rate_share = if is_limited { self.rate_share.as_ref() } else { None };
+        match rate_share {
             Some(share) => {
                 let mut limiter = share.lock();
                 *args.machine.rate_limiter_mut() = limiter.lend(share.sender, env.now);

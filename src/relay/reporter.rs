@@ -79,7 +79,11 @@ impl TelemetryReporter {
             }
             TelemetryEvent::ParkedChanged { count, sample } => self.report_parked(count, sample),
             TelemetryEvent::LookupFailed { reason } => {
-                tracing::debug!(tenant, error = reason, "cannot look up in-doubt events in the stream");
+                tracing::debug!(
+                    tenant,
+                    error = reason,
+                    "cannot check whether the stream has the events that were sent but not acknowledged"
+                );
             }
             TelemetryEvent::ClockSetBack { by } => {
                 tracing::info!(tenant, publisher, milliseconds = by, "the system clock jumped backwards")

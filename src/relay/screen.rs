@@ -64,7 +64,7 @@ fn log(context: &DatabaseContext, found: Vec<SecretColumns>) {
             tenant,
             table,
             columns,
-            "a row has a secret, which events omit; see `{}`",
+            "a row has a secret, so the columns that hold it are withheld from events; see `{}`",
             suggest!(CaptureList)
         );
     }

@@ -280,8 +280,8 @@ impl SupervisorState {
                     tracing::warn!(
                         tenant,
                         error = %chain(&error),
-                        "cannot record the new relay.subject or stream.name; after a restart, events will not be \
-                         looked up there"
+                        "cannot record the new relay.subject or stream.name; after a restart, the daemon will not \
+                         search the new subjects or stream for unacknowledged events"
                     );
                 }
             }

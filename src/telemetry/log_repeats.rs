@@ -153,8 +153,13 @@ mod tests {
     fn count_is_reported_when_the_window_ends() {
         let mut tracked = HashMap::new();
         let start = Instant::now();
-        let written = (0..100).filter(|_| admit(&mut tracked, 1, Level::WARN, "full".into(), start)).count();
-        assert_eq!(written as u64, BURST);
+        let mut written = 0;
+        for _ in 0..100 {
+            if admit(&mut tracked, 1, Level::WARN, "full".into(), start) {
+                written += 1;
+            }
+        }
+        assert_eq!(written, BURST);
         assert!(admit(&mut tracked, 2, Level::WARN, "once".into(), start));
         assert!(take_expired(&mut tracked, false, start).is_empty());
         let expired = take_expired(&mut tracked, false, start + WINDOW);

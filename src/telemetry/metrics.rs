@@ -207,9 +207,9 @@ counters! {
     published: "Events recorded as published";
     retries: "Failed attempts that count towards the retry limit and will be retried";
     lease_expiries: "Leases that expired before their result was recorded";
-    tenant_opens: "Times that a tenant's file was opened to publish, deliver or prune, or for a request";
-    tenant_inspections: "Times that a tenant's file was read to find out whether it has work";
-    tenant_disappearances: "Times that a tenant's file was removed or replaced while it had pending events";
+    tenant_opens: "Number of times that a tenant's file was opened to publish, deliver or prune, or to serve a request";
+    tenant_inspections: "Number of times that a tenant's file was read to check for pending work";
+    tenant_disappearances: "Number of times that a tenant's file was removed or replaced while it had pending events";
     inbox_applied: "Inbound messages that were applied and committed";
     inbox_duplicates: "Inbound messages that had already been processed";
     inbox_unmatched: "Inbound messages with no matching handler";
@@ -344,7 +344,7 @@ impl Metrics {
             "write_lock_longest_seconds",
             "Longest time that a transaction held the write lock since the daemon started",
         );
-        let problems = ("problems", "Problems that the status reports, or the number of tenants that have one");
+        let problems = ("problems", "Problems that the status reports, or the number of tenants that have the problem");
         // Metrics are exported in the order of registration.
         let inner = MetricsInner {
             attempts: LabelledCounter::new(r, attempts, "result", AttemptResult::ALL),

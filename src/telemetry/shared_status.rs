@@ -113,9 +113,10 @@ impl LiveStatus {
     pub(crate) fn nats(&self) -> NatsStatus {
         let nats = self.process.nats.clone();
         // Shutdown closes the connection deliberately, which is not an outage.
-        let Some(connection) = self.database.connection.as_ref().filter(|_| !self.process.is_draining) else {
+        if self.process.is_draining {
             return nats;
-        };
+        }
+        let Some(connection) = &self.database.connection else { return nats };
         let Some(Outage { since, reason }) = connection.outage() else { return nats };
         NatsStatus { connected: connection.is_connected(), reason, since: Some(time::rfc3339(since)), ..nats }
     }

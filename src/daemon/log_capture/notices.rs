@@ -26,10 +26,19 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::FoundSecret { table, columns } => {
                 let columns = columns.join(", ");
-                tracing::warn!(table, columns, "a row has a secret, which events omit; see `{}`", suggest!(Status));
+                tracing::warn!(
+                    table,
+                    columns,
+                    "a row has a secret, so the columns that hold it are withheld from events; see `{}`",
+                    suggest!(Status)
+                );
             }
             Notice::Revealed { table, columns } => {
-                tracing::warn!(table, columns = columns.join(", "), "publishing columns that were left out")
+                tracing::warn!(
+                    table,
+                    columns = columns.join(", "),
+                    "publishing columns that were left out of earlier events"
+                )
             }
             Notice::Compared { table, findings } => log_comparison(&table, findings),
             Notice::Unlogged { table, findings: Findings { created, updated, deleted, without_key, .. } } => {
@@ -58,8 +67,9 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::TakenOver => tracing::warn!(
                 %database,
-                "the change log belonged to an outbox that is gone, so rows that were deleted since have no event; \
-                 unless capture.backfill is set, run `{}` to send every other row",
+                "the change log belonged to an outbox that is gone, so rows that were deleted since that outbox last \
+                 read the log have no event; unless capture.backfill is set, run `{}` to send the rows that still \
+                 exist",
                 suggest!(CaptureBackfill, "--missed")
             ),
             Notice::LeftReadOnly => tracing::warn!(
@@ -118,7 +128,8 @@ fn log_rows_without_key(table: &str, without_key: u64) {
         tracing::warn!(
             table,
             rows = without_key,
-            "rows whose key is NULL or has the id of another have no events; see `{}`",
+            "some rows have no events, because their key is NULL or gives the same aggregate id as another row; see \
+             `{}`",
             suggest!(Status)
         );
     }

@@ -23,7 +23,7 @@ const MAX_LEASE_POLLS: u32 = 250;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RepairError {
-    #[error("the epoch has ended, or a restore has to be reconciled first")]
+    #[error("this daemon is no longer the leader, or must first compare a restored database with the stream")]
     MayNotPublish,
     #[error("{}", chain(.0))]
     Store(#[from] StoreError),
@@ -180,8 +180,9 @@ impl Repair<'_> {
             tenant,
             %stream,
             events,
-            "the stream has lost events; publishing those that are still retained again, before any newer ones; if \
-             the server's store was restored, repeat the erasures since its backup"
+            "the stream has lost events; republishing the lost events that the outbox still retains, before any newer \
+             events; if the server's store was restored from a backup, repeat the erasures that were made after the \
+             backup"
         );
         let detail = count(events, "event");
         let write = move |tx: &Transaction<'_>| audit::write(tx, "outboxd", "republish", &stream, &detail);

@@ -18,9 +18,11 @@ impl ProblemLog {
         self.current = match condition {
             Condition::Locked(reason) | Condition::Failed(reason) => Some(reason.as_str().into()),
             Condition::Duplicate { of } => {
-                let fix =
-                    format!("give it a new one with `{}`", suggest!(DbNewSource).render(&Target::for_tenant(tenant)));
-                Some(format!("its file has the same source as that of tenant {of}; {fix}").into())
+                let fix = format!(
+                    "give the file a new source with `{}`",
+                    suggest!(DbNewSource).render(&Target::for_tenant(tenant))
+                );
+                Some(format!("its file has the same source as the file of tenant {of}; {fix}").into())
             }
             Condition::Uninitialized => {
                 let init = suggest!(DbInit).render(&Target::for_tenant(tenant));
@@ -32,7 +34,8 @@ impl ProblemLog {
             tracing::info!(tenant, "the tenant is served again");
         }
         // Every file is uninitialized for a moment while it is created.
-        if let Some(problem) = self.current.as_deref().filter(|_| *condition != Condition::Uninitialized)
+        if let Some(problem) = self.current.as_deref()
+            && *condition != Condition::Uninitialized
             && self.logged.replace(problem.into()).as_deref() != Some(problem)
         {
             tracing::warn!(tenant, reason = problem, "a tenant cannot be served; the others are not affected");

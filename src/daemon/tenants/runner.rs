@@ -237,8 +237,8 @@ impl Runner {
                 tenant = &*tenant,
                 path = %self.args.settings.pattern.path(&tenant).display(),
                 pending,
-                "a tenant's file has disappeared or was replaced while it had pending events, which are not delivered \
-                 unless it is put back; this is expected only after `{}`",
+                "a tenant's file has disappeared or was replaced while it had pending events; those events are not \
+                 delivered unless the file is put back; this is expected only after `{}`",
                 suggest!(TenantsRemove, tenant, "--force")
             );
         }

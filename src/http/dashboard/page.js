@@ -450,7 +450,7 @@ async function matches(path, id, place = id) {
     found.push(...page.map((row) => [place(row), id(row)]));
     const next = answer.events ? answer.next?.seq : page.length === MOST && id(page.at(-1));
     if (!next) {
-      say(found.length > 0 ? "" : "There is nothing to which this applies.");
+      say(found.length > 0 ? "" : "This action applies to none of the items.");
       return found.sort(([one], [other]) => one - other).map(([, id]) => id);
     }
     after = `&after=${next}`;

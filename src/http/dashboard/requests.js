@@ -73,7 +73,7 @@ export function show(root, { requests, options }, tools) {
       [requests, event, tools.most],
       () =>
         requests.length === 0
-          ? empty("No such requests.", "The daemon keeps only the latest ones, and none from before its start.")
+          ? empty("No such requests.", "The daemon keeps only the latest requests since it started.")
           : listing(`Requests to webhook ${webhook}`, columns, requests, tools, note),
     ],
   ]);

@@ -11,7 +11,7 @@ pub(super) fn log(durable: &str, notice: &CopyNotice) {
             tracing::warn!(durable, table, source, why, "copy: a table may differ from its source; see `{status}`");
         }
         CopyNotice::Conflict { what } => {
-            tracing::warn!(durable, what, "copy: sources are not kept apart");
+            tracing::warn!(durable, what, "copy: rows from different sources are not kept apart");
         }
         CopyNotice::ColumnAdded { table, column } => tracing::info!(durable, table, column, "copy: added a column"),
         CopyNotice::Resynced { table, source, removed: Some(removed) } => {
@@ -23,8 +23,8 @@ pub(super) fn log(durable: &str, notice: &CopyNotice) {
                 durable,
                 table,
                 source,
-                "copy: a resync has removed no rows, because the table has several writers; `{init}` makes one of them \
-                 the only one"
+                "copy: a resync has removed no rows, because the table has several writers; run `{init}` to make one \
+                 source database the only writer"
             );
         }
     }

@@ -145,7 +145,7 @@ pub(in crate::nats) fn resume_advice(inbox: &Inbox) -> String {
 impl ConsumerInfo {
     /// Returns when the pause ends, if the consumer is paused.
     pub(in crate::nats) fn paused_until(&self) -> Option<&str> {
-        self.config.pause_until.as_deref().filter(|_| self.paused)
+        if self.paused { self.config.pause_until.as_deref() } else { None }
     }
 
     /// Returns the range of stream sequences that contains the unacked messages, if there are any.
@@ -231,8 +231,10 @@ pub(in crate::nats) fn plan_start(
     // A stream that drops what was acked no longer has the events that a new copy needs.
     let is_new = position.is_none() && !stream.retains_until_acked();
     if is_new && consumer.is_some_and(|consumer| owner.has_replaced(consumer)) {
-        let warning =
-            format!("durable {} was that of an earlier copy in this place; reading the stream again", inbox.durable);
+        let warning = format!(
+            "durable {} belonged to an earlier copy that this database has replaced; reading the stream again",
+            inbox.durable
+        );
         let plan = plan_start(inbox, owner, stream, None, None)?;
         return Ok(StartPlan { recreate: true, warning: Some(warning), ..plan });
     }
@@ -246,7 +248,7 @@ pub(in crate::nats) fn plan_start(
                 return Err(format!(
                     "durable {durable} on stream {stream} belongs to another database ({source}), and each would \
                      receive only some of the events; set a different inbox.durable for this database, or run `nats \
-                     consumer rm {stream} {durable}` if the other one is gone"
+                     consumer rm {stream} {durable}` if the other database is gone"
                 ));
             }
             Some(_) | None => update.push("metadata"),

@@ -333,9 +333,10 @@ impl SessionSetup<'_> {
     /// acked would otherwise redeliver an unparsable one forever.
     async fn ack_processed(&self) -> Result<(), SessionEnd> {
         let stream = self.stream_info().await?;
-        let Some(acked) = self.acked_position(&stream).await?.filter(|_| stream.retains_until_acked()) else {
+        let Some(acked) = self.acked_position(&stream).await? else { return Ok(()) };
+        if !stream.retains_until_acked() {
             return Ok(());
-        };
+        }
         let consumer = self.durable.info().await?;
         let Some(unacked) = consumer.as_ref().and_then(ConsumerInfo::unacked) else { return Ok(()) };
         let (first, last) = unacked.into_inner();

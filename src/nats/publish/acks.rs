@@ -26,7 +26,7 @@ pub(super) struct UnconfirmedAck {
 impl PublishSession {
     pub(super) fn on_ack(&mut self, message: &async_nats::Message, now: Instant) {
         let Some(id) = self.pipeline.parse_reply_id(&message.subject) else { return };
-        let ack = PubAck::parse(&message.payload).filter(|_| message.payload.len() <= limits::ACK_BYTES);
+        let ack = if message.payload.len() <= limits::ACK_BYTES { PubAck::parse(&message.payload) } else { None };
         let Some(count) = self.pipeline.in_flight_mut(id).map(|request| request.count) else {
             // The request has already completed, so this ack is repeated or late.
             if let Some(ack) = &ack {

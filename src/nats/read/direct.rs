@@ -73,7 +73,10 @@ pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>) -> Result<(),
         let Some(response) = responses.next().await.transpose()? else { break };
         // A connection between servers that breaks and recovers loses messages from the middle of a batch.
         let follows = appended_header(&response, PREVIOUS).and_then(|seq| seq.parse().ok()).unwrap_or(0) == previous;
-        let Some(entry) = parse(response, &api.stream, ADDED_IN_BATCH)?.filter(|_| follows) else { break };
+        let Some(entry) = parse(response, &api.stream, ADDED_IN_BATCH)? else { break };
+        if !follows {
+            break;
+        }
         previous = entry.message.stream_seq;
         page.push(entry);
     }

@@ -111,7 +111,7 @@ pub(super) async fn search(
         Err(_) => {
             let next = search.next().unwrap_or(last);
             RequestError::Incomplete {
-                why: format!("the lookup has reached sequence {next} of {last}, and will continue there"),
+                why: format!("the lookup has reached sequence {next} of {last}, and will continue from there"),
             }
         }
     };

@@ -148,7 +148,9 @@ impl StreamVerifier {
     ) -> Result<(), StreamReadError> {
         self.reader.info = self.reader.context.api.stream_info().await?;
         let lost: Vec<&Misplaced> = misplaced.iter().filter(|(index, _)| !self.has_expired(&events[*index])).collect();
-        if let Some(index) = self.index.as_mut().filter(|_| !lost.is_empty()) {
+        if !lost.is_empty()
+            && let Some(index) = &mut self.index
+        {
             index.update(&self.reader).await?;
         }
         let requests = lost.iter().map(|(index, _)| {

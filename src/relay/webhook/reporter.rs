@@ -58,7 +58,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                     tenant,
                     webhook,
                     reason,
-                    "the webhook takes no events; they wait, and no attempt is counted"
+                    "the webhook takes no events; the events are kept, and no attempt is counted"
                 );
             }
         }
@@ -85,7 +85,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             tenant,
             webhook,
             reason,
-            "the endpoint wants no more events; they wait until `{resume}`",
+            "the endpoint answered 410 Gone, so the webhook is paused; its events are kept until you run `{resume}`",
             resume = suggest!(Resume, "--webhook", webhook)
         ),
         WebhookReport::Published(events) => {

@@ -67,20 +67,23 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
     ),
     (
         "application_disk_full_in_seconds",
-        "Estimated time until the disk of an externally captured file is full, +Inf unless it is another disk and fills up",
+        "Estimated time until the disk of the application's file is full in the external setup, +Inf if the outbox is \
+         on the same disk or free space is not shrinking",
         |live, now| live.database.application_disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
         "database_locked_since_timestamp_seconds",
-        "When another process acquired the write lock, 0 if none holds it",
+        "When another process acquired the write lock, 0 if no other process holds the lock",
         |live, _| live.database.locked_since.map_or(0.0, seconds),
     ),
     ("config_last_reload_success_timestamp_seconds", "When the running configuration took effect", |live, _| {
         seconds(live.process.config_applied_at.unwrap_or(live.process.started_at))
     }),
-    ("capture_log_unread", "Rows of the change log in the application's file that are not events yet", |live, _| {
-        live.database.capture_log.as_ref().map_or(0.0, |log| log.unread as f64)
-    }),
+    (
+        "capture_log_unread",
+        "Rows of the change log in the application's file that the daemon has not yet turned into events",
+        |live, _| live.database.capture_log.as_ref().map_or(0.0, |log| log.unread as f64),
+    ),
     ("tenants_paused", "Tenants whose publishing is paused", |live, _| tenants(live).paused as f64),
     (
         "tenants_late",
@@ -117,18 +120,26 @@ const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
         bytes_or_nan(stats.sizes.disk_free_bytes)
     }),
     ("disk_bytes", "Size of the file system that holds the database", |stats| bytes_or_nan(stats.sizes.disk_bytes)),
-    ("application_db_bytes", "Size of an externally captured file, 0 without one", |stats| {
+    ("application_db_bytes", "Size of the application's file in the external setup, 0 in the inline setup", |stats| {
         stats.application.as_ref().map_or(0.0, |file| file.sizes.bytes as f64)
     }),
-    ("application_journal_bytes", "Size of that file's write-ahead log or rollback journal", |stats| {
-        stats.application.as_ref().map_or(0.0, |file| (file.sizes.wal_bytes + file.journal_bytes) as f64)
-    }),
-    ("application_disk_free_bytes", "Free space on that file's file system, NaN unless it is another one", |stats| {
-        bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_free_bytes))
-    }),
-    ("application_disk_bytes", "Size of that file's file system, NaN unless it is another one", |stats| {
-        bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_bytes))
-    }),
+    (
+        "application_journal_bytes",
+        "Size of the write-ahead log or rollback journal of the application's file in the external setup",
+        |stats| stats.application.as_ref().map_or(0.0, |file| (file.sizes.wal_bytes + file.journal_bytes) as f64),
+    ),
+    (
+        "application_disk_free_bytes",
+        "Free space on the file system of the application's file in the external setup, NaN unless the outbox is on a \
+         different file system",
+        |stats| bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_free_bytes)),
+    ),
+    (
+        "application_disk_bytes",
+        "Size of the file system of the application's file in the external setup, NaN unless the outbox is on a \
+         different file system",
+        |stats| bytes_or_nan(on_other_disk(stats).and_then(|file| file.sizes.disk_bytes)),
+    ),
 ];
 
 /// Counters that mirror totals kept elsewhere since the daemon started.

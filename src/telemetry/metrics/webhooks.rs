@@ -36,10 +36,11 @@ type GaugeRow = (&'static str, &'static str, fn(&WebhookCounts) -> f64);
 const GAUGES: [GaugeRow; 4] = [
     (
         "webhook_oldest_pending_age_seconds",
-        "Age of the oldest event that is due at a webhook and not behind a rejected or failed one, 0 if there is none",
+        "Age of the oldest event that is due at a webhook and not behind a rejected or failed event, 0 if there is \
+         none",
         |webhook| webhook.backlog.oldest_pending_age_seconds,
     ),
-    ("webhook_scheduled_events", "Pending events of a webhook whose time has not come", |webhook| {
+    ("webhook_scheduled_events", "Pending events of a webhook that are scheduled for a later time", |webhook| {
         webhook.backlog.scheduled as f64
     }),
     ("webhook_held_aggregates", "Aggregates blocked by an event that failed at a webhook", |webhook| {

@@ -258,7 +258,9 @@ impl CaptureLog {
 
     /// Describes [`Self::is_locked_out`].
     pub(crate) const LOCKED_OUT: &str = "the application has locked its file exclusively, or has left a .lock \
-        directory beside it; changes are read when the lock ends, which with locking_mode = EXCLUSIVE is at the close";
+                                         directory beside it; the daemon reads the changes when the lock is released, \
+                                         which with locking_mode = EXCLUSIVE happens only when the application closes \
+                                         the file";
 
     /// Returns what keeps the reader from reading, for a command that waits for it.
     pub(crate) fn into_hindrance(self) -> Option<String> {
@@ -299,7 +301,7 @@ pub struct LiveDatabaseStatus {
     /// Those of the last hour.
     pub missed_changes: Vec<MissedChanges>,
     pub dropped_tables: Vec<&'static str>,
-    /// Present while this daemon is responsible for the change log of another file.
+    /// Present while this daemon is responsible for the change log of an external capture.
     pub capture_log: Option<CaptureLog>,
     /// Since when another process has held the write lock.
     pub locked_since: Option<Millis>,

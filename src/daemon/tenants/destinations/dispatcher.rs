@@ -170,7 +170,7 @@ impl Dispatcher {
             let was_outage = before.is_some();
             live.last_response = Some((now, reason.clone()));
             if class == ResultClass::Delivered {
-                live.outage = before.filter(|_| is_outage);
+                live.outage = if is_outage { before } else { None };
             } else {
                 live.last_error = Some((now, reason.clone()));
                 live.outage = outage_since.map(|since| (before.map_or(since, |(since, _)| since), reason.clone()));
@@ -179,7 +179,7 @@ impl Dispatcher {
         });
         match (was_outage, is_outage) {
             (Some(false), true) => {
-                tracing::warn!(webhook, reason, "the webhook takes no events from any tenant; they wait");
+                tracing::warn!(webhook, reason, "the webhook takes no events from any tenant; the events are kept");
             }
             (Some(true), false) => tracing::info!(webhook, "the webhook is available again"),
             _ => {}

@@ -35,7 +35,7 @@ pub(in crate::nats) struct PullLimits {
 }
 
 fn positive<T: TryFrom<i64>>(limit: i64) -> Option<T> {
-    T::try_from(limit).ok().filter(|_| limit > 0)
+    if limit > 0 { T::try_from(limit).ok() } else { None }
 }
 
 impl PullLimits {

@@ -94,7 +94,7 @@ impl PullRequests {
         let expires = self.limits.expires().map_or(MAX_EXPIRES, |limit| limit.min(MAX_EXPIRES));
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
         let max_bytes = (!self.oversized).then(|| self.max_bytes());
-        self.bytes_left = max_bytes.filter(|_| self.credit == 0);
+        self.bytes_left = if self.credit == 0 { max_bytes } else { None };
         self.credit += count;
         self.last_sent = now;
         let body = json!({
