@@ -21,8 +21,8 @@ pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
 }
 
-/// Runs `job` on a snapshot of the file. The job is repeated if the file changes meanwhile, so it must have
-/// no effect other than its result.
+/// Runs `job` on a snapshot of the application's file. The job is repeated if the file changes meanwhile, so the job
+/// must have no effect other than its result.
 pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
     match GuestReader::with_locking(path, locking).read(job) {
         Err(error) if locking == Locking::Never && journal::is_hot_journal(&error) => Err(needs_rollback(path)),
@@ -33,15 +33,16 @@ pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> 
 /// Returns the error for a hot journal that outboxd will not roll back.
 pub(super) fn needs_rollback(path: &Path) -> StoreError {
     let why = format!(
-        "a crash has interrupted a transaction, which its -journal file must undo; do not delete that file, and run \
-         `sqlite3 {} .tables` as the application's user. Most applications undo it when they start, but \
-         node-sqlite3-wasm does not",
+        "a crash has interrupted a transaction, which SQLite must roll back from the database's -journal file; do not \
+         delete the -journal file, and run `sqlite3 {} .tables` as the application's user. Most applications roll the \
+         transaction back when they start, but node-sqlite3-wasm does not",
         shell::quote(&path.to_string_lossy())
     );
     StoreError::Unsuitable { path: path.into(), why }
 }
 
-/// Opens the file for the writes of a command, once the gate allows that. `own` is the file's outbox, if it has one.
+/// Opens the application's file for the writes of a command, if the [`gate`] allows a connection. `own` is the
+/// connection to outboxd's file, if the application's file has an outbox there.
 pub(crate) fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
     let Some(own) = own else { return open_writer(path, false) };
     if Source::read(own)?.is_some_and(|source| source.is_read_only()) {
@@ -58,8 +59,8 @@ pub(super) fn open_writer(path: &Path, uses_lock_directory: bool) -> Result<Gues
     Ok(writer)
 }
 
-/// Returns whether the application is known to lock its file with a directory. That exists only during a transaction, so
-/// the outbox remembers it until the next maintenance.
+/// Returns whether the application is known to lock its file by creating a directory. The directory exists only during
+/// a transaction, so outboxd's file remembers having seen it until the next maintenance session.
 pub(crate) fn uses_lock_directory(own: &Connection) -> Result<bool> {
     Ok(schema::meta_get(own, LOCK_DIRECTORY_KEY)?.is_some())
 }
@@ -68,7 +69,8 @@ pub(crate) fn remember_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, Some(&true))
 }
 
-/// Lets the daemon write again, provided that the application is stopped. It may come back with another driver.
+/// Lets the daemon write to the application's file again, unless the lock directory shows that the application is still
+/// running. The application may restart with a driver that uses SQLite's own locks.
 pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     if !uses_lock_directory(tx)? {
         return Ok(());
@@ -80,7 +82,7 @@ pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, None::<&bool>)
 }
 
-/// Rewords an error whose usual advice is about outboxd's own file.
+/// Rewords an error for the application's file. The usual advice of these errors applies only to outboxd's own file.
 pub fn explain(error: StoreError, path: &Path) -> StoreError {
     let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
     match error.with_path(path) {
@@ -91,8 +93,8 @@ pub fn explain(error: StoreError, path: &Path) -> StoreError {
             unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
         }
         error if journal::is_hot_journal(&error) => unsuitable(
-            "a crash has interrupted a transaction, which its -journal file must undo; start the application or the \
-             daemon, and do not delete that file",
+            "a crash has interrupted a transaction, which SQLite must roll back from the database's -journal file; \
+             start the application or the daemon, and do not delete the -journal file",
         ),
         other => other,
     }

@@ -1,5 +1,6 @@
-//! External capture: short triggers log raw changes in the application's database, and the daemon turns the changes into
-//! events in its own file. A read-only capture has neither triggers nor a log, and finds all changes by comparison.
+//! The external capture: short triggers log raw changes in the application's database, and the daemon turns the changes
+//! into events in outboxd's own file. A read-only capture has neither triggers nor a log. It finds all changes by
+//! comparison, which checks each row of a table against the stored hash of the row's last event.
 //!
 //! A module imports only from the rows above it:
 //!
@@ -21,16 +22,19 @@
 //!
 //! # Invariants
 //!
-//! - L1: Events, hashes and the position commit together, and only on the revision that they were derived from.
-//! - L2: What a batch has read is on disk in the application's file before the batch commits.
-//! - L3: The log is pruned only up to a position that is on disk, and never inside a statement that is partly
-//!   unread.
-//! - L4: Before triggers or the log are replaced, the comparison that makes up for the gap is on disk.
+//! - L1: Events, row hashes and the position in the log commit together. They commit only if the stored state still has
+//!   the revision (a counter of transactions) from which they were derived.
+//! - L2: The changes that a batch has read are on disk in the application's file before the batch commits.
+//! - L3: The log is pruned only up to a position that is on disk in outboxd's file. The log rows of a statement are not
+//!   pruned while some of them are unread.
+//! - L4: Changes may go unlogged while triggers or the log are replaced. The request for the comparison that finds
+//!   those changes is on disk before the replacement begins.
 //! - L5: A comparison sees the table in the same snapshot as the end of the log.
 //! - L6: A column that is not published is not logged.
 //! - L7: The application's file keeps its journal mode.
-//! - L8: Every write to the application's file is followed by a comparison of all tables, unless that is switched off.
-//! - L9: Nothing that a discarded snapshot has shown has an effect.
+//! - L8: Every write to the application's file is followed by a comparison of all tables, unless these routine
+//!   comparisons are switched off.
+//! - L9: If a snapshot is discarded, nothing that was read from the snapshot has an effect.
 //! - L10: A read-only capture neither writes nor locks the application's file, except to remove its former triggers on
 //!   request.
 

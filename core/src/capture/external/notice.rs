@@ -7,65 +7,40 @@ use crate::capture::common::declared::SkippedTable;
 /// Something that the operator may want to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The transaction that a crash of the application had interrupted was rolled back.
+    /// A crash of the application had interrupted a transaction, which has been rolled back.
     RolledBack,
-    /// Another program had created these triggers on the log.
-    DroppedFromLog {
-        triggers: Vec<String>,
-    },
+    /// These triggers, which another program had created on the log table, were dropped.
+    DroppedFromLog { triggers: Vec<String> },
     /// The log has a gap, so all tables are compared.
     Gap,
-    /// The log had another outbox, whose undelivered changes are lost.
+    /// Another outbox had been reading the log. The changes that the other outbox had not delivered are lost.
     TakenOver,
-    /// The file of a capture that was read-only has got triggers.
+    /// The capture was read-only, and has installed triggers in the application's file.
     LeftReadOnly,
-    Captured {
-        table: String,
-    },
-    /// The table has new triggers. Without `was_captured`, it had none.
-    Updated {
-        table: String,
-        was_captured: bool,
-    },
-    Removed {
-        table: String,
-    },
+    /// The capture of a table or query has begun.
+    Captured { table: String },
+    /// The table has new triggers. `was_captured` is false if the table's triggers were missing.
+    Updated { table: String, was_captured: bool },
+    /// The capture of a table or query has ended.
+    Removed { table: String },
+    /// A declared table or query is being skipped.
     Skipped(SkippedTable),
-    Withheld {
-        table: String,
-        columns: Vec<String>,
-    },
-    /// A row has had the first secret in these columns.
-    FoundSecret {
-        table: String,
-        columns: Vec<String>,
-    },
+    /// These columns are newly withheld from the table's events.
+    Withheld { table: String, columns: Vec<String> },
+    /// A secret was found in these columns for the first time.
+    FoundSecret { table: String, columns: Vec<String> },
     /// New options publish columns that were left out.
-    Revealed {
-        table: String,
-        columns: Vec<String>,
-    },
-    Compared {
-        table: String,
-        findings: Findings,
-    },
+    Revealed { table: String, columns: Vec<String> },
+    /// A comparison has finished, or rows without a key were found.
+    Compared { table: String, findings: Findings },
     /// A verification has found changes that were not logged, and has written their events.
-    Unlogged {
-        table: String,
-        findings: Findings,
-    },
+    Unlogged { table: String, findings: Findings },
     /// The table cannot be compared.
-    Unreadable {
-        table: String,
-        why: String,
-    },
-    /// The file has an emit table now.
+    Unreadable { table: String, why: String },
+    /// A usable emit table has appeared in the application's file.
     EmitTable,
-    /// This many of its rows are invalid.
-    Rejected {
-        rows: usize,
-        first: RejectedRow,
-    },
+    /// `rows` rows of the emit table are invalid.
+    Rejected { rows: usize, first: RejectedRow },
     /// How to keep a migration tool from dropping the log.
     Advice(String),
 }

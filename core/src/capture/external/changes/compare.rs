@@ -1,10 +1,11 @@
 //! Compares a table with the stored hashes of its rows, one chunk at a time.
 //!
-//! The first pass reads the table in key order and finds the rows that are new or differ. Every row of the table then has
-//! a hash, so if there are as many hashes as rows, none was deleted. Otherwise a second pass looks up each hash's row.
+//! The first pass reads the table in key order and finds the rows that are new or differ. Every row of the table then
+//! has a hash, so if there are as many hashes as rows, no row was deleted. Otherwise a second pass looks up the row of
+//! each hash.
 //!
-//! A chunk only nominates rows. The transaction that writes it applies the log up to the same snapshot first, and then
-//! decides.
+//! A chunk only nominates rows, as candidates for an event. The transaction that writes the chunk first applies the log
+//! up to the same snapshot, and then decides which of the rows still differ.
 //!
 //! A false difference would be published, so nothing relies on the order of an index unless its collation is BINARY.
 
@@ -40,9 +41,11 @@ pub(crate) const CHUNK_ROWS: usize = 5_000;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkSize {
     pub(crate) rows: usize,
-    /// The rows of a chunk that scans the whole table, which would take no less time for fewer rows.
+    /// The row limit for a chunk whose query has to scan the whole table. Such a chunk would be no faster with fewer
+    /// rows.
     pub(crate) rows_of_table_scan: usize,
-    /// Whether the last chunk may count the table's rows. That can save the second pass, but SQLite counts in one step.
+    /// Whether the last chunk may count the table's rows. The count can make the second pass unnecessary, but SQLite
+    /// counts in a single step that cannot be split into chunks.
     pub(crate) may_count: bool,
 }
 
@@ -53,14 +56,16 @@ pub(crate) struct Chunk {
     pub(crate) layout: Arc<Layout>,
     /// Rows of the table that may need an event.
     pub(crate) rows: Vec<Row>,
-    /// Rows that have a hash and are not in the table. They have only their key.
+    /// Rows that have a hash but are not in the table, each with the layout of its hash. These rows hold only their
+    /// key.
     pub(crate) gone: Vec<(Arc<Layout>, Row)>,
+    /// How many rows or hashes were read.
     pub(crate) examined: usize,
-    /// How many of them cannot have events, because another row has their id.
+    /// How many of the examined rows cannot have events, because another row has the same id.
     pub(crate) shadowed: u64,
     /// How many of `rows` have no hash yet.
     pub(crate) unknown: u64,
-    /// The capture is read-only, so differences are its ordinary changes.
+    /// The capture is read-only, so a difference is an ordinary change and not a change that the triggers have missed.
     pub(crate) is_read_only: bool,
     pub(crate) end: ChunkEnd,
     /// Empty for a table.
@@ -69,9 +74,10 @@ pub(crate) struct Chunk {
 
 #[derive(Debug)]
 pub(crate) enum ChunkEnd {
-    /// The comparison goes on here.
+    /// The comparison continues with this pass.
     Next(Pass),
-    /// The table has been read. It has this many rows with a key, if they were counted, and this many without one.
+    /// The whole table has been read. `rows` is the number of rows with a key, if they were counted. `without_key` is
+    /// the number of rows whose key is NULL.
     Table {
         rows: Option<i64>,
         without_key: i64,
@@ -105,13 +111,14 @@ impl Chunk {
 pub(crate) struct Scanner {
     plan: TriggerPlan,
     order: KeyOrder,
-    /// The result columns of a scan. The columns of the cursor follow the logged ones.
+    /// The result columns of a scan: the logged columns, followed by the columns of the scan's cursor.
     output: String,
+    /// The query that looks up a row by its key.
     find: String,
 }
 
 impl Scanner {
-    /// The table must be as it was when the record was made.
+    /// The table's schema must be unchanged since the record was made.
     pub(crate) fn of(conn: &Connection, record: &Record) -> Result<Self> {
         Self::new(conn, table::trigger_plan(conn, &record.table, &record.spec, sample_triggers)?)
     }
@@ -139,12 +146,13 @@ impl Scanner {
         Ok(Self { plan, order, output, find })
     }
 
-    /// Returns whether a lookup finds the row with this key and id. Only [`Self::remove_existing`] proves the opposite.
+    /// Returns whether a lookup finds the row with this key and id. A result of false does not prove that the row is
+    /// gone, because the lookup relies on an index. See [`Self::remove_existing`].
     fn finds(&self, find: &mut CachedStatement<'_>, key: &[OwnedValue], id: &[u8]) -> rusqlite::Result<bool> {
         if key.len() != self.plan.key.len() {
             return Ok(false);
         }
-        // The columns of the key may have other types by now.
+        // The types of the key's columns may have changed since the key was stored.
         let has_same_id = |found: &rusqlite::Row<'_>| {
             let mut found_id = Vec::new();
             let has_id = row::write_id((0..key.len()).map(|index| found.get_ref_unwrap(index)), &mut found_id);
@@ -153,13 +161,14 @@ impl Scanner {
         Ok(find.query_row(params_from_iter(key), has_same_id).optional()? == Some(true))
     }
 
-    /// Returns whether the table still has the row of a hash, given its id and its encoded key.
+    /// Returns whether the table still has a row, given the id and the encoded key that are stored with the row's hash.
     pub(crate) fn has_row(&self, conn: &Connection, id: &[u8], key: &[u8]) -> Result<bool> {
         let mut find = conn.prepare_cached(&self.find).step(STEP)?;
         self.finds(&mut find, &row::decode_key(id, key).unwrap_or_default(), id).step(STEP)
     }
 
-    /// Removes the rows from `gone` that a lookup has missed, because the index of the key is in another order.
+    /// Removes from `gone` the rows that do exist, which a scan without an index shows. A lookup can miss a row if the
+    /// key's index is not in the order that this program's collation expects.
     fn remove_existing(&self, conn: &Connection, gone: &mut Vec<(Arc<Layout>, Row)>) -> rusqlite::Result<()> {
         if gone.is_empty() || self.plan.has_binary_key() {
             return Ok(());
@@ -179,8 +188,8 @@ impl Scanner {
         Ok(())
     }
 
-    /// Reads the next chunk of the comparison of `capture`. `changes` are the rest of the log in
-    /// the snapshot of `application`, and `own` does not have them yet.
+    /// Reads the next chunk of the comparison of `capture`. `changes` must be the rest of the log in the snapshot of
+    /// `application`. These changes have not been applied to `own` yet.
     pub(crate) fn read(
         &self,
         application: &Connection,
@@ -192,7 +201,7 @@ impl Scanner {
     ) -> Result<Chunk> {
         let layout = state.records.get(&capture).and_then(|record| state.layouts.get(&record.layout));
         let Some(layout) = layout else {
-            return Err(StoreError::Conflict("the capture has ended".into()));
+            return Err(StoreError::Conflict("the capture of the table ended during its comparison".into()));
         };
         let chunk = Chunk::new(capture, layout.clone(), state.source.is_read_only());
         let scans_table = self.order.scans_table() && matches!(comparison.pass, Pass::Table(_));
@@ -216,7 +225,7 @@ impl Scanner {
         Ok(Chunk { end, ..reader.chunk })
     }
 
-    /// Counts the rows without a key, and if `counts_all` also the others.
+    /// Counts the rows without a key. If `counts_all` is true, also counts the rows with a key.
     fn count(&self, conn: &Connection, counts_all: bool) -> rusqlite::Result<ChunkEnd> {
         let count = |clause: &str| -> rusqlite::Result<i64> {
             let sql = format!("SELECT count(*) FROM {} AS x {clause}", quote(&self.plan.table));
@@ -249,7 +258,7 @@ impl ChunkReader<'_> {
         changes: &Changes,
     ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
         let layout = self.chunk.layout.clone();
-        // The hashes of these rows are about to change, so they prove nothing.
+        // The logged changes are about to replace the stored hashes of these rows, so a matching hash proves nothing.
         let logged: HashSet<&[u8]> = changes.ids(layout.aggregate_type()).collect();
         let mut hashes = StoredHashes::new(self.own, self.chunk.capture)?;
         let Scanner { plan, order, output, .. } = self.scanner;
@@ -268,9 +277,14 @@ impl ChunkReader<'_> {
             let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
             let differs = stored.is_some_and(|stored| stored != hash);
             let is_nominated = is_always_nominated || stored != Some(hash);
-            let is_shadowed = is_nominated
-                && can_share_ids
-                && (differs && self.is_shadowed(&id, values(layout.key_len()))? || !nominated.insert(id.clone()));
+            let is_shadowed = if !is_nominated || !can_share_ids {
+                false
+            } else if differs && self.is_shadowed(&id, values(layout.key_len()))? {
+                true
+            } else {
+                // An earlier row of this chunk may have the same id.
+                !nominated.insert(id.clone())
+            };
             if is_shadowed {
                 self.chunk.shadowed += 1;
             } else if is_nominated {
@@ -301,7 +315,8 @@ impl ChunkReader<'_> {
         let Some(other) = row::decode_key(id, &stored).filter(|other| *other != key && other.len() == key.len()) else {
             return Ok(false);
         };
-        // The column's affinity may turn the other key into this one.
+        // The column's affinity may convert `other` to `key`, so the lookup must check which of the two rows it has
+        // found.
         let is_other = |found: &rusqlite::Row<'_>| {
             Ok(other.iter().enumerate().all(|(index, part)| found.get_ref_unwrap(index) == part.as_value()))
         };

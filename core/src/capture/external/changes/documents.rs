@@ -1,7 +1,7 @@
-//! Compares documents with their hashes: the stale ones after a change, and all of them in a comparison.
+//! Compares documents with their stored hashes: the stale documents after a change, and all documents in a comparison.
 //!
-//! The result is a [`Chunk`], like that of a table. The first pass of a comparison evaluates every key that the table of
-//! the keys has. The second pass finds the hashes whose keys are gone.
+//! The result is a [`Chunk`], as for a table. The first pass of a comparison evaluates every key in the table that
+//! supplies the documents' keys. The second pass finds the hashes whose keys are gone.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -21,10 +21,11 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
-/// The backlog gets this part of a chunk's rows in each step. A new change waits for at most one such part.
+/// In each step, the backlog may use a chunk's row limit divided by this number. A new change therefore waits for at
+/// most that many rows of the backlog.
 const BACKLOG_DIVISOR: usize = 5;
 
-/// A chunk of an urgent comparison reads this many times the rows, so that more read sets share each written page.
+/// An urgent comparison multiplies a chunk's row limit by this factor, so that more read sets share each written page.
 const URGENT_FACTOR: usize = 4;
 
 /// The hash of a document's last event.
@@ -61,7 +62,7 @@ pub(crate) struct DocumentReader<'a> {
 }
 
 impl<'a> DocumentReader<'a> {
-    /// The chunk ends after the document with which it has read `rows` rows.
+    /// The chunk ends with the document that brings the number of rows read to `rows`.
     pub(crate) fn new(
         evaluator: &'a Evaluator,
         application: &'a Connection,
@@ -86,7 +87,8 @@ impl<'a> DocumentReader<'a> {
         })
     }
 
-    /// Evaluates the first documents of `marks` and removes them there, and then the oldest part of the backlog.
+    /// Evaluates the first documents of `marks`, and removes them from `marks`. Then evaluates the oldest part of the
+    /// backlog.
     pub(crate) fn read_stale(mut self, marks: Option<&mut Marks>) -> Result<Chunk> {
         let _snapshot = self.own.unchecked_transaction().step(READ)?;
         let for_backlog = self.rows_left.div_ceil(BACKLOG_DIVISOR);
@@ -128,9 +130,10 @@ impl<'a> DocumentReader<'a> {
         Ok(())
     }
 
-    /// Returns the last document that was evaluated, if the chunk became full.
+    /// Evaluates the documents that have `read` in their read sets. If the chunk becomes full, returns the last
+    /// document that was evaluated.
     fn add_readers(&mut self, read: Read, after: Option<&DocumentKey>) -> Result<Option<DocumentKey>> {
-        // Each document costs at least one row, so the chunk cannot take more than these.
+        // Each document costs at least one row, so the chunk cannot take more than `rows_left` documents.
         for key in read_sets::readers(self.own, self.chunk.capture, read, after, self.rows_left)? {
             if self.add(&key)?.is_break() {
                 return Ok(Some(key));
@@ -191,7 +194,8 @@ impl<'a> DocumentReader<'a> {
         Ok(())
     }
 
-    /// Evaluates a key, and adds what differs. Breaks if the chunk is then full.
+    /// Evaluates the document with this key, and adds it to the chunk if it differs from its hash. Breaks if the chunk
+    /// is then full.
     fn add(&mut self, key: &DocumentKey) -> Result<ControlFlow<()>> {
         const HASHED: &str = "SELECT id, key, hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
         if !self.evaluated.insert(key.identity()) {
@@ -249,7 +253,7 @@ impl<'a> DocumentReader<'a> {
         Ok(())
     }
 
-    /// Adds a document that needs an event or a hash, and returns whether it does.
+    /// Adds a document to the chunk if it needs an event or a hash. Returns whether the document was added.
     fn nominate(&mut self, document: Row, stored: Option<i64>) -> bool {
         let is_always_sent = self.comparison.is_some_and(Comparison::sends_every_row);
         if stored == Some(document.hash) && !is_always_sent {

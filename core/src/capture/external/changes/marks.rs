@@ -1,7 +1,8 @@
 //! Finds the documents that logged changes have made stale.
 //!
-//! A document is stale if it has read a changed row, or has made a search that the row now matches. Only the row's key is
-//! taken from the log. Its values come from the snapshot, because no document is evaluated before the end of the log.
+//! A document is stale if it has read a row that has changed, or if the changed row matches one of the document's
+//! searches. Only the key of the changed row is taken from the log. The row's values come from the snapshot, which is
+//! enough because no document is evaluated before the reader has reached the end of the log.
 
 use std::collections::HashSet;
 
@@ -20,23 +21,23 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
-/// A change that reaches more documents waits in the backlog, so that it does not hold up smaller changes.
+/// A change that affects more than this many documents waits in the backlog, so that it does not delay smaller changes.
 const WIDE: usize = 100;
 
 /// The most documents that one batch lists. Further changes also go to the backlog.
 const MAX_DOCUMENTS: usize = 2_000;
 
-/// What one batch of changes means for one query.
+/// The documents of one query that one batch of changes has made stale.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     pub(crate) capture: i64,
-    /// In the order of their changes.
+    /// The stale documents, in the order of the changes that made them stale.
     pub(crate) documents: Vec<DocumentKey>,
-    /// The entries of read sets whose documents are not listed.
+    /// Entries of read sets whose documents are all stale, but are too many to list in `documents`.
     wide: Vec<Read>,
     /// The new hash of each row that several documents have read.
     row_hashes: Vec<(Read, Option<i64>)>,
-    /// The documents of some change are unknown.
+    /// The documents that some change affects are unknown, so all documents must be compared.
     needs_comparison: bool,
 }
 
@@ -57,14 +58,14 @@ impl Marks {
                 continue;
             }
             let marks = Self { capture, needs_comparison: has_keyless_row, ..Self::default() };
-            let mut marker =
-                Marker { application, own, query, marks, listed: HashSet::new(), followed: HashSet::new() };
+            let mut finder =
+                StaleFinder { application, own, query, marks, listed: HashSet::new(), followed: HashSet::new() };
             if record.is_current(schema) {
-                marker.mark_all(changes)?;
+                finder.mark_all(changes)?;
             } else {
-                marker.marks.needs_comparison = true;
+                finder.marks.needs_comparison = true;
             }
-            all.push(marker.marks);
+            all.push(finder.marks);
         }
         Ok(all)
     }
@@ -73,7 +74,7 @@ impl Marks {
         !self.documents.is_empty() || !self.wide.is_empty()
     }
 
-    /// Adds the stale documents to the backlog. Call it after the batch has removed the entries that are done.
+    /// Adds the stale documents to the backlog. Call this after the batch has removed the backlog's finished entries.
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         for key in &self.documents {
             read_sets::enqueue(tx, self.capture, &Stale::Document(key.clone()))?;
@@ -91,17 +92,19 @@ impl Marks {
     }
 }
 
-struct Marker<'a> {
+/// Fills the [`Marks`] of one query.
+struct StaleFinder<'a> {
     application: &'a Connection,
     own: &'a Connection,
     query: &'a QueryRecord,
     marks: Marks,
     /// The identities of `marks.documents`.
     listed: HashSet<(Vec<u8>, Vec<u8>)>,
+    /// The entries of read sets whose documents have been marked already.
     followed: HashSet<Read>,
 }
 
-impl Marker<'_> {
+impl StaleFinder<'_> {
     fn mark_all(&mut self, changes: &Changes) -> Result<()> {
         let _snapshot = self.own.unchecked_transaction().step(READ)?;
         let mut marked = HashSet::new();
@@ -158,7 +161,8 @@ impl Marker<'_> {
         }
     }
 
-    /// Marks the documents that have this entry in their read sets. Returns how many it has newly found, up to a limit.
+    /// Marks the documents that have `read` in their read sets. Returns the number of these documents, counting no
+    /// further than just above [`WIDE`]. Returns zero if `read` was handled before.
     fn mark_readers(&mut self, read: Read) -> Result<usize> {
         if !self.followed.insert(read) {
             return Ok(0);

@@ -1,7 +1,7 @@
 //! Reads rows of the log as changes.
 //!
-//! A change can refer to earlier rows of its statement, for the old values of a row. They are looked up in the log, so a
-//! batch can end anywhere.
+//! A change can refer to earlier log rows of the same statement, which hold the old values of the changed row. The
+//! earlier rows are looked up in the log and not kept in memory, so a batch can end at any row.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -36,7 +36,7 @@ const UNIX_EPOCH_DAY: f64 = 2_440_587.5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation {
-    /// The row may have replaced one with the same key.
+    /// The inserted row may have replaced a row with the same key.
     Insert,
     Update,
     Delete,
@@ -50,9 +50,9 @@ pub(super) struct Change {
     /// The previous values of the row, with `image = "both"`.
     pub(super) before: Option<Vec<OwnedValue>>,
     pub(super) at: Millis,
-    /// Identifies the log row.
+    /// Identifies the log row. The event id is derived from this number.
     pub(super) origin: u64,
-    /// The `headers_json` of its event, if a table handler has made the change.
+    /// The `headers_json` of the event, if a table handler has made the change.
     pub(super) headers: Option<String>,
 }
 
@@ -60,20 +60,22 @@ pub(super) struct Change {
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(super) changes: Vec<Change>,
-    /// The last of those rows.
+    /// The position of the last log row in the batch.
     pub(crate) position: Position,
-    /// Their [size](log::size).
+    /// The total [size](log::size) of the log rows.
     pub(crate) bytes: usize,
-    /// The rows of the emit table that belong among them.
+    /// The rows of the emit table whose events belong between these changes.
     pub(crate) emitted: Emitted,
-    /// They reach the end of the log and of the emit table.
+    /// The batch reaches the end of the log and the end of the emit table.
     pub(crate) is_complete: bool,
-    /// One of them is missing, or is from triggers that the outbox does not know.
+    /// A log row is missing, or was written by triggers whose layout the outbox does not know.
     pub(super) has_gap: bool,
+    /// The logged columns that the events must omit.
     pub(crate) hidden: HiddenColumns,
-    /// The captures whose triggers did not find the values of some rows. Those changes are left to a comparison.
+    /// The captures whose triggers logged a placeholder for a column that exists. The affected changes are removed from
+    /// the batch, and a comparison finds them instead.
     pub(super) valueless: BTreeSet<i64>,
-    /// By the id of their layout.
+    /// The changes to rows whose key is NULL, by the id of the layout.
     pub(super) keyless: BTreeMap<i64, KeylessRows>,
     /// The stale documents that have not been evaluated.
     pub(super) marks: Vec<Marks>,
@@ -93,7 +95,7 @@ pub(super) struct KeylessRows {
 }
 
 impl KeylessRows {
-    /// Returns the number of such rows after these changes, given the number before them.
+    /// Returns the number of rows with a NULL key after these changes, given the number `before` the changes.
     pub(super) fn apply_to(&self, before: u64) -> u64 {
         let most = (before + self.inserted).max(self.is_updated.into());
         most.saturating_sub(self.deleted)
@@ -130,7 +132,7 @@ impl Logged {
 }
 
 impl Change {
-    /// Returns the approximate memory that its values take.
+    /// Returns the approximate memory that the values of the change take.
     fn size(&self) -> usize {
         self.row.values.iter().chain(self.before.iter().flatten()).map(|value| row::size(value.as_value())).sum()
     }
@@ -191,7 +193,8 @@ impl Changes {
         Ok(Self { is_complete, emitted: emit_table.finish(), ..batch })
     }
 
-    /// Places the row of the emit table that `logged` names after the changes so far.
+    /// Adds the emit table's row that the log row `logged` announces. Its event follows the changes that were read so
+    /// far.
     fn take_emitted(&self, emit_table: &mut Scan<'_>, logged: &rusqlite::Row<'_>) -> Result<ControlFlow<()>> {
         let Ok(number) = logged.get(FIRST_VALUE) else { return Ok(ControlFlow::Continue(())) };
         let event_id = logged.get_ref(FIRST_VALUE + 1).step(STEP)?;
@@ -200,7 +203,7 @@ impl Changes {
     }
 
     /// Removes the changes that lack a value although no column has been dropped or renamed. `current_capture` returns
-    /// the capture of a layout, if its table still has those columns.
+    /// the id of a layout's capture, if the table still has all columns of the layout.
     pub(super) fn remove_valueless(&mut self, current_capture: impl Fn(&Layout) -> Option<i64>) {
         let mut kept = 0;
         self.changes.retain(|change| {
@@ -216,7 +219,7 @@ impl Changes {
         });
     }
 
-    /// Returns the ids of the rows of one table that have changed.
+    /// Returns the ids of the changed rows that have this aggregate type.
     pub(super) fn ids<'a>(&'a self, aggregate_type: &'a str) -> impl Iterator<Item = &'a [u8]> {
         let of_table = self.changes.iter().filter(move |change| change.layout.aggregate_type() == aggregate_type);
         of_table.map(|change| &change.row.id[..])
@@ -269,7 +272,8 @@ impl Changes {
     }
 }
 
-/// Returns the values that a row had before `change`. They were logged by the same statement, and so at the same time.
+/// Returns the values that a row had before `change`. The same statement has logged the old values, so only log rows
+/// with the same time are searched.
 fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
     let mut statement = conn.prepare_cached("SELECT * FROM outboxd_changes WHERE seq < ?1 ORDER BY seq DESC")?;
     let mut rows = statement.query([change.seq])?;
@@ -288,16 +292,17 @@ fn find_saved(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::
 
 /// A row that a change lists as replaced.
 struct Conflict {
-    /// Its latest values, and the `seq` at which it last conflicted.
+    /// The row's latest values, and the `seq` at which the row last conflicted.
     row: Logged,
-    /// An earlier change has deleted or replaced it.
+    /// An earlier change has already deleted or replaced the row.
     is_reported: bool,
 }
 
 /// Returns the rows that `change` has replaced, each once and with its latest values.
 ///
-/// The trigger lists every conflicting row that is gone. Since that row was logged, a foreign key may have updated it,
-/// and a nested or an earlier statement may have removed it, so the rows in between are followed.
+/// The trigger lists every conflicting row that is gone. After a conflicting row was logged, a foreign key may have
+/// updated the row, and a nested or an earlier statement may have removed it. This function therefore replays the log
+/// from the first conflict up to `change`.
 fn find_replaced(conn: &Connection, layout: &Layout, change: &Logged) -> rusqlite::Result<Vec<Vec<OwnedValue>>> {
     let Some(first) = change.replaced.iter().min() else { return Ok(Vec::new()) };
     let mut statement =

@@ -21,25 +21,26 @@ use crate::suggest;
 
 pub(crate) const STEP: &str = "read the table outboxd_emit";
 
-/// The `op` of a row in the log whose values are the rowid and the `event_id` of a row of this table. No layout has it.
+/// The `op` of a log row that announces a row of the emit table. The log row's values are the rowid and the `event_id`
+/// of the announced row. No layout uses this `op`.
 pub(crate) const LOG_OP: i64 = 1;
 
 const REQUIRED: [&str; 6] = ["event_id", "aggregate_type", "aggregate_id", "event_type", "data", "created_at"];
 const OPTIONAL: [&str; 2] = ["schema_version", "headers_json"];
 
-/// The emit table in one schema. One that cannot be read counts as empty.
+/// The state of the emit table in one version of the schema. A table that cannot be read is treated as empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum EmitTable {
     #[default]
     Missing,
-    /// With the reason, and what to do.
+    /// The table cannot be read. The text gives the reason and says what to do.
     Unusable(String),
-    /// With the query for the rows between two rowids.
+    /// The table can be read. The text is the query for the rows between two rowids.
     Usable(String),
 }
 
-/// A row as it was read, usually the last one. Its number alone would not do, because a prune, reset or restore makes
-/// those repeat.
+/// Identifies a row of the emit table, usually the last row that has been read. The rowid alone is not enough, because
+/// rowids repeat after a prune, a reset or a restore. The mark therefore also holds the row's hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) number: i64,
@@ -47,16 +48,16 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// It matches no row, so the table is read from its start.
+    /// A mark that matches no row, so that the table is read from its start.
     pub(crate) const LOST: Self = Self { number: i64::MIN, hash: 0 };
 
-    /// Returns `mark` if the table still has its row.
+    /// Returns `mark` if the table still has the marked row.
     pub(crate) fn verify(mark: Option<Self>, conn: &Connection, table: &EmitTable) -> Result<Option<Self>> {
         let Some(mark) = mark else { return Ok(None) };
         Ok(if mark.is_intact(conn, table)? { Some(mark) } else { None })
     }
 
-    /// Returns whether the table has the row unchanged.
+    /// Returns whether the table still has the marked row, with the same values.
     pub(crate) fn is_intact(self, conn: &Connection, table: &EmitTable) -> Result<bool> {
         Ok(table.hash(conn, self.number)? == Some(self.hash))
     }
@@ -65,9 +66,9 @@ impl Mark {
 /// A row, as the application has written it.
 #[derive(Debug)]
 pub(crate) struct EmitRow {
-    /// Its rowid, which another row may have after this one is deleted.
+    /// The rowid. Another row may get the same rowid after this row is deleted.
     pub(crate) number: i64,
-    /// Changes with any of its values.
+    /// A hash of all values of the row.
     pub(crate) hash: i64,
     pub(crate) bytes: usize,
     pub(crate) event_id: OwnedValue,
@@ -100,7 +101,7 @@ impl EmitRow {
         })
     }
 
-    /// Returns its aggregate, also if the row is invalid.
+    /// Returns the row's aggregate, even if the row is invalid.
     pub(crate) fn aggregate(&self) -> AggregateKey {
         aggregate_of(self.aggregate_type.as_value(), self.aggregate_id.as_value())
     }
@@ -142,7 +143,7 @@ impl EmitTable {
         matches!(self, Self::Usable(_))
     }
 
-    /// Passes on the rows with these numbers in their order, until `visit` breaks.
+    /// Calls `visit` for each row whose rowid is in `numbers`, in rowid order, until `visit` breaks.
     pub(crate) fn visit(
         &self,
         conn: &Connection,
@@ -164,7 +165,7 @@ impl EmitTable {
         conn.fetch_optional(sql, [number, number], EmitRow::read).step(STEP)
     }
 
-    /// Returns the hash of the row with this number, if there is one.
+    /// Returns the hash of the row with this rowid, if the row exists.
     pub(crate) fn hash(&self, conn: &Connection, number: i64) -> Result<Option<i64>> {
         Ok(self.row(conn, number)?.map(|row| row.hash))
     }
@@ -180,7 +181,8 @@ pub(crate) fn delete(tx: &Transaction<'_>, number: i64) -> Result<()> {
     tx.execute_cached(SQL, [number]).step("delete a row of outboxd_emit").map(drop)
 }
 
-/// Returns a table with a foreign key to the emit table. Deleting a row would fail, or delete that table's too.
+/// Returns a table that has a foreign key to the emit table. With such a key, deleting a row of the emit table would
+/// either fail or delete rows of the referring table too.
 fn referring_table(conn: &Connection) -> Result<Option<String>> {
     const SQL: &str =
         "SELECT name FROM sqlite_master AS t WHERE type = 'table' AND sql LIKE '%REFERENCES%' || ?1 || '%'
@@ -204,8 +206,9 @@ pub(crate) fn trigger() -> (String, String) {
     (name, sql)
 }
 
-/// Logs the last row, so that the rows which the trigger has not seen come before all later changes.
-pub(crate) fn log_last_row(tx: &Transaction<'_>) -> Result<()> {
+/// Logs the last row of the emit table. The rows that were inserted without the trigger are then sent before all later
+/// changes.
+pub(super) fn log_last_row(tx: &Transaction<'_>) -> Result<()> {
     let sql = format!("{}, _rowid_, event_id FROM {NAME} ORDER BY _rowid_ DESC LIMIT 1", log_insert());
     tx.execute(&sql, []).step("write to the change log").map(drop)
 }

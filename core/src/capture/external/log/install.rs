@@ -18,14 +18,16 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change the triggers of the captured tables";
 
-/// The most tables that get their triggers in one transaction. Each takes milliseconds, for which the application waits.
+/// The most tables that get their triggers in one transaction. Each table takes milliseconds, during which the
+/// application cannot write.
 const TABLES_PER_PART: usize = 8;
 
 /// The schema of the application's file.
 #[derive(Debug, Default)]
 pub(crate) struct Schema {
     pub(crate) version: i64,
-    /// A hash of the version and of all objects. After a restore, another schema can reach the same version.
+    /// A hash of the version and of all schema objects. The version alone is not enough, because a different schema can
+    /// reach the same version after a restore.
     pub(crate) fingerprint: i64,
     /// By the lowercase name of the table.
     tables: HashMap<String, TableObjects>,
@@ -35,7 +37,8 @@ pub(crate) struct Schema {
 /// A table with its indexes and triggers.
 #[derive(Debug, Default)]
 pub(crate) struct TableObjects {
-    /// Changes with their SQL, and usually when one of them is created again.
+    /// A hash of the table, its indexes and its triggers. The hash changes with their SQL, and usually also when one of
+    /// the objects is dropped and created again.
     definition: u64,
     /// The name and the SQL of each trigger, oldest first.
     triggers: Vec<(String, String)>,
@@ -62,7 +65,8 @@ impl Schema {
         Ok(Self { version, fingerprint, tables, emit_table: EmitTable::read(conn)? })
     }
 
-    /// Returns whether the file has no table, apart from SQLite's own. A dump may be loaded into it next, which has a log.
+    /// Returns whether the file has no table, apart from SQLite's own. A dump may be about to be loaded into such a
+    /// file, and the dump may contain a log.
     pub(crate) fn is_blank(&self) -> bool {
         self.tables.keys().all(|table| table.starts_with("sqlite_"))
     }
@@ -77,7 +81,7 @@ impl Schema {
         self.tables.get(&table.to_ascii_lowercase()).unwrap_or(&NONE)
     }
 
-    /// Returns a hash of everything that concerns a table, or `None` if it does not exist.
+    /// Returns the hash of a table with its indexes and triggers, or `None` if the table does not exist.
     pub(crate) fn definition(&self, table: &str) -> Option<i64> {
         self.tables.get(&table.to_ascii_lowercase()).map(|objects| objects.definition.cast_signed())
     }
@@ -87,15 +91,16 @@ impl Schema {
         self.tables.iter().map(|(table, objects)| (table, objects.definition.cast_signed()))
     }
 
-    /// Returns the names of all triggers that write to the log, or belong to those that do.
+    /// Returns the names of all triggers of the external capture, including the triggers that only track renamed
+    /// columns.
     pub(crate) fn log_triggers(&self) -> Vec<String> {
         let mut names = Vec::from_iter(self.tables.values().flat_map(TableObjects::ours).map(|(name, _)| name.clone()));
         names.sort();
         names
     }
 
-    /// Returns the width that the installed triggers need of a log that has to be created again. An outbox that was
-    /// restored may not know their layouts.
+    /// If the log table is missing, returns the number of value columns that the installed triggers write. Otherwise
+    /// returns zero. The number is taken from the triggers' SQL, because a restored outbox may not know their layouts.
     pub(crate) fn width_of_missing_log(&self) -> usize {
         if self.definition(log::TABLE).is_some() {
             return 0;
@@ -104,9 +109,10 @@ impl Schema {
         installed.map(|(_, sql)| triggers::logged_width(sql)).max().unwrap_or(0)
     }
 
-    /// Returns the names of the triggers on the log, which some tool has put on every table.
+    /// Returns the names of the triggers on the log table. Some tools put a trigger on every table.
     ///
-    /// One that writes to a captured table fires itself again through our triggers, so the application's statements fail.
+    /// If such a trigger writes to a captured table, our triggers append to the log and fire the trigger again. The
+    /// application's statements then fail.
     pub(crate) fn triggers_on_log(&self) -> Vec<String> {
         self.of(log::TABLE).triggers.iter().map(|(name, _)| name.clone()).collect()
     }
@@ -134,7 +140,8 @@ impl TableObjects {
         self.triggers.iter().any(|(name, _)| name.starts_with(CAPTURE_TRIGGER_PREFIX))
     }
 
-    /// Returns whether these are its only triggers of ours, and its newest. SQLite runs the newest first.
+    /// Returns whether the `expected` triggers are our only triggers on the table, and also the table's newest
+    /// triggers. The age matters because SQLite runs the newest trigger first.
     pub(crate) fn has_exactly(&self, expected: &[(String, String)]) -> bool {
         self.triggers.ends_with(expected) && self.ours().count() == expected.len()
     }
@@ -145,18 +152,18 @@ impl TableObjects {
     }
 }
 
-/// The changes to the application's file.
+/// The planned changes to the application's file.
 #[derive(Debug, Default)]
 pub(crate) struct Installation {
-    /// The schema version that they were planned for.
+    /// The schema version for which the changes were planned.
     pub(crate) schema: i64,
     /// See [`log::set_marker`].
     pub(crate) marker: Option<Marker>,
     /// The number of values that a row of the log needs.
     pub(crate) width: usize,
-    /// The file has an emit table, whose rows so far must come before the changes that are logged next.
+    /// The file has an emit table. The events of its existing rows must come before the changes that are logged next.
     pub(crate) has_emit_table: bool,
-    /// The triggers of the tables that are not captured, and those on the log.
+    /// The triggers to drop: our triggers on tables that are not captured, and any trigger on the log table.
     dropped: Vec<String>,
     /// Each table with the name and the statement of its new triggers.
     created: Vec<(String, Vec<(String, String)>)>,
@@ -185,12 +192,13 @@ impl Installation {
         self.dropped.extend(schema.triggers_on_log());
     }
 
-    /// Returns the number of transactions that it takes.
+    /// Returns the number of transactions that the installation takes.
     pub(crate) fn parts(&self) -> usize {
         self.created.len().div_ceil(TABLES_PER_PART).max(1)
     }
 
-    /// Runs one of its [parts](Self::parts). Returns each table that did not take its triggers, with the reason.
+    /// Runs one of the installation's [parts](Self::parts). Returns each table whose triggers could not be created,
+    /// with the reason.
     pub(crate) fn run(&self, tx: &Transaction<'_>, part: usize) -> Result<Vec<(String, String)>> {
         if part == 0 {
             drop_triggers(tx, &self.dropped)?;
@@ -202,7 +210,7 @@ impl Installation {
         let mut refused = Vec::new();
         for (table, triggers) in self.created.iter().skip(part * TABLES_PER_PART).take(TABLES_PER_PART) {
             let names = Vec::from_iter(triggers.iter().map(|(name, _)| name.clone()));
-            // A renamed table may have taken the new names along.
+            // A table keeps its triggers when it is renamed, so the new names may still be in use on another table.
             drop_triggers(tx, triggers_on(tx, table)?.iter().chain(&names))?;
             if let Err(reason) = split_rejection(trigger_sql::create_triggers(tx, table, triggers))? {
                 drop_triggers(tx, &names)?;
@@ -218,7 +226,7 @@ impl Installation {
 
 /// Returns the error that makes the reader plan again.
 pub(crate) fn schema_has_changed() -> StoreError {
-    StoreError::Conflict("the schema has changed again".into())
+    StoreError::Conflict("the application's schema changed again while the capture triggers were being updated".into())
 }
 
 /// Returns the names of our triggers on a table.

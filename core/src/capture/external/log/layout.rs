@@ -1,6 +1,7 @@
-//! What the values of a log row mean.
+//! A layout says which column each value of a log row belongs to, and how the row's event is rendered.
 //!
-//! Each row's `op` holds the id of its layout, so rows that were logged before a migration can still be read after it.
+//! A table gets a new layout when its published columns, its key or its options change. The `op` of each log row holds
+//! the id of the row's layout, so rows that were logged before a migration can still be read after the migration.
 
 use rusqlite::types::ValueRef;
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,7 @@ use crate::capture::common::markers::Start;
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::sqlite::sql_text::{mentions, normalize};
 
-/// Why a row was logged. It is the low bits of `op`.
+/// Why a row was logged. The entry is stored in the low bits of `op`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// Only the key of a row that was deleted, or that an UPDATE gave another key.
@@ -18,9 +19,9 @@ pub(crate) enum Entry {
     /// A row that was inserted, or that has a new key.
     Inserted = 2,
     Updated = 3,
-    /// A row that conflicts with one that is about to be written. OR REPLACE may remove it.
+    /// An existing row that conflicts with a row which is about to be written. OR REPLACE may remove the existing row.
     Conflicting = 4,
-    /// A row that is about to be changed or deleted.
+    /// The old values of a row that is about to be changed or deleted.
     Saved = 5,
 }
 
@@ -32,21 +33,21 @@ pub(crate) fn split(op: i64) -> (i64, Option<Entry>) {
     (op >> ENTRY_BITS, kinds.into_iter().find(|kind| *kind as i64 == op & ((1 << ENTRY_BITS) - 1)))
 }
 
-/// One version of a table's capture.
+/// The stored part of a [`Layout`]: one version of a table's capture.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Definition {
     table: String,
     #[serde(rename = "type")]
     aggregate_type: String,
-    /// The names in events of the logged columns, starting with the key.
+    /// The names that the logged columns have in events. The columns of the key come first.
     labels: Vec<String>,
     key_len: usize,
     /// The indexes into `labels` in the order of the table's columns.
     order: Vec<usize>,
     image: Image,
     skip_unchanged: bool,
-    /// By the index of each virtual column, a digest of its expression. A row's hash has that in place of the value,
-    /// which another version of SQLite may compute differently.
+    /// The index of each virtual column, with a digest of the column's expression. The hash of a row includes this
+    /// digest in place of the column's value, because another version of SQLite may compute a different value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     formulas: Vec<(usize, i64)>,
     /// Present for the documents of a query: the indexes of the columns that hold JSON.
@@ -54,10 +55,10 @@ struct Definition {
     nested: Option<Vec<usize>>,
 }
 
-/// A [`Definition`] with what is derived from it.
+/// A [`Definition`] with the values that are derived from it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
-    /// Derived from the definition, so a table that is rebuilt as it was gets the same triggers.
+    /// A hash of the definition. A table that is rebuilt with the same definition therefore gets the same triggers.
     pub(crate) id: i64,
     definition: Definition,
     /// The hash of each label.
@@ -83,7 +84,8 @@ impl Layout {
             let mut hidden = plan.all_columns.iter().filter(|column| !logged.contains(column));
             has_hidden_input |= hidden.any(|column| mentions(expression, column));
         }
-        // Without a trigger, only the value shows that a hidden input has changed.
+        // A hidden input is an unpublished column from which a virtual column is computed. Without triggers, only the
+        // virtual column's value shows that a hidden input has changed, so the hash must include the values.
         if is_read_only && has_hidden_input {
             formulas.clear();
         }
@@ -94,7 +96,7 @@ impl Layout {
             key_len: plan.key.len(),
             order: plan.columns.iter().filter_map(|name| logged.iter().position(|logged| *logged == name)).collect(),
             image: plan.image,
-            // A virtual column with a hidden input can change while the hash stays.
+            // A virtual column with a hidden input can change while the row's hash stays the same.
             skip_unchanged: plan.skip_unchanged && !has_hidden_input,
             formulas,
             nested: None,
@@ -151,7 +153,7 @@ impl Layout {
         serde_json::to_string(&self.definition).expect("a layout has only strings as keys")
     }
 
-    /// Returns the hash of a row with these values, of which the last may be missing.
+    /// Returns the hash of a row with these values. Values at the end of the row may be missing.
     pub(crate) fn hash<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
         if self.is_query() {
             return self.hash_of_document(values);
@@ -167,7 +169,8 @@ impl Layout {
         self.hash_of_values(values.enumerate().map(hashed))
     }
 
-    /// Unlike a row, a document also differs if it gains a member that is null, or if a member becomes nested.
+    /// Returns the hash of a document. Unlike the hash of a row, this hash also changes if the document gains a member
+    /// that is null, or if a member becomes nested JSON.
     fn hash_of_document<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
         let member = |(index, (seed, value)): (usize, (&u64, ValueRef<'a>))| match value {
             ValueRef::Null => (!seed, ValueRef::Integer(0)),
@@ -177,7 +180,8 @@ impl Layout {
         row::hash(self.seeds.iter().zip(values).enumerate().map(member))
     }
 
-    /// Returns the hash with the values of virtual columns, as version 0 of the [rules](crate::capture::external::store::RULES) had it.
+    /// Returns a hash that includes the values of virtual columns. Version 0 of the
+    /// [rules](crate::capture::external::store::RULES) stored such hashes.
     pub(crate) fn hash_of_values<'a>(&self, values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
         row::hash(self.seeds.iter().copied().zip(values))
     }
@@ -198,7 +202,7 @@ impl Layout {
         &self.definition.aggregate_type
     }
 
-    /// Returns the names that its events have.
+    /// Returns the names of the table, the key and the columns, as events have them.
     pub(crate) fn names(&self) -> Start {
         let Definition { table, labels, key_len, order, .. } = &self.definition;
         let columns = order.iter().map(|index| labels[*index].clone()).collect();
@@ -234,12 +238,12 @@ impl Layout {
         self.definition.skip_unchanged
     }
 
-    /// Returns whether the events of both have the same key.
+    /// Returns whether the events of both layouts have the same key.
     pub(crate) fn has_key_of(&self, other: &Self) -> bool {
         self.members[..self.key_len()] == other.members[..other.key_len()]
     }
 
-    /// Returns whether the events of both have the same columns, in whatever order.
+    /// Returns whether the events of both layouts have the same columns, in any order.
     pub(crate) fn has_columns_of(&self, other: &Self) -> bool {
         let own = &self.definition.labels;
         let others = &other.definition.labels;

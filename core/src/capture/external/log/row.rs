@@ -1,4 +1,4 @@
-//! The values of a row, and what identifies the row and its contents.
+//! The values of a row, with the aggregate id that identifies the row and the hash that identifies its contents.
 //!
 //! The log and the comparison both use these functions, so a row has the same hash wherever it was read.
 
@@ -13,16 +13,16 @@ use crate::text::from_hex;
 /// The bytes of [`DROPPED`](crate::capture::common::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
 
-/// The value of a column that a row does not have. No hash counts it.
+/// Stands for the value of a column that a row does not have. Hashes ignore this value.
 pub(crate) const ABSENT: ValueRef<'static> = ValueRef::Blob(PLACEHOLDER);
 
-/// A hash that is the same in every build, because it is stored.
+/// Returns a hash of `bytes`. The result is stored, so it must be the same in every build.
 #[inline]
 pub(crate) fn digest(seed: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(seed, bytes)
 }
 
-/// Returns a parameter of type text.
+/// Returns the bytes as an SQL parameter of type TEXT.
 pub(crate) fn text(bytes: &[u8]) -> ToSqlOutput<'_> {
     ToSqlOutput::Borrowed(ValueRef::Text(bytes))
 }
@@ -45,13 +45,13 @@ pub(crate) fn length(value: ValueRef<'_>) -> usize {
     }
 }
 
-/// Hashes values, each with the seed of its column. Their order and the columns that are NULL make no difference, so
-/// adding an empty column changes no row.
+/// Hashes values, each with the seed of its column. Neither the order of the values nor NULL values affect the result,
+/// so adding an empty column to a table changes no row's hash.
 pub(crate) fn hash<'a>(values: impl IntoIterator<Item = (u64, ValueRef<'a>)>) -> i64 {
     let hash = |(seed, value): (u64, ValueRef<'_>)| match value {
         ValueRef::Null | ValueRef::Blob(PLACEHOLDER) => 0,
         ValueRef::Integer(number) => digest(seed, &number.to_le_bytes()),
-        // Adding zero turns a negative zero, which SQLite does not always keep, into a positive one.
+        // SQLite does not always keep the sign of a negative zero. Adding zero makes every zero positive.
         ValueRef::Real(number) => digest(seed ^ 1, &(number + 0.0).to_le_bytes()),
         ValueRef::Text(bytes) => digest(seed ^ 2, bytes),
         ValueRef::Blob(bytes) => digest(seed ^ 3, bytes),
@@ -59,7 +59,7 @@ pub(crate) fn hash<'a>(values: impl IntoIterator<Item = (u64, ValueRef<'a>)>) ->
     values.into_iter().map(hash).fold(0, u64::wrapping_add).cast_signed()
 }
 
-/// Hashes values by their positions.
+/// Hashes values, each with its position as the seed.
 pub(crate) fn hash_in_order<'a>(values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
     hash((0u64..).map(|position| digest(0, &position.to_le_bytes())).zip(values))
 }
@@ -96,8 +96,8 @@ pub(crate) fn write_id<'a>(key: impl ExactSizeIterator<Item = ValueRef<'a>>, id:
     true
 }
 
-/// Returns a key of `length` parts that has this id. An id does not show the storage classes, so they are those of the
-/// `sample` key where that is possible.
+/// Returns a key of `length` parts that has this aggregate id. An id does not show the storage class of a part, so each
+/// part gets the storage class of the same part in the `sample` key where possible.
 pub(crate) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Option<Vec<OwnedValue>> {
     let parts = match length {
         1 if id == EMPTY_KEY => vec![String::new()],
@@ -125,7 +125,7 @@ pub(crate) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
 pub(crate) struct Row {
     pub(crate) id: Vec<u8>,
     pub(crate) hash: i64,
-    /// In the order of the layout. Only the key, if the rest is unknown or not needed.
+    /// The values in the order of the layout. Holds only the key if the other values are unknown or not needed.
     pub(crate) values: Vec<OwnedValue>,
 }
 
@@ -138,7 +138,7 @@ impl Row {
         has_id.then_some(Self { id, hash, values })
     }
 
-    /// Returns whether one of its values is a real, or a text that may contain one.
+    /// Returns whether one of the row's values is a REAL, or a text that may contain a decimal number.
     pub(crate) fn has_real(&self) -> bool {
         let is_decimal = |part: &[u8]| part[0].is_ascii_digit() && part[1] == b'.' && part[2].is_ascii_digit();
         self.values.iter().any(|value| match value.as_value() {
@@ -149,7 +149,8 @@ impl Row {
     }
 }
 
-/// Encodes a key for [`decode_key`]. An integer or a text that is the aggregate id itself takes no space.
+/// Encodes a key for [`decode_key`]. A key of one integer or one text equals the aggregate id, so the encoding does not
+/// repeat the value.
 pub(crate) fn encode_key(key: &[OwnedValue]) -> Vec<u8> {
     match key {
         [OwnedValue::Integer(_)] => return Vec::new(),

@@ -1,24 +1,26 @@
 //! Generates the triggers that log the changes of a table. Pure.
 //!
-//! They run in the application's SQLite, which parses them for each connection and compiles them for each statement, so
-//! they are short and use only the grammar of version 3.35.
+//! The triggers run in the application's SQLite, which parses them for each connection and compiles them for each
+//! statement. They are therefore short, and use only the grammar of SQLite 3.35.
 //!
-//! Values are read from the table, because a foreign key or another trigger may have changed the row again. They are
-//! read by name, through a subquery that has a placeholder for each:
+//! A trigger reads values from the table and not from `NEW`, because a foreign key or another trigger may have changed
+//! the row again. It reads the columns by name, through a subquery that adds a placeholder for each column:
 //!
 //! ```sql
 //! SELECT fax FROM (SELECT *, x'...' AS fax FROM customers WHERE ...)
 //! ```
 //!
-//! The first column of a name wins, and SQLite flattens the subquery. A column that is dropped or renamed therefore
-//! yields the placeholder, and no migration fails because of it.
+//! If two result columns have the same name, SQLite uses the first, and it flattens the subquery. The example therefore
+//! yields the real `fax` while that column exists. Once `fax` is dropped or renamed, the example yields the
+//! placeholder, so the trigger makes no migration fail.
 //!
-//! Two things change the names that `*` yields. SQLite calls a column named `true` or `false` by its position, as in
-//! `column2`. And with `PRAGMA full_column_names = 1` and `short_column_names = 0`, it calls `fax` `x.fax`. Triggers that
-//! accept both names are longer, so a file gets them only once its log has shown the need.
+//! Two things change the names that `*` yields. First, SQLite names a column that is called `true` or `false` after its
+//! position, as in `column2`. Second, with `PRAGMA full_column_names = 1` and `short_column_names = 0`, SQLite gives
+//! `fax` the long name `x.fax`. Triggers that accept both the short and the long name are longer, so a file gets such
+//! triggers only after its log has shown that they are needed.
 //!
-//! OR REPLACE fires no DELETE trigger. A BEFORE trigger logs the rows that conflict with the new one, and the AFTER
-//! trigger lists those that are gone in the column `replaced`.
+//! OR REPLACE fires no DELETE trigger. A BEFORE trigger therefore logs the rows that conflict with the new row. The
+//! AFTER trigger then lists, in the log's column `replaced`, the conflicting rows that are gone.
 
 use std::collections::BTreeSet;
 
@@ -34,19 +36,20 @@ use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
 /// The start of the name of every trigger that writes to the log.
 pub(crate) const PREFIX: &str = "outboxd_log_";
 
-/// The kind of the no-op trigger that lists all columns twice: as names, which RENAME COLUMN rewrites, and as text.
+/// The kind of the no-op trigger that tracks renamed columns. The trigger lists all columns twice: as identifiers,
+/// which RENAME COLUMN rewrites, and in a string literal, which keeps the original names.
 const TRACKER: &str = "columns";
 
-/// The kinds without which changes are missed whatever the table's constraints are.
+/// The kinds of trigger that every captured table needs. Without one of them, changes are missed.
 pub(super) const ESSENTIAL: [&str; 3] = ["insert", "update", "delete"];
 
-/// It is the same throughout a statement.
+/// The time of a log row. SQLite returns the same value throughout a statement.
 const NOW: &str = "julianday('now')";
 
-/// How many rows nested statements may log without hiding a conflict from the statement that has caused them.
+/// How many rows nested statements may log before the outer statement overlooks a conflict that it has logged earlier.
 const NESTED_ROWS: u32 = 32;
 
-/// Returns whether `name` is that of a trigger of this kind, on whatever table.
+/// Returns whether `name` is the name of a trigger of this kind, on any table.
 pub(super) fn is_of_kind(name: &str, kind: &str) -> bool {
     name.strip_prefix(PREFIX).and_then(|rest| rest.strip_prefix(kind)).is_some_and(|rest| rest.starts_with('_'))
 }
@@ -57,7 +60,7 @@ pub(crate) fn name(kind: &str, table: &str) -> String {
 
 /// Refuses a table whose triggers would exceed SQLite's limit of 2,000 columns in a query.
 pub(crate) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()> {
-    // A query has the key, all columns, and again those that are logged.
+    // A trigger's subquery selects the key, all columns of the table, and a placeholder for each logged column.
     const MAX_COLUMNS: usize = 1_990;
     let names_per_column = if has_long_names { 2 } else { 1 };
     let allowed = MAX_COLUMNS.saturating_sub(plan.all_columns.len()) / names_per_column;
@@ -72,7 +75,8 @@ pub(crate) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()
     )))
 }
 
-/// Returns the name that each column had when this trigger was created, and the one that it has had last.
+/// If the trigger is a [`TRACKER`], returns two names for each column: the name when the trigger was created, and the
+/// column's latest name.
 pub(crate) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
     if !is_of_kind(name, TRACKER) {
         return Vec::new();
@@ -83,7 +87,8 @@ pub(crate) fn renamed_columns(name: &str, sql: &str) -> Vec<(String, String)> {
     original.into_iter().zip(crate::capture::common::trigger_sql::tracked_columns(sql)).collect()
 }
 
-/// Returns the name and statement of each trigger. `has_triggers` is true if the application has its own on the table.
+/// Returns the name and the statement of each trigger. `has_triggers` is true if the application has its own triggers
+/// on the table.
 pub(crate) fn generate(
     plan: &TriggerPlan,
     layout: &Layout,
@@ -100,7 +105,8 @@ pub(crate) fn generate(
         }
         UniqueConstraint::Expression { .. } => false,
     };
-    // The reader knows from its hashes whether a key existed, so it needs that row only for its old values.
+    // The reader knows from its hashes whether a key existed. A row that conflicts on the key itself is therefore
+    // logged only if events need its old values.
     let mut uniques = Vec::new();
     for unique in plan.uniques.iter().filter(|unique| plan.image == Image::Both || !is_key_itself(unique)) {
         // Some tools add the same constraint again in every migration.
@@ -123,17 +129,18 @@ struct Generator<'a> {
     uniques: Vec<&'a UniqueConstraint>,
     /// Other rows of the table can be written between the BEFORE and the AFTER trigger of a row.
     is_reentrant: bool,
-    /// A connection of the application has SQLite put the table's name before those of result columns.
+    /// A connection of the application makes SQLite prefix the names of result columns with the table's name.
     has_long_names: bool,
 }
 
 /// The rows `x` of the table that a statement logs.
 #[derive(Default)]
 struct RowQuery {
-    /// The result columns before those of `x`, and after their placeholders.
+    /// The result columns that precede the columns of `x`.
     leading: Vec<String>,
+    /// The result columns that follow the placeholders.
     trailing: Vec<String>,
-    /// FROM and WHERE.
+    /// The FROM and WHERE clauses.
     rows: String,
 }
 
@@ -177,7 +184,8 @@ impl Generator<'_> {
         same_key(&self.plan.key_of("OLD"), &self.plan.key_of("NEW"))
     }
 
-    /// Logs the row itself as [`Entry::Saved`], and the others that conflict with its new values.
+    /// Returns the trigger that logs the updated row as [`Entry::Saved`], and also logs the other rows that conflict
+    /// with the new values.
     fn before_update(&self) -> (String, String) {
         let old = self.plan.key_of("OLD");
         let op = format!("{} + ({})", self.op(Entry::Conflicting), same_key(&self.found_key(), &old));
@@ -195,7 +203,7 @@ impl Generator<'_> {
         self.trigger("preupdate", &event, Some(condition), &body)
     }
 
-    /// Logs a row before it gets another key, for the event that ends its id.
+    /// Returns the trigger that logs a row before its key changes. The `deleted` event of the old id needs the values.
     fn before_key_change(&self) -> (String, String) {
         let body = [self.log_row(&self.op(Entry::Saved), None, &self.plan.key_of("OLD"))];
         let event = self.before_update_of(&self.plan.key_columns(), self.plan.key[0].is_rowid);
@@ -203,7 +211,8 @@ impl Generator<'_> {
         self.trigger("preupdate", &event, condition, &body)
     }
 
-    /// Returns the event of a trigger that SQLite compiles only for an UPDATE which can change one of these columns.
+    /// Returns a `BEFORE UPDATE` clause. Where possible the clause lists `columns`, so that SQLite compiles the trigger
+    /// only for an UPDATE that can change one of them.
     fn before_update_of(&self, columns: &[&String], includes_rowid: bool) -> String {
         // A generated column changes without being assigned.
         if !self.plan.generator_inputs.is_empty() {
@@ -219,7 +228,7 @@ impl Generator<'_> {
         null_if_dropped(self.plan.unique_column_change(), &["OLD", "NEW"], &droppable)
     }
 
-    /// Logs [`Entry::Updated`], or a deletion and an insertion if the key has changed.
+    /// Returns the trigger that logs [`Entry::Updated`], or a deletion and an insertion if the key has changed.
     fn after_update(&self, replaced: Option<String>) -> (String, String) {
         let keeps_key = self.keeps_key();
         let deleted = format!("{} WHERE NOT ({keeps_key})", self.log_deleted());
@@ -250,8 +259,9 @@ impl Generator<'_> {
         self.log(op, replaced, key, &RowQuery { rows: self.plan.row(key), ..RowQuery::default() })
     }
 
-    /// Returns the statement that logs the row `NEW`. If its key has a NULL, the values may be those of another such row,
-    /// but the reader only [counts](crate::capture::external::write::keyless) these rows.
+    /// Returns the statement that logs the row `NEW`. If the key contains a NULL, the statement may log the values of
+    /// another row with the same key. That is harmless, because the reader only
+    /// [counts](crate::capture::external::write::keyless) rows without a key.
     fn log_new_row(&self, op: &str, replaced: Option<String>) -> String {
         let key = self.plan.key_of("NEW");
         if !self.plan.key.iter().any(|column| column.is_nullable) {
@@ -263,7 +273,7 @@ impl Generator<'_> {
 
     /// Returns the statements that log the rows `x` for which one of the `conditions` holds.
     fn log_found(&self, op: &str, conditions: &[String]) -> Vec<String> {
-        // An expression may fail on the placeholder of a dropped column, which a single query would give it.
+        // A single query would pass the placeholder of a dropped column to an index expression, which might then fail.
         let has_expression = self.uniques.iter().any(|unique| matches!(unique, UniqueConstraint::Expression { .. }));
         let sources = match conditions {
             [only] if !has_expression => vec![self.single_query(only)],
@@ -279,8 +289,8 @@ impl Generator<'_> {
         RowQuery { leading: self.selected_key(), trailing: unlogged.map(null_named).collect(), rows }
     }
 
-    /// Each condition has its own query, because SQLite may scan the table for an OR with a COLLATE in it. The LIMIT
-    /// keeps it from compiling the rest of the statement once per query.
+    /// Each condition has its own query, because SQLite may scan the table for an OR that contains a COLLATE. The LIMIT
+    /// keeps SQLite from compiling the rest of the statement once per query.
     fn union(&self, conditions: &[String]) -> RowQuery {
         let table = quote(&self.plan.table);
         let found = self.found_key();
@@ -297,8 +307,8 @@ impl Generator<'_> {
         RowQuery { leading: found, trailing: Vec::new(), rows }
     }
 
-    /// Returns the columns of the constraints that can be dropped. A condition then falls back on a result column of the
-    /// same name.
+    /// Returns the columns of the unique constraints that a migration can drop. After such a column is dropped, a
+    /// condition falls back on a result column of the same name.
     fn operands(&self) -> BTreeSet<&String> {
         BTreeSet::from_iter(self.plan.droppable(self.uniques.iter().flat_map(|unique| unique.columns())))
     }
@@ -309,7 +319,8 @@ impl Generator<'_> {
         key.map(|(value, name)| format!("{value} {name}")).collect()
     }
 
-    /// Returns the names under which [`Self::log_found`] selects the key, which must follow a rename.
+    /// Returns the aliases under which [`Self::log_found`] selects the key. The aliases stay valid if a key column is
+    /// renamed.
     fn found_key(&self) -> Vec<String> {
         (1..=self.plan.key.len()).map(|i| format!("\"outboxd {i}\"")).collect()
     }
@@ -337,7 +348,7 @@ impl Generator<'_> {
         format!("{head} SELECT {} FROM (SELECT {} {rows})", outer.join(", "), inner.join(", "))
     }
 
-    /// Returns the name of a column in a subquery that selects `*` after this many other columns.
+    /// Returns the name of a column in a subquery that selects `offset` other columns before `*`.
     fn result_name(&self, name: &String, offset: usize) -> String {
         let is_boolean = ["true", "false"].iter().any(|word| name.eq_ignore_ascii_case(word));
         match self.plan.all_columns.iter().position(|column| is_boolean && column == name) {
@@ -346,7 +357,8 @@ impl Generator<'_> {
         }
     }
 
-    /// SQLite stores a generated real without a fraction as an integer if the target has no type. Arithmetic prevents that.
+    /// Returns the expression that logs a column's value. SQLite would store a generated REAL without a fraction, such
+    /// as 2.0, as an integer if the target column has no type. Adding 0.0 prevents the conversion.
     fn logged_value(&self, name: &String, value: String) -> String {
         if self.plan.generated_reals.contains(name) {
             format!("iif(typeof({value}) = 'real', {value} + 0.0, {value})")
@@ -355,7 +367,7 @@ impl Generator<'_> {
         }
     }
 
-    /// Returns for each constraint a condition that is true for a row `x` that cannot exist beside `NEW`.
+    /// Returns one condition for each unique constraint. The condition is true for a row `x` that conflicts with `NEW`.
     fn conflicts(&self) -> Vec<String> {
         let is_key = |name: &String| self.plan.key_columns().contains(&name);
         let stored = |name: &String| if is_key(name) { column("x", name) } else { quote(name) };
@@ -366,10 +378,12 @@ impl Generator<'_> {
         self.uniques.iter().map(|unique| unique.conflict_of(&stored, &new)).collect()
     }
 
-    /// Returns the `seq` of each conflicting row that is gone or has the new key, separated by commas.
+    /// Returns the expression for the column `replaced`: the comma-separated `seq` of each conflicting row that is gone
+    /// or has the new key.
     ///
-    /// The search goes back to the start of the statement or to the previous search, so that it is linear for a statement
-    /// with many rows. If that search may be one of a nested statement, it goes a little further.
+    /// The expression searches the log backwards, as far as the start of the statement or the previous search. The
+    /// total cost is therefore linear for a statement with many rows. If the previous search may belong to a nested
+    /// statement, the search goes [`NESTED_ROWS`] further back.
     fn replaced(&self) -> String {
         let plan = self.plan;
         let op = |entry| self.layout.op(entry);
@@ -403,8 +417,9 @@ fn null_named(name: impl AsRef<str>) -> String {
     format!("NULL {}", quote(name.as_ref()))
 }
 
-/// Wraps a subquery so that each of these columns of the `rows` is NULL once it has been dropped. It works like
-/// [`with_placeholders`](crate::capture::common::row_json::with_placeholders), with fewer queries for SQLite to compile.
+/// Wraps a subquery so that each of the `columns` of the `rows` (`OLD` or `NEW`) reads as NULL once the column has been
+/// dropped. This works like [`with_placeholders`](crate::capture::common::row_json::with_placeholders), with fewer
+/// queries for SQLite to compile.
 fn null_if_dropped(subquery: String, rows: &[&str], columns: &[&String]) -> String {
     if columns.is_empty() {
         return subquery;
@@ -414,12 +429,14 @@ fn null_if_dropped(subquery: String, rows: &[&str], columns: &[&String]) -> Stri
     format!("(SELECT {subquery} FROM {})", rows.join(", "))
 }
 
-/// Keys that differ only in case are different aggregates, whatever the column's collation.
+/// Returns the condition that two keys are equal. Keys that differ only in case are different aggregates, whatever the
+/// column's collation.
 fn same_key(one: &[String], other: &[String]) -> String {
     Vec::from_iter(one.iter().zip(other).map(|(one, other)| format!("{one} IS {other} COLLATE BINARY"))).join(" AND ")
 }
 
-/// Returns how many value columns of the log an installed trigger writes. It quotes the names of the application.
+/// Returns how many value columns of the log an installed trigger writes. The trigger quotes the application's names,
+/// so an unquoted name such as `v3` is always a column of the log.
 pub(super) fn logged_width(sql: &str) -> usize {
     let numbers = tokens(sql).into_iter().filter_map(|token| token.text.strip_prefix('v')?.parse().ok());
     numbers.max().unwrap_or(0)

@@ -27,6 +27,7 @@ impl Planner<'_> {
         self.captures.push(Capture { id: Some(id), record, layout: None, comparison });
     }
 
+    /// Plans the triggers, the record and the comparison of a table that can be captured.
     pub(super) fn capture(
         &mut self,
         previous: Option<(i64, &Record)>,
@@ -39,9 +40,10 @@ impl Planner<'_> {
         let is_read_only = self.state.source.is_read_only();
         let layout = Layout::of(plan, is_read_only);
         let (id, former) = previous.unzip();
-        let keeps_triggers = former.is_some_and(|former| self.is_upgraded_as_is(former, &spec, plan, &layout));
+        let keeps_triggers =
+            former.is_some_and(|former| self.keeps_triggers_of_earlier_release(former, &spec, plan, &layout));
         let needs_triggers = if is_read_only || keeps_triggers { false } else { self.plan_triggers(plan, &layout) };
-        // An attempt that has failed has announced nothing.
+        // A table whose triggers could never be created has not been announced as captured.
         let announced = former.filter(|former| former.has_begun && !former.is_undeclared);
         self.announce(table, announced, &spec, needs_triggers);
         let had_earlier_capture = self.given.is_takeover && objects.is_captured();
@@ -49,7 +51,7 @@ impl Planner<'_> {
             table: table.clone(),
             spec,
             layout: layout.id,
-            definition: self.schema.definition(table).filter(|_| !needs_triggers),
+            definition: if needs_triggers { None } else { self.schema.definition(table) },
             has_begun: former.is_some_and(|former| former.has_begun),
             has_missed: former.map_or(had_earlier_capture, |former| former.has_missed),
             is_undeclared: false,
@@ -60,14 +62,15 @@ impl Planner<'_> {
             None => Some(self.first_comparison(table)),
             Some((id, former)) => self.next_comparison(id, former, &record, &layout, changes_key),
         };
-        // The hashes include the values that events have omitted, so a comparison would not send them.
+        // The hashes include the values that earlier events have omitted as secrets. A comparison would find no
+        // difference, so only a backfill sends these values.
         if former.is_some_and(|former| rows::reveals_values(&former.spec, &record.spec)) {
             comparison = Some(Comparison::begin(Purpose::Backfill(EventKind::Snapshot), comparison.as_ref()));
         }
         self.captures.push(Capture { id, record, layout: Some(Arc::new(layout)), comparison });
     }
 
-    /// Adds the table's triggers to the installation, and returns true, unless they are in place.
+    /// Adds the table's triggers to the installation unless they are already in place. Returns whether they were added.
     pub(super) fn plan_triggers(&mut self, plan: &TriggerPlan, layout: &Layout) -> bool {
         let objects = self.schema.of(&plan.table);
         let triggers = triggers::generate(plan, layout, objects.has_other_triggers(), self.state.source.has_long_names);
@@ -78,15 +81,23 @@ impl Planner<'_> {
         true
     }
 
-    /// Returns whether the triggers of an earlier release still do their job. They may be longer than ours, but an
-    /// upgrade is no reason to change the application's schema, so the next plan replaces them.
-    fn is_upgraded_as_is(&self, former: &Record, spec: &CaptureSpec, plan: &TriggerPlan, layout: &Layout) -> bool {
+    /// Returns whether the triggers of an earlier release still do their job. They may be longer than the triggers of
+    /// this release, but an upgrade alone is no reason to change the application's schema. The next plan replaces them.
+    fn keeps_triggers_of_earlier_release(
+        &self,
+        former: &Record,
+        spec: &CaptureSpec,
+        plan: &TriggerPlan,
+        layout: &Layout,
+    ) -> bool {
         let is_upgrade = self.state.source.rules < RULES;
         let is_unchanged = former.is_current(self.schema) && former.spec == *spec && former.layout == layout.id;
-        // That release did not check the depth of its triggers.
+        // The earlier release did not check the depth of its triggers, so its triggers are replaced if this release
+        // omits an index from them.
         is_upgrade && is_unchanged && plan.omitted_indexes.is_empty()
     }
 
+    /// Adds the notices for a table whose capture begins or changes.
     fn announce(&mut self, table: &str, former: Option<&Record>, spec: &CaptureSpec, needs_triggers: bool) {
         if former.is_none() {
             self.notices.push(Notice::Captured { table: table.into() });
@@ -145,7 +156,8 @@ impl Planner<'_> {
 
     pub(super) fn first_comparison(&self, table: &str) -> Comparison {
         let purpose = if Survey::is_new(self.state.survey.as_ref(), table) {
-            // All its rows were written before it got its triggers.
+            // The table has appeared since the last plan. Its rows were written before it got its triggers, so they
+            // need `created` events.
             Purpose::Repair(Repair::default())
         } else {
             Purpose::Baseline { backfill: self.given.declarations.backfill }

@@ -13,7 +13,8 @@ use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::Result;
 
 impl Planner<'_> {
-    /// Reports the named tables that do not exist, with what has become of them.
+    /// Reports each table that is declared by name but does not exist. If the table was renamed, the report gives its
+    /// new name.
     pub(super) fn report_missing(&mut self) -> Result<()> {
         let declarations = self.given.declarations;
         for mut missing in declarations.missing(self.conn, self.tables)? {
@@ -47,7 +48,7 @@ impl Planner<'_> {
     /// Keeps or removes the records of the tables that are gone or undeclared.
     pub(super) fn retire_unmatched(&mut self, own: &Connection) -> Result<()> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
-            // A table may come back or be declared again, and is then compared with what it had.
+            // A table may come back or be declared again, and is then compared with its old hashes.
             let has_hashes = store::known_rows(own, id)? > 0;
             let hides_columns = identity::is_restricted(&record.spec) || !record.spec.withheld.is_empty();
             let was_captured_and_exists = record.has_begun && contains(self.tables, &record.table);

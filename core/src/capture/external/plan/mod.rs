@@ -40,29 +40,30 @@ use queries::QueryTables;
 use revision::Capture;
 pub(crate) use revision::Revision;
 
-/// What a plan starts from, besides the two files.
+/// The inputs of a plan, besides the two files.
 pub(crate) struct Circumstances<'a> {
     pub(crate) declarations: &'a Declarations,
-    /// Where reading goes on.
+    /// The position at which the reader continues.
     pub(crate) position: Position,
-    /// Changes before that position were not read.
+    /// Some changes before `position` were not read.
     pub(crate) has_gap: bool,
     /// Another outbox has read the log so far.
     pub(crate) is_takeover: bool,
-    /// Given a table's name and whether it is captured, returns whether it has stopped changing. Others are deferred.
+    /// Given a table's name and whether the table is captured, returns whether its schema has stopped changing. A table
+    /// that is still changing is left to a later plan.
     pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
-    /// Returns whether a table has been there for longer than a migration is taken to need a temporary one.
+    /// Returns whether a table has existed for too long to be taken for the temporary table of a migration.
     pub(crate) is_permanent: &'a dyn Fn(&str) -> bool,
 }
 
-/// The changes to both files.
+/// The planned changes to outboxd's file and to the application's file.
 #[derive(Debug)]
 pub(crate) struct Plan {
-    /// What must be on disk before the triggers are changed.
+    /// The state that must be on disk in outboxd's file before the triggers are changed.
     pub(crate) revision: Revision,
     pub(crate) installation: Installation,
     pub(crate) notices: Vec<Notice>,
-    /// The tables that may be in the middle of a migration.
+    /// The tables that are left to a later plan, because they may be in the middle of a migration.
     deferred: Vec<String>,
 }
 
@@ -97,7 +98,8 @@ impl Plan {
             planner.add_emit_table();
         }
         let declared = tables.iter().filter_map(|name| Some((name, given.declarations.options_of(name)?)));
-        // A table keeps its aggregate type if a new one asks for it too.
+        // Known tables are planned first, so that a table keeps its aggregate type if a new table asks for the same
+        // type.
         let (known, new): (Vec<_>, Vec<_>) =
             declared.partition(|(name, options)| planner.previous(name, options).is_some());
         for (name, options) in known.iter().chain(&new) {
@@ -126,7 +128,9 @@ impl Plan {
         new.map(|capture| capture.record.spec.aggregate_type.as_str())
     }
 
-    /// Returns the state once the application has this `schema`. The `refused` tables did not take their triggers.
+    /// Returns the state to store after the triggers were installed, and the notices to log. `schema` is the
+    /// application's schema after the installation. `refused` lists the tables whose triggers could not be created,
+    /// each with the reason.
     pub(crate) fn complete(mut self, schema: &Schema, refused: Vec<(String, String)>) -> (Revision, Vec<Notice>) {
         let Revision { captures, survey, source, .. } = &mut self.revision;
         for Capture { record, .. } in captures.iter_mut().filter(|capture| capture.layout.is_some()) {
@@ -145,12 +149,14 @@ impl Plan {
             survey.skipped.push(skipped);
         }
         let schema = self.deferred.is_empty().then_some(schema.fingerprint);
-        // The ids may belong to new captures by now.
+        // If triggers were installed, the revision has been written once already, and new captures may have reused the
+        // removed ids.
         let removed = if self.installation.is_empty() { self.revision.removed } else { Vec::new() };
         (Revision { schema, removed, ..self.revision }, self.notices)
     }
 }
 
+/// The state of a plan while it is being made.
 struct Planner<'a> {
     conn: &'a Connection,
     schema: &'a Schema,
@@ -159,8 +165,10 @@ struct Planner<'a> {
     tables: &'a [String],
     newcomers: Newcomers<'a>,
     unmatched: Unmatched<'a>,
+    /// The tables that are held back, each with the reason.
     held: BTreeMap<String, Hold>,
     captures: Vec<Capture>,
+    /// The ids of the captures to delete.
     removed: Vec<i64>,
     skipped: Vec<SkippedTable>,
     deferred: Vec<String>,
@@ -170,7 +178,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Gives the emit table its trigger, or reports why it cannot be read.
+    /// Plans the trigger of the emit table, or reports why the emit table cannot be read.
     fn add_emit_table(&mut self) {
         match &self.schema.emit_table {
             EmitTable::Missing => {}
@@ -195,7 +203,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the new captures of a restored outbox whose tables may have had events. Without triggers, nothing shows that.
+    /// If the outbox was just restored, returns the tables that are new to it but may have had events after the backup.
+    /// A read-only capture leaves no triggers as evidence, so all its new tables are returned.
     fn captured_after_backup(&self, own: &Connection) -> Result<Vec<String>> {
         let mut tables = Vec::new();
         if !restored::is_unplanned(own)? {

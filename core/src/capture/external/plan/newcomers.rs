@@ -1,4 +1,5 @@
-//! Decides what a table without a record is: a captured one under a new name, one to hold back, or a new one. Reads only.
+//! Decides whether a table without a record is a captured table under a new name, a table to hold back, or a new table.
+//! Reads only.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -22,18 +23,18 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read a new table";
 
-/// How many rows of a new table are compared with the hashes of one that is gone.
+/// How many rows of a new table are compared with the hashes of a captured table.
 const SAMPLE_ROWS: usize = 100;
 
 /// What is known about the tables that have no record.
 pub(super) struct Newcomers<'a> {
-    pub(crate) application: &'a Connection,
-    pub(crate) own: &'a Connection,
-    pub(crate) schema: &'a Schema,
-    pub(crate) state: &'a State,
-    pub(crate) given: &'a Circumstances<'a>,
+    pub(super) application: &'a Connection,
+    pub(super) own: &'a Connection,
+    pub(super) schema: &'a Schema,
+    pub(super) state: &'a State,
+    pub(super) given: &'a Circumstances<'a>,
     /// The application's tables.
-    pub(crate) tables: &'a [String],
+    pub(super) tables: &'a [String],
 }
 
 /// How many rows of a new table were read, and how many of them have the id and the hash of a captured row.
@@ -68,19 +69,21 @@ impl<'a> Newcomers<'a> {
         held.iter().find(|(table, _)| table.eq_ignore_ascii_case(name)).map(|(_, hold)| hold)
     }
 
-    /// Returns the holds that outlast their tables, which a reset or a restore removes for a while.
+    /// Returns the holds that an upgrade has caused. These holds outlast their tables, because a reset or a restore
+    /// removes a table only for a while.
     pub(super) fn held_since_upgrade(&self) -> BTreeMap<String, Hold> {
         let mut held = self.state.survey.as_ref().map(|survey| survey.held.clone()).unwrap_or_default();
         held.retain(|table, hold| *hold == Hold::Upgrade && !hold.is_released(table, self.given.declarations));
         held
     }
 
-    /// Returns nothing for a virtual table whose module is missing.
+    /// Returns the columns of a table. The list is empty for a virtual table whose module is missing.
     fn columns(&self, name: &str) -> Vec<String> {
         schema::columns(self.application, name).unwrap_or_default()
     }
 
-    /// Returns the record of a table that is gone, if the new table is known to have been that one, or has some of its rows.
+    /// Returns the record of a vanished table if `name` is the same table under a new name. The evidence is either a
+    /// rename that an earlier plan has noted, or rows that match the hashes of the vanished table.
     pub(super) fn recognize(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<(i64, &'a Record)>> {
         if let Some(Hold::Undeclared { of }) = self.stored_hold(name)
             && let Some((id, record)) = unmatched.iter().find(|(_, record)| record.table == *of)
@@ -109,8 +112,9 @@ impl<'a> Newcomers<'a> {
         Ok(None)
     }
 
-    /// Compares the first rows of a table with the hashes of `capture`. If the table has as many columns as that, one
-    /// that is missing is taken from the same position.
+    /// Compares the first rows of the table `name` with the hashes of `capture`. If the table lacks a captured column
+    /// but has the same number of columns, the column at the same position is read instead, since it may have been
+    /// renamed.
     fn sample(&self, name: &str, capture: i64, record: &Record) -> Result<Sample> {
         const HASHED: &str = "SELECT 1 FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2 AND hash = ?3";
         let mut sample = Sample::default();
@@ -120,7 +124,7 @@ impl<'a> Newcomers<'a> {
         let column = |index| {
             let label = layout.label(index);
             let may_be_renamed = former.len() == current.len() && !contains(&current, label);
-            let position = former.iter().position(|column| column == label).filter(|_| may_be_renamed);
+            let position = if may_be_renamed { former.iter().position(|column| column == label) } else { None };
             format!("x.{}", quote(position.map_or(label, |position| &current[position])))
         };
         let columns = Vec::from_iter((0..layout.width()).map(column));
@@ -138,8 +142,9 @@ impl<'a> Newcomers<'a> {
         Ok(sample)
     }
 
-    /// Returns why a declared table that was not recognized is not captured yet, if there is a reason.
-    pub(crate) fn hold(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
+    /// Returns the reason to hold back a declared table that was not [recognized](Self::recognize), if there is a
+    /// reason.
+    pub(super) fn hold(&self, name: &str, unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
         let lasting = self.stored_hold(name).filter(|hold| match hold {
             Hold::Upgrade => true,
             Hold::Successor { of, .. } => !contains(self.tables, of),
@@ -155,24 +160,26 @@ impl<'a> Newcomers<'a> {
         ];
         let mut holds = holds.into_iter().flatten();
         let Some(hold) = holds.find(|hold| !hold.is_released(name, self.given.declarations)) else { return Ok(None) };
-        // A table of a kind that cannot be captured keeps that as its reason.
+        // If a table of this kind can never be captured, that reason is reported instead of the hold.
         let is_capturable = split_rejection(table::column_names(self.application, name))?.is_ok();
-        Ok(Some(hold).filter(|_| is_capturable))
+        if is_capturable { Ok(Some(hold)) } else { Ok(None) }
     }
 
+    /// Holds back a table that an earlier release has skipped, so that an upgrade publishes nothing new.
     fn after_upgrade(&self, name: &str) -> Option<Hold> {
         let skipped = &self.state.survey.as_ref()?.skipped;
         let was_skipped = skipped.iter().any(|skipped| skipped.table.eq_ignore_ascii_case(name));
         if was_skipped && self.state.source.rules == 0 { Some(Hold::Upgrade) } else { None }
     }
 
+    /// Holds back a new table that may be a vanished table under another name.
     fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
         if !self.is_new(name) {
             return Ok(None);
         }
         let mut candidates = Vec::new();
         for (id, record) in self.state.sorted_tables().into_iter().filter(|(_, record)| self.is_gone(record)) {
-            // A table that has been held as the copy of another is not this one.
+            // If the new table has been held as the temporary copy of a different table, it is not this record's table.
             let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
             let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
             let may_be_same = identity::may_be_same(&record.spec.columns, columns);
@@ -188,12 +195,14 @@ impl<'a> Newcomers<'a> {
         Ok(candidate.map(|record| Hold::successor(&record.table, &record.spec)))
     }
 
-    /// Returns whether a table has had rows or events. Otherwise no consumer can miss its type.
+    /// Returns whether a table has had rows or events. If it has had neither, no consumer depends on its aggregate
+    /// type.
     fn was_in_use(&self, capture: i64, record: &Record) -> Result<bool> {
         Ok(store::known_rows(self.own, capture)? > 0 || versions::exist(self.own, &record.spec.aggregate_type)?)
     }
 
-    /// A lost outbox may have known that the allow-list of a missing table belongs to this one.
+    /// Holds back a table that has the triggers of a lost outbox and all columns in the allow-list of a missing table.
+    /// The lost outbox may have known that the missing table was renamed to this table.
     fn after_takeover(&self, name: &str, columns: &[String]) -> Option<Hold> {
         if self.state.survey.is_some() || !self.schema.of(name).is_captured() {
             return None;
@@ -207,6 +216,7 @@ impl<'a> Newcomers<'a> {
         Some(Hold::Successor { of: options.table.clone(), aggregate_type, is_restricted: true })
     }
 
+    /// Holds back a new table that may be the temporary copy with which a migration rebuilds a captured table.
     fn as_temporary(&self, name: &str, columns: &[String]) -> Result<Option<Hold>> {
         if !self.is_new(name) || (self.given.is_permanent)(name) {
             return Ok(None);
@@ -227,7 +237,7 @@ impl<'a> Newcomers<'a> {
 
     /// Returns the hold of a table that is not declared, if it was captured under another name.
     pub(super) fn undeclared(&self, name: &str, unmatched: &Unmatched<'a>) -> Option<Hold> {
-        // If the former name is in use again, this one was moved aside.
+        // If the former name is in use again, this table was moved aside and replaced, so its hold ends.
         let is_unreplaced = |hold: &&Hold| matches!(hold, Hold::Undeclared { of } if !contains(self.tables, of));
         let stored = self.stored_hold(name).filter(is_unreplaced);
         let has_triggers = |record: &Record| self.schema.of(name).has_trigger(&triggers::name("insert", &record.table));

@@ -23,16 +23,16 @@ use crate::sqlite::sql_text::mentions;
 /// What the queries add to a plan, besides their records.
 #[derive(Default)]
 pub(super) struct QueryTables {
-    /// The layouts of the tables that are logged for queries alone.
+    /// The layouts of the tables that are not captured themselves, but are logged because queries read them.
     pub(super) layouts: Vec<Arc<Layout>>,
     /// The tables that keep their triggers, because a query reads them or may do so again.
     pub(super) kept: Vec<String>,
-    /// The tables of the queries that have yet to begin. If these tables are new, they stay new until then.
+    /// The tables of the queries that have not begun yet. A new table among them counts as new until its query begins.
     pub(super) awaited: Vec<String>,
 }
 
 impl<'a> Planner<'a> {
-    /// Call it after all tables have been planned.
+    /// Plans the declared queries, and ends the undeclared queries. Call this after all tables have been planned.
     pub(super) fn add_queries(&mut self) -> Result<()> {
         let declarations = self.given.declarations;
         for declared in &declarations.queries {
@@ -51,7 +51,8 @@ impl<'a> Planner<'a> {
         records.find(|(_, record)| record.query.is_some() && record.spec.aggregate_type == aggregate_type)
     }
 
-    /// The hashes stay, so that declaring the query again sends what has changed meanwhile.
+    /// Ends the capture of a query. Its hashes are kept, so that declaring the query again sends the documents that
+    /// have changed meanwhile.
     fn end_query(&mut self, id: i64, record: &Record) {
         if !record.is_undeclared {
             self.notices.push(Notice::Removed { table: record.label() });
@@ -72,10 +73,10 @@ impl<'a> Planner<'a> {
                 self.for_queries.kept.extend(record.query.iter().flat_map(|query| query.tables()).cloned());
                 self.keep(id, Record { definition: None, is_undeclared: false, ..record.clone() });
             }
-            None => self
-                .for_queries
-                .awaited
-                .extend(self.tables.iter().filter(|name| mentions(&declared.sql, name)).cloned()),
+            None => {
+                let mentioned = self.tables.iter().filter(|name| mentions(&declared.sql, name));
+                self.for_queries.awaited.extend(mentioned.cloned());
+            }
         }
         Ok(())
     }
@@ -101,14 +102,15 @@ impl<'a> Planner<'a> {
             admission::check_scans(self.conn, &scans)?;
         }
         for table in &logged {
-            self.watch(table);
+            self.plan_key_triggers(table);
         }
         let query = QueryRecord::new(declared, &compiled, logged, scans, former_query);
         self.add_record(query, compiled, previous);
         Ok(())
     }
 
-    /// Commands name a query by its type, so no captured table may have that as its name either.
+    /// Refuses a query whose type is the type or the name of a captured table. The name counts too, because commands
+    /// refer to a query by its type and to a table by its name.
     fn check_type(&self, aggregate_type: &str) -> Result<()> {
         let mut records = self.captures.iter().map(|capture| &capture.record);
         let uses_name = |other: &Record| other.spec.aggregate_type == aggregate_type || other.table == aggregate_type;
@@ -121,7 +123,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns why a table may be in the middle of a migration, in which the documents would lack its rows.
+    /// If a table may be in the middle of a migration, returns the reason why the query must wait. Documents that were
+    /// computed during the migration could lack the table's rows.
     fn unfinished_migration(&self, name: &str, former: Option<&Record>) -> Result<Option<String>> {
         let is_unchanged = former.is_some_and(|record| record.is_current(self.schema));
         let is_changing = !is_unchanged && !(self.given.is_stable)(name, true);
@@ -150,7 +153,8 @@ impl<'a> Planner<'a> {
         Ok(None)
     }
 
-    /// A captured table has its triggers already. Any other table gets triggers that log only its key.
+    /// Returns how the changes of a query's table are logged. A captured table has its triggers already. Any other
+    /// table gets triggers that log only its key.
     fn logged_table(&self, name: &str, former: Option<&QueryRecord>) -> Result<LoggedTable> {
         if let Some(Record { spec, layout, .. }) = self.captured_table(name) {
             let plan = table::trigger_plan(self.conn, name, spec, sample_triggers)?;
@@ -173,9 +177,10 @@ impl<'a> Planner<'a> {
         planned.map(|capture| &capture.record).find(|record| record.query.is_none() && record.table == name)
     }
 
-    fn watch(&mut self, LoggedTable { plan, layout, .. }: &LoggedTable) {
-        let is_watched = self.for_queries.layouts.iter().any(|known| known.id == *layout);
-        if is_watched || self.state.source.is_read_only() || self.captured_table(&plan.table).is_some() {
+    /// Plans the triggers that log a table's keys for queries, unless the table needs no further triggers.
+    fn plan_key_triggers(&mut self, LoggedTable { plan, layout, .. }: &LoggedTable) {
+        let is_planned = self.for_queries.layouts.iter().any(|known| known.id == *layout);
+        if is_planned || self.state.source.is_read_only() || self.captured_table(&plan.table).is_some() {
             return;
         }
         let layout = Layout::of(plan, false);
@@ -188,7 +193,7 @@ impl<'a> Planner<'a> {
         let (id, former) = previous.unzip();
         let names = compiled.layout.names();
         let aggregate_type = query.declared.aggregate_type.clone();
-        // A table that is no longer declared gives up its type.
+        // An undeclared table gives up its aggregate type to the query.
         for table in self.captures.extract_if(.., |other| other.record.spec.aggregate_type == aggregate_type) {
             self.removed.extend(table.id);
         }
@@ -216,7 +221,7 @@ impl<'a> Planner<'a> {
         }
         let comparison = match previous {
             Some((id, former)) => self.next_query_comparison(id, former, &record),
-            // A document that a change has sent meanwhile needs no second snapshot.
+            // A document that was already sent because of a change needs no additional snapshot.
             None => Some(self.first_comparison(compiled.key_table()).without_repeats()),
         };
         self.captures.push(Capture { id, record, layout: Some(Arc::new(compiled.layout)), comparison });

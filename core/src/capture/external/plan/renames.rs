@@ -1,7 +1,9 @@
-//! Finds the columns that may be hidden ones under another name, for a capture that cannot see renames. Pure.
+//! Finds the columns that may be hidden (unpublished) columns under a new name, for a capture that has no trigger to
+//! track renames. Pure.
 //!
-//! If a hidden name disappears, [all new names are withheld](crate::capture::common::columns). That is not enough if a migration
-//! also reuses a name. `ALTER TABLE` never changes the order of columns, so a name that has moved gives that away.
+//! If the name of a hidden column disappears, [all new names are withheld](crate::capture::common::columns). That rule
+//! is not enough if a migration also reuses a name, for example by swapping the names of two columns. `ALTER TABLE`
+//! never changes the order of columns, so a name that has moved to another position reveals the reuse.
 
 use crate::capture::common::spec::{CaptureSpec, contains};
 
@@ -15,12 +17,12 @@ fn place(columns: &[String], name: &str) -> Option<usize> {
     columns.iter().position(|column| column.eq_ignore_ascii_case(name))
 }
 
-/// Returns the `current` columns that may have the values of one which `spec` does not publish.
+/// Returns the `current` columns that may hold the values of a column which `spec` does not publish.
 pub(super) fn possibly_hidden(spec: &CaptureSpec, current: &[String]) -> Vec<String> {
     let migration = Migration { old: &spec.columns, new: current };
     let mut found = Vec::new();
     for (index, _) in spec.columns.iter().enumerate().filter(|(_, name)| !spec.publishes(name)) {
-        // Each column that was dropped before the hidden one has moved it to the left.
+        // Each dropped column that came before the hidden column has moved the hidden column one position to the left.
         let places = index.saturating_sub(migration.vanished())..=index;
         let candidates = places.filter_map(|place| current.get(place));
         found.extend(candidates.filter(|candidate| migration.may_have_renamed(index, candidate)).cloned());
@@ -45,7 +47,7 @@ impl Migration<'_> {
         }
     }
 
-    /// Returns whether a name is at a place to which dropping other columns cannot have brought it.
+    /// Returns whether a name has moved in a way that dropping other columns cannot explain.
     fn has_moved(&self, name: &str) -> bool {
         let (Some(old_place), Some(new_place)) = (place(self.old, name), place(self.new, name)) else { return false };
         let overlap = |one: &[String], other: &[String]| one.iter().any(|column| contains(other, column));

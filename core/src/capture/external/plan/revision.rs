@@ -12,27 +12,29 @@ use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::{self, Record, Source, read_sets};
 use crate::sqlite::error::Result;
 
-/// A new state of the captures.
+/// The state of all captures that a plan has decided on.
 #[derive(Clone, Debug)]
 pub(crate) struct Revision {
     pub(super) source: Source,
     pub(super) survey: Survey,
     pub(super) captures: Vec<Capture>,
     pub(super) removed: Vec<i64>,
-    /// The layouts of the tables that are logged for queries alone.
+    /// The layouts of the tables that are not captured themselves, but are logged because queries read them.
     pub(super) layouts: Vec<Arc<Layout>>,
-    /// The tables that were captured after the backup from which the outbox was restored.
+    /// The tables whose capture began after the backup from which the outbox was restored.
     pub(super) resumed: Vec<String>,
     pub(crate) position: Position,
-    /// The fingerprint of the schema for which it holds. `None` until the triggers are in place.
+    /// The fingerprint of the schema that this state was planned for. `None` until all triggers are in place.
     pub(crate) schema: Option<i64>,
 }
 
+/// The planned state of one table or query.
 #[derive(Clone, Debug)]
 pub(super) struct Capture {
-    /// `None` for a new one.
+    /// `None` for a new capture.
     pub(super) id: Option<i64>,
     pub(super) record: Record,
+    /// `None` if the plan only keeps the record, and does not update the triggers.
     pub(super) layout: Option<Arc<Layout>>,
     pub(super) comparison: Option<Comparison>,
 }
@@ -48,7 +50,8 @@ impl Revision {
             store::save_layout(tx, layout)?;
         }
         for Capture { id, record, layout, comparison } in &self.captures {
-            // A revision is written twice if it installs triggers.
+            // A plan that installs triggers is written twice, before and after the installation. The second write must
+            // find the ids that the first has given to new captures.
             let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
             let id = store::save_record(tx, id, record)?;
             if let Some(layout) = layout {

@@ -17,8 +17,9 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
 
 impl<'a> Planner<'a> {
-    /// Returns the record of a table: the one of its name, or that of a table which is gone or undeclared and has left
-    /// it its triggers or its aggregate type.
+    /// Finds the existing record of a table. The first choice is the record with the table's name. The second is the
+    /// record of a vanished table whose triggers are on this table, as after a rename. The third is the record of a
+    /// vanished or undeclared table that had the aggregate type which this table asks for.
     pub(super) fn previous(&self, name: &str, options: &CaptureOptions) -> Option<(i64, &'a Record)> {
         let find = |matches: &dyn Fn(&Record) -> bool| {
             self.unmatched
@@ -36,8 +37,9 @@ impl<'a> Planner<'a> {
             .or_else(|| find(&|record| has_left(record) && record.spec.aggregate_type == aggregate_type))
     }
 
+    /// Plans one declared table, which is captured, held back, deferred or skipped.
     pub(super) fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
-        self.give_way_to_former_type(name, options);
+        self.end_capture_to_adopt_type(name, options);
         let previous = match self.previous(name, options) {
             None => self.newcomers.recognize(name, &self.unmatched)?,
             known => known,
@@ -64,7 +66,7 @@ impl<'a> Planner<'a> {
             spec.key = table::replacement_key(self.conn, name, spec)?;
         }
         let Some((spec, plan)) = self.resolve_or_skip(name, options, wanted.as_ref(), has_begun)? else {
-            // The triggers go, so the record must keep what they record about renamed columns.
+            // The triggers will be dropped, so the record must keep the column renames that the triggers have tracked.
             if let Some((id, record)) = previous {
                 let spec = followed.unwrap_or_else(|| record.spec.clone());
                 self.keep(id, Record { spec, definition: None, ..record.clone() });
@@ -92,8 +94,8 @@ impl<'a> Planner<'a> {
         Ok(store::known_rows(own, id)? > 0 && !versions::exist(own, &spec.aggregate_type)?)
     }
 
-    /// Replaces a capture whose ids no receiver knows, so that they get no `deleted` events. Under the new key, old rows
-    /// cannot be distinguished from new ones, so each gets a snapshot.
+    /// Replaces a capture whose ids no receiver knows, so that the old ids get no `deleted` events. Under the new key,
+    /// old rows cannot be distinguished from new rows, so every row gets a `snapshot` event.
     fn restart_with_backfill(&mut self, id: i64, spec: CaptureSpec, plan: &TriggerPlan) {
         self.removed.push(id);
         self.capture(None, spec, plan, true);
@@ -102,8 +104,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Ends the capture of a table that is now declared with the type of one that is gone, so that it continues that.
-    fn give_way_to_former_type(&mut self, name: &str, options: &CaptureOptions) {
+    /// Ends a table's own capture if the table is declared with the aggregate type of a vanished table. The table then
+    /// continues the capture of the vanished table.
+    fn end_capture_to_adopt_type(&mut self, name: &str, options: &CaptureOptions) {
         let Some(wanted) = &options.aggregate_type else { return };
         let is_free = |record: &&Record| record.spec.aggregate_type == *wanted && !contains(self.tables, &record.table);
         let own = self.unmatched.iter().find(|(_, record)| record.table.eq_ignore_ascii_case(name));
@@ -115,7 +118,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Leaves a table to a later plan. If it has been skipped, it stays reported until then.
+    /// Leaves a table to a later plan. If the table is being skipped, it stays reported until that plan.
     fn defer(&mut self, name: &str) {
         self.deferred.push(name.into());
         let reported = self.state.survey.iter().flat_map(|survey| &survey.skipped);
@@ -134,8 +137,8 @@ impl<'a> Planner<'a> {
         !is_unchanged && !(self.given.is_stable)(name, is_captured)
     }
 
-    /// Records a table as skipped if its options cannot be applied. A mistake in new options does not end a capture, so
-    /// it may still have a plan.
+    /// Applies a table's options, and records the table as skipped if they cannot be applied. A mistake in new options
+    /// does not end a capture, so in that case the result comes from the options that were last applied.
     fn resolve_or_skip(
         &mut self,
         name: &str,
@@ -148,7 +151,8 @@ impl<'a> Planner<'a> {
             Err(reason) => {
                 let mut skipped = self.given.declarations.skip(name, reason);
                 skipped.is_named |= has_begun;
-                // Consumers take the events of a renamed table for those of this one.
+                // If a renamed table still uses this name as its aggregate type, consumers mistake its events for
+                // events of the skipped table.
                 skipped.is_named |=
                     self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
                 self.skipped.push(skipped);
@@ -160,7 +164,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Brings a record up to date with the columns of its table.
+    /// Returns `spec` updated for the columns that were added, dropped or renamed in its table.
     pub(super) fn follow(&self, name: &str, spec: &CaptureSpec) -> Result<CaptureSpec> {
         let objects = self.schema.of(name);
         let renamed = objects.renamed_columns();
@@ -171,7 +175,7 @@ impl<'a> Planner<'a> {
         let is_rebuilt = self.state.cursor.follows_log() && !objects.is_captured();
         let current = table::column_names(self.conn, name)?;
         let mut suspects = related::after_migration(self.conn, name, spec, &current)?;
-        // A table that is gone may have been renamed to this one.
+        // A table that is gone may have been renamed to this table.
         for gone in self.state.records.values().filter(|other| identity::is_restricted(&other.spec)) {
             if !contains(self.tables, &gone.table) {
                 suspects.extend(identity::hidden_by(&gone.spec, &current));
@@ -194,6 +198,7 @@ impl<'a> Planner<'a> {
         Ok(followed)
     }
 
+    /// Applies a table's options, and checks that the table can be captured.
     fn resolve(
         &self,
         name: &str,
@@ -232,7 +237,8 @@ impl<'a> Planner<'a> {
         Ok((spec, plan))
     }
 
-    /// Reports the columns of an allow-list that a rebuild may have renamed, which nothing else would show.
+    /// Reports the columns of an allow-list that are missing from the table. A rebuild may have renamed them, and
+    /// nothing else would show that their values are not sent.
     fn report_lost_columns(&mut self, name: &str, spec: &CaptureSpec) {
         let lost =
             Vec::from_iter(spec.only.iter().flatten().filter(|listed| !contains(&spec.columns, listed)).cloned());

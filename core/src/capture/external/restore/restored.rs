@@ -1,8 +1,11 @@
-//! Makes a restored outbox send the rows again whose later events receivers may have.
+//! Makes a restored outbox send a row again if receivers may have events of the row that are newer than the backup.
 //!
-//! Such a row can be back in the state of the backup's hash, or can have come and gone since. A comparison would then
-//! find no difference, while receivers have another state. The replaced database or the stream shows which rows those are.
-//! Without the former, what webhooks have received is unknown, and the tables are reported until they are backfilled.
+//! A comparison alone would miss some of these rows. For example, a row may have changed after the backup and changed
+//! back, or may have been created and deleted. The row then matches the backup's hashes, although receivers may have
+//! another state. The replaced database or the stream shows which rows had events after the backup.
+//!
+//! Without the replaced database, it is unknown what webhooks have received. The tables are then *unsettled*: they are
+//! reported until they have been backfilled.
 
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
@@ -17,17 +20,20 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 
-/// The hash of a row whose last event is unknown. It differs from that of any row.
+/// The stored hash of a row whose last event is unknown. This value differs from the hash of any real row, so the next
+/// comparison sends the row's state or its deletion.
 pub(crate) const DOUBTED: i64 = 0;
 
-/// Followed by an aggregate type, the key in `outboxd_meta` that says that webhooks may have later events of it.
+/// The prefix of the key in `outboxd_meta` that marks a table as unsettled: webhooks may have later events of the table
+/// than this outbox knows. The aggregate type follows the prefix.
 const AHEAD_KEY: &str = "receivers ahead ";
 
-/// The key in `outboxd_meta` that is present from a backup until its first complete plan. Tables may have been captured
-/// in between.
+/// The key in `outboxd_meta` that a backup has until the first complete plan after its restore. That plan must look for
+/// tables whose capture began after the backup.
 const UNPLANNED_KEY: &str = "capture restored";
 
-/// Records in a backup that the receivers of its webhooks will be ahead of it.
+/// Marks all tables in a backup as unsettled, because the receivers of webhooks will be ahead of the backup. Also makes
+/// the backup require a new plan.
 pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
@@ -50,8 +56,8 @@ pub(crate) fn record_plan(tx: &Transaction<'_>) -> Result<()> {
     tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [UNPLANNED_KEY]).step(WRITE).map(drop)
 }
 
-/// Continues a capture that began after the backup. Each row is sent, and so is the deletion of each other id that has
-/// a version counter. The table is reported too, because the counters may be incomplete.
+/// Continues a capture that began after the backup. Every row of the table is sent. Every other id that has a version
+/// counter gets a `deleted` event. The table is also marked as unsettled, because the counters may be incomplete.
 pub(crate) fn resume_capture(tx: &Transaction<'_>, capture: i64, record: &Record) -> Result<()> {
     const IDS: &str = "SELECT aggregate_id FROM outboxd_versions WHERE aggregate_type = ?1";
     let aggregate_type = &record.spec.aggregate_type;
@@ -59,32 +65,32 @@ pub(crate) fn resume_capture(tx: &Transaction<'_>, capture: i64, record: &Record
     let mut ids = statement.query([aggregate_type]).step(READ)?;
     while let Some(found) = ids.next().step(READ)? {
         let id = values::text(found, 0).step(READ)?;
-        if !spoil(tx, capture, id.as_bytes())?
+        if !invalidate_hash(tx, capture, id.as_bytes())?
             && let Some(key) = row::key_of_id(&id, record.spec.key.len(), &[])
         {
-            add(tx, capture, id.as_bytes(), record.layout, &row::encode_key(&key))?;
+            add_invalid_hash(tx, capture, id.as_bytes(), record.layout, &row::encode_key(&key))?;
         }
     }
     schema::meta_set(tx, &format!("{AHEAD_KEY}{aggregate_type}"), 1)?;
     store::begin_comparison(tx, capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))
 }
 
-/// Removes the marks of [`mark_backup`].
+/// Marks all tables as settled, which undoes the marks of [`mark_backup`].
 pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key GLOB ?1 || '*'", [AHEAD_KEY]).step(WRITE).map(drop)
 }
 
-/// Replaces the marks by those of the database whose events were all carried over.
+/// Takes the list of unsettled tables from the `replaced` database, all of whose events were carried over.
 pub(crate) fn take_marks(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     schema::meta_take(tx, replaced, AHEAD_KEY)
 }
 
-/// Removes the mark of one table, all of whose rows have been sent again.
+/// Marks one table as settled, after all its rows have been sent again.
 pub(crate) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
 }
 
-/// Returns the tables of the `captured` records that are marked.
+/// Returns the names of the unsettled tables among the `captured` records.
 pub(crate) fn unsettled<'a>(conn: &Connection, captured: impl Iterator<Item = &'a Record>) -> Result<Vec<String>> {
     const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
     let types: Vec<String> = conn.fetch_all(SQL, [AHEAD_KEY], |row| row.get(0)).step(READ)?;
@@ -95,7 +101,8 @@ pub(crate) fn unsettled<'a>(conn: &Connection, captured: impl Iterator<Item = &'
     Ok(marked.map(|record| record.table.clone()).collect())
 }
 
-/// Makes the reader send the state or the deletion of a row, because receivers may not have the state of its hash.
+/// Makes the reader send the state or the deletion of a row, because receivers may not have the state that the row's
+/// hash describes.
 pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     const SAMPLE: &str = "SELECT id, key FROM outboxd_log_rows WHERE capture = ?1 LIMIT 1";
     if Source::read(tx)?.is_none() {
@@ -103,66 +110,73 @@ pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result
     }
     let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
     let id = aggregate.id.as_bytes();
-    if !spoil(tx, capture, id)? {
+    if !invalidate_hash(tx, capture, id)? {
         let record = store::record(tx, capture)?;
         let read =
             |row: &rusqlite::Row<'_>| Ok(row::decode_key(row.get_ref(0)?.as_bytes()?, row.get_ref(1)?.as_bytes()?));
         let sample = tx.fetch_optional(SAMPLE, [capture], read).step(READ)?.flatten().unwrap_or_default();
         let Some(key) = row::key_of_id(&aggregate.id, record.spec.key.len(), &sample) else { return Ok(()) };
-        add(tx, capture, id, record.layout, &row::encode_key(&key))?;
+        add_invalid_hash(tx, capture, id, record.layout, &row::encode_key(&key))?;
     }
     store::begin_comparison(tx, capture, Purpose::Repair(Repair::default()))?;
     store::fence(tx)
 }
 
-/// Replaces the hash of a row, and returns whether it had one.
-fn spoil(tx: &Transaction<'_>, capture: i64, id: &[u8]) -> Result<bool> {
+/// Replaces the hash of a row with [`DOUBTED`]. Returns false if the row has no hash.
+fn invalidate_hash(tx: &Transaction<'_>, capture: i64, id: &[u8]) -> Result<bool> {
     const SQL: &str = "UPDATE outboxd_log_rows SET hash = ?3 WHERE capture = ?1 AND id = ?2";
     Ok(tx.execute_cached(SQL, (capture, row::text(id), DOUBTED)).step(WRITE)? > 0)
 }
 
-/// Gives a row that has no hash one that it cannot have.
-fn add(tx: &Transaction<'_>, capture: i64, id: &[u8], layout: i64, key: &[u8]) -> Result<()> {
+/// Stores the hash [`DOUBTED`] for a row that has no hash.
+fn add_invalid_hash(tx: &Transaction<'_>, capture: i64, id: &[u8], layout: i64, key: &[u8]) -> Result<()> {
     const ADD: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, ?3, ?4, ?5)";
     const COUNT: &str = "UPDATE outboxd_log_captures SET known_rows = known_rows + 1 WHERE id = ?1";
     tx.execute_cached(ADD, (capture, row::text(id), DOUBTED, layout, key)).step(WRITE)?;
     tx.execute_cached(COUNT, [capture]).step(WRITE).map(drop)
 }
 
-/// The captures of a backup, and the database that it replaces.
+/// The captures of a backup, and the database that the backup replaces.
 pub(crate) struct Restored<'a> {
     state: State,
     replaced: &'a Connection,
 }
 
 impl<'a> Restored<'a> {
-    /// Returns `None` unless both capture from another file.
+    /// Returns `None` unless both databases have an external capture.
     pub(crate) fn read(backup: &Connection, replaced: &'a Connection) -> Result<Option<Self>> {
         let has_hashes = schema::stored_sql(replaced, ddl::LOG_TABLES[2].name)?.is_some();
-        Ok(State::read(backup, None)?.filter(|_| has_hashes).map(|state| Self { state, replaced }))
+        let Some(state) = State::read(backup, None)? else { return Ok(None) };
+        if !has_hashes {
+            return Ok(None);
+        }
+        Ok(Some(Self { state, replaced }))
     }
 
-    /// Returns whether the replaced database is a later state of the backup, and not one that was started anew.
+    /// Returns whether the replaced database is a later state of the same outbox as the backup, and was not created
+    /// anew.
     pub(crate) fn is_continued(&self) -> Result<bool> {
         Ok(Source::read(self.replaced)?.is_some_and(|source| source.owner == self.state.source.owner))
     }
 
-    /// Gives a row a hash that it does not have, so that the next comparison sends its state or its deletion.
+    /// Gives a row the hash [`DOUBTED`], so that the next comparison sends the row's state or its deletion.
     pub(crate) fn doubt(&self, tx: &Transaction<'_>, aggregate_type: &[u8], id: &[u8]) -> Result<()> {
         let mut records = self.state.records.iter();
-        let Some((capture, record)) = records.find(|(_, it)| it.spec.aggregate_type.as_bytes() == aggregate_type)
+        let Some((capture, record)) =
+            records.find(|(_, record)| record.spec.aggregate_type.as_bytes() == aggregate_type)
         else {
             return Ok(());
         };
-        if !spoil(tx, *capture, id)?
+        if !invalidate_hash(tx, *capture, id)?
             && let Some(key) = self.key((row::text(aggregate_type), row::text(id)))?
         {
-            add(tx, *capture, id, record.layout, &key)?;
+            add_invalid_hash(tx, *capture, id, record.layout, &key)?;
         }
         store::begin_comparison(tx, *capture, Purpose::Repair(Repair::default()))
     }
 
-    /// Returns the encoded key of a row that only the replaced database knows. A deleted one has it in its last event.
+    /// Returns the encoded key of a row that only the replaced database knows. The key of a deleted row is taken from
+    /// the row's last `deleted` event.
     fn key(&self, aggregate: (ToSqlOutput<'_>, ToSqlOutput<'_>)) -> Result<Option<Vec<u8>>> {
         const HASHED: &str = "SELECT r.key FROM outboxd_log_captures c CROSS JOIN outboxd_log_rows r
             WHERE c.aggregate_type = ?1 AND r.capture = c.id AND r.id = ?2";

@@ -1,7 +1,10 @@
 //! Notices when an erased row comes back, as after a restore of the application's file.
 //!
-//! A row in a state that its [tombstone] knows is withheld by the [guard](crate::capture::external::write::erasure_guard), and reported. A row that has only the id of an
-//! erased one may be somebody else's. Such a row is always sent, and is reported unless the id has an ordinary explanation.
+//! If a row is in one of the erased states that its [tombstone] lists, the
+//! [guard](crate::capture::external::write::erasure_guard) withholds the row's event, and the row is reported.
+//!
+//! A row that only has the same id as an erased row may belong to somebody else. Such a row is always sent. It is also
+//! reported, unless the reuse of the id has an ordinary explanation, such as rowids that SQLite has renumbered.
 
 mod history;
 pub(crate) mod tombstone;
@@ -17,7 +20,8 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use tombstone::{RowStatus, Tombstone};
 
-/// Followed by an aggregate, the key in `outboxd_meta` that is present until it is erased again.
+/// The prefix of the key in `outboxd_meta` that reports a returned row. The aggregate's [`name`] follows the prefix.
+/// The key is removed when the aggregate is erased again.
 const KEY: &str = "erased row returned ";
 
 /// The most rows that are listed.
@@ -32,7 +36,8 @@ fn meta_key(prefix: &str, aggregate: &AggregateKey) -> String {
     format!("{prefix}{}", name(&aggregate.kind, &aggregate.id))
 }
 
-/// Reports those of the ids that the audit log shows as erased. Their rows had no hash.
+/// Reports each of the `ids` that the audit log shows as erased. The `ids` belong to rows that a comparison has found
+/// without a hash.
 pub(crate) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String]) -> Result<()> {
     if ids.is_empty() {
         return Ok(());
@@ -45,7 +50,8 @@ pub(crate) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String])
     Ok(())
 }
 
-/// Reports a row that has the id of an erased one without a logged insert, unless that has an ordinary explanation.
+/// Reports a row that has appeared with the id of an erased row and without a logged insert, unless the reuse of the id
+/// has an ordinary explanation.
 pub(crate) fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
     let tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();

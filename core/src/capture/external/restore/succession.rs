@@ -14,20 +14,20 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
 
-/// The starts of the keys in `outboxd_meta` that belong with the row hashes.
+/// The prefixes of the keys in `outboxd_meta` that must be taken over together with the row hashes.
 const STATE_KEYS: [&str; 3] = ["capture ", "declared", "erased row returned "];
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kinship {
-    /// Both are states of one outbox.
+    /// Both databases are states of the same outbox.
     SameOutbox,
     /// The replaced database was created anew, for the same application.
     SameApplication,
 }
 
 impl Kinship {
-    /// Returns `None` unless both capture from the same file.
+    /// Returns `None` unless both databases capture the same application's file.
     pub(crate) fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
         let (Some(older), Some(newer)) = (Source::read(backup)?, Source::read(replaced)?) else { return Ok(None) };
         if older.owner == newer.owner {
@@ -43,7 +43,11 @@ impl Kinship {
 pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     const HAS_ALL_HASHES: &str =
         "SELECT 1 WHERE (SELECT total(known_rows) FROM outboxd_log_captures) = (SELECT count(*) FROM outboxd_log_rows)";
-    let incomplete = || StoreError::Refused("the state of the captures is incomplete".into());
+    let incomplete = || {
+        StoreError::Refused(
+            "the capture state is incomplete: its settings, column lists or row hashes are missing".into(),
+        )
+    };
     let former = State::read(tx, None)?.ok_or_else(incomplete)?;
     let doubted = doubted_rows(tx)?;
     for table in ddl::LOG_TABLES {
@@ -65,7 +69,7 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
         }
     }
     cursor.emitted = former.cursor.emitted;
-    cursor.lose_mark();
+    cursor.rescan_emit_table();
     cursor.write(tx)?;
     for row in doubted {
         if tombstone::stored_hash(tx, &row)?.is_some() {
@@ -75,7 +79,8 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
     Ok(())
 }
 
-/// Returns the rows that are due to be checked, such as the erased ones that a restore of both files brings back.
+/// Returns the rows whose hash is [`DOUBTED`](restored::DOUBTED), such as the erased rows that a restore of both files
+/// brings back.
 fn doubted_rows(conn: &Connection) -> Result<Vec<AggregateKey>> {
     const SQL: &str =
         "SELECT c.aggregate_type, r.id FROM outboxd_log_rows r JOIN outboxd_log_captures c ON c.id = r.capture
@@ -83,7 +88,8 @@ fn doubted_rows(conn: &Connection) -> Result<Vec<AggregateKey>> {
     conn.fetch_all(SQL, [restored::DOUBTED], |row| rows::key(row, 0)).step(READ)
 }
 
-/// Moves past the changes that `replaced` has turned into events, and has all tables compared with the backup's hashes.
+/// Takes only the log position of `replaced`, which skips the changes that `replaced` has turned into events. Begins a
+/// comparison of all tables with the backup's hashes.
 pub(crate) fn take_position(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     let Some(State { mut cursor, records, .. }) = State::read(tx, None)? else { return Ok(()) };
     for capture in records.keys() {

@@ -1,4 +1,4 @@
-//! Why a table is compared with the hashes of its rows, and how far that has come. Pure.
+//! Why a table is compared with the hashes of its rows, and how far the comparison has come. Pure.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,13 +9,15 @@ use crate::sqlite::sql_value::OwnedValue;
 /// Why a comparison begins.
 #[derive(Debug)]
 pub(crate) enum Purpose {
-    /// Records the hashes of the rows that a table has when it is first captured. With `backfill`, each gets a snapshot.
+    /// Records the hashes of the rows that a table has when it is first captured. With `backfill`, each row also gets a
+    /// `snapshot` event.
     Baseline { backfill: bool },
-    /// Sends what has changed while the triggers were missing, or may have been.
+    /// Sends the changes that were made while the triggers were missing or may have been missing.
     Repair(Repair),
-    /// Checks a table whose triggers look untouched, as a routine or after another part of the schema has changed.
+    /// Checks a table whose triggers look untouched, either routinely or after another part of the schema has changed.
     Verification,
-    /// Replaces the hashes that include the values of virtual columns, without events.
+    /// Replaces the hashes of an earlier release, which include the values of virtual columns. The replacement itself
+    /// causes no events.
     Conversion,
     /// Sends every row as an event of this kind.
     Backfill(EventKind),
@@ -32,7 +34,7 @@ pub(crate) struct Repair {
     pub(crate) has_new_columns: bool,
 }
 
-/// Whether a comparison runs at full speed. It is stored as `is_urgent`.
+/// Whether a comparison runs at full speed. The priority is stored as the boolean `is_urgent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "bool", into = "bool")]
 pub(crate) enum Priority {
@@ -52,43 +54,48 @@ impl From<Priority> for bool {
     }
 }
 
-/// An unfinished comparison. A table has at most one, which serves every [`Purpose`] that has come up since it began.
+/// An unfinished comparison. A table has at most one comparison, which serves every [`Purpose`] that has arisen since
+/// the comparison began.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Comparison {
     pub(crate) pass: Pass,
-    /// The event for a row without a hash. There is none in a baseline without a backfill.
+    /// The kind of event for a row that has no stored hash. `None` in a baseline without a backfill, which sends
+    /// nothing for such rows.
     pub(crate) unknown: Option<EventKind>,
-    /// The event for a row whose hash differs.
+    /// The kind of event for a row that differs from its stored hash.
     pub(crate) differing: EventKind,
-    /// The event for every row, in a backfill.
+    /// In a backfill, the kind of event that every row gets.
     pub(crate) backfill: Option<EventKind>,
     /// Every row also gets an event of this resync.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resync: Option<Scan>,
     #[serde(rename = "is_urgent")]
     pub(crate) priority: Priority,
-    /// A [`Purpose::Verification`] has come up, and follows this comparison.
+    /// A [`Purpose::Verification`] was requested during this comparison, and begins when this comparison has finished.
     #[serde(rename = "is_repeated")]
     is_verification_due: bool,
     pub(crate) findings: Findings,
-    /// It serves a [`Purpose::Conversion`], and no gap has come up since.
+    /// The comparison serves a [`Purpose::Conversion`], and no repair has been requested since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_conversion: bool,
-    /// It compares a query after the change log was replaced or lost, as in a restore.
+    /// The comparison checks a query after the change log was replaced or lost, as in a restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) follows_restore: bool,
-    /// Why the table cannot be read. The comparison then waits for its next purpose.
+    /// Why the table cannot be read. A failed comparison waits until another comparison of the table is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) failure: Option<String>,
 }
 
-/// What a comparison is reading, and the last row that it has read.
+/// The pass that a comparison is in. Each variant holds the key or id of the last row that the pass has read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Pass {
-    /// Like `Hashes`, before the table is read. The ids of a former key end before the new ones begin.
+    /// Like `Hashes`, but runs before `Table` after the table's key has changed. The ids of the former key are thus
+    /// deleted before the ids of the new key are created.
     FormerKeys(Vec<u8>),
+    /// Reads the table in key order, and finds the rows that are new or have changed.
     Table(Vec<OwnedValue>),
+    /// Reads the stored hashes, and finds the rows that were deleted.
     Hashes(Vec<u8>),
 }
 
@@ -101,7 +108,7 @@ pub struct Findings {
     pub updated: u64,
     pub deleted: u64,
     pub snapshots: u64,
-    /// The rows that cannot have events, because their key is NULL or has the same id as another.
+    /// The rows that cannot have events, because their key is NULL or has the same id as another row's key.
     pub without_key: u64,
 }
 
@@ -122,7 +129,7 @@ impl Findings {
 }
 
 impl Comparison {
-    /// Returns the comparison that serves `purpose`, and also does the work of the table's `unfinished` one.
+    /// Returns a comparison that serves `purpose`, and that also does the work of the table's `unfinished` comparison.
     pub(crate) fn begin(purpose: Purpose, unfinished: Option<&Self>) -> Self {
         let Some(unfinished) = unfinished else { return Self::new(purpose) };
         if let Purpose::Verification = purpose {
@@ -137,7 +144,7 @@ impl Comparison {
             comparison.pass = Pass::FormerKeys(Vec::new());
         }
         comparison.unknown = match unfinished.unknown {
-            // A row that was created in the gap cannot be distinguished from one that was there before.
+            // A row that was created during the gap cannot be distinguished from a row that existed before.
             None if has_gap => Some(EventKind::Snapshot),
             kind => kind,
         };
@@ -181,22 +188,22 @@ impl Comparison {
         }
     }
 
-    /// Leaves the rows that have a hash out of a baseline's backfill.
+    /// Limits the backfill of a baseline to the rows that have no hash yet.
     pub(crate) fn without_repeats(self) -> Self {
         Self { backfill: None, ..self }
     }
 
-    /// Returns the comparison that begins when this one has finished.
+    /// Returns the comparison that must begin when this comparison has finished.
     pub(crate) fn successor(&self) -> Option<Self> {
         self.is_verification_due.then(|| Self::new(Purpose::Verification))
     }
 
-    /// Returns whether a row without a hash may be one that the table had when it was first captured.
+    /// Returns whether a row without a hash may have existed when the table was first captured.
     pub(crate) fn is_baseline(&self) -> bool {
         self.unknown != Some(EventKind::Created)
     }
 
-    /// Returns whether even a row that equals its hash gets an event.
+    /// Returns whether a row gets an event even if it matches its stored hash.
     pub(crate) fn sends_every_row(&self) -> bool {
         self.backfill.is_some() || self.resync.is_some()
     }

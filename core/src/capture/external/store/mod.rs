@@ -1,4 +1,4 @@
-//! What outboxd's own file holds about a capture from another file.
+//! The state of an external capture, which is stored in outboxd's own file.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -42,12 +42,13 @@ pub(super) const WRITE: &str = "record the state of the captures";
 const SOURCE_KEY: &str = "capture source";
 pub(super) const CURSOR_KEY: &str = "capture cursor";
 
-/// The version of the rules for keys, hashes and secrets. Under version 0, a table needed a primary key or a unique
-/// constraint on NOT NULL columns, and hashes included the values of virtual columns. Under version 1, rows were
-/// examined for secrets only when a table was declared.
+/// The version of the rules for keys, hashes and secrets.
+///
+/// Under version 0, a table needed a primary key or a unique constraint on NOT NULL columns, and hashes included the
+/// values of virtual columns. Under version 1, rows were examined for secrets only when a table was declared.
 pub(crate) const RULES: u32 = 2;
 
-/// What is captured.
+/// The file that is captured, and the settings that apply to the whole file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Source {
     /// The application's file.
@@ -56,7 +57,7 @@ pub(crate) struct Source {
     pub(crate) owner: i64,
     /// The declarations that were last applied.
     pub(crate) declarations: Declarations,
-    /// The [`RULES`] with which they were applied.
+    /// The [`RULES`] with which the declarations were applied.
     #[serde(default)]
     pub(crate) rules: u32,
     /// The [triggers](super::log::triggers) must accept the long names of result columns.
@@ -65,45 +66,51 @@ pub(crate) struct Source {
     /// The file has an emit table that can be read.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_emit_table: bool,
-    /// Present if the capture is read-only: the path of this outbox. It distinguishes a copy from the original, as the
-    /// log's marker does otherwise.
+    /// The path of this outbox, if the capture is read-only. The path distinguishes a copy of outboxd's file from the
+    /// original. A capture with triggers keeps the path in the log's marker instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) read_only_outbox: Option<PathBuf>,
 }
 
-/// How far the reader has come. Every transaction of the reader writes it.
+/// The reader's progress. Every transaction of the reader writes the cursor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cursor {
-    /// Counts the transactions, and fences those that were prepared for an earlier state.
+    /// A counter that each transaction increments. A transaction that was prepared for an earlier revision fails.
     pub(crate) revision: i64,
-    /// The last revision that changed the source, a record or a layout.
+    /// The last revision that changed the [`Source`], a [`Record`] or a [`Layout`]. Cached copies of these values are
+    /// valid as long as this number stays the same.
     pub(crate) planned: i64,
-    /// `None` before the log was first created.
+    /// The last log row that has been read. `None` before the log was first created.
     pub(crate) position: Option<Position>,
-    /// The fingerprint of the application's schema for which all triggers are in place.
+    /// The fingerprint of the application's schema for which all triggers are in place. `None` if a new plan is
+    /// required.
     pub(crate) schema: Option<i64>,
-    /// How far the emit table has been read. `None` while none of its rows is known.
+    /// The last row of the emit table that has been read. `None` while no row of the emit table is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) emitted: Option<Mark>,
 }
 
-/// A captured table or query.
+/// The stored description of one captured table or query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     /// The name of the table, or the type of the query.
     pub(crate) table: String,
     pub(crate) spec: CaptureSpec,
+    /// The id of the current [`Layout`].
     pub(super) layout: i64,
-    /// The hash of the table's schema objects when its triggers were in place. `None` while they are not.
+    /// The hash of the table's schema objects at the time when its triggers were in place. `None` while the triggers
+    /// are not in place.
     pub(crate) definition: Option<i64>,
-    /// False until the table has had its triggers. Until then, no change to it counts as missed.
+    /// Whether the table has ever had its triggers. Changes that were made before then do not count as missed.
     pub(super) has_begun: bool,
-    /// An earlier outbox has captured the table, and what it had not delivered is lost.
+    /// An earlier outbox has captured the table, and the events that it had not delivered are lost.
     pub(super) has_missed: bool,
-    /// The table is no longer declared. Its hashes stay, so that it can be compared if it is declared again.
+    /// The table was removed from the declarations. Its hashes are kept, so that a comparison can find the changes if
+    /// the table is declared again.
     #[serde(default)]
     pub(super) is_undeclared: bool,
-    /// The key has turned out to hold NULL. The table's changes are left to the comparison after the next plan.
+    /// The key has turned out to contain NULL, so the next plan must choose another key. Until then, logged changes are
+    /// ignored. The comparison that follows the plan finds them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) needs_new_key: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,12 +123,13 @@ impl Record {
         !self.is_undeclared && !self.needs_new_key && self.query.is_none()
     }
 
-    /// Returns whether the table is as it was when it got its triggers, and keeps its key.
+    /// Returns whether the table's schema is unchanged since the table got its triggers, and the key need not be
+    /// replaced.
     pub(crate) fn is_current(&self, schema: &Schema) -> bool {
         !self.needs_new_key && self.definition.is_some() && self.definition == self.definition_in(schema)
     }
 
-    /// Returns the hash of its schema objects, or `None` if they do not exist.
+    /// Returns the hash of the schema objects that the capture depends on, or `None` if they do not exist.
     pub(super) fn definition_in(&self, schema: &Schema) -> Option<i64> {
         match &self.query {
             Some(query) => query.definition(schema),
@@ -129,7 +137,7 @@ impl Record {
         }
     }
 
-    /// Returns the tables whose changes it needs.
+    /// Returns the tables whose changes the capture needs: the captured table, or the tables that the query reads.
     pub(super) fn tables(&self) -> Vec<&String> {
         self.query.as_ref().map_or_else(|| vec![&self.table], |query| query.tables().collect())
     }
@@ -138,7 +146,7 @@ impl Record {
         self.tables().iter().all(|table| schema.of(table).is_captured())
     }
 
-    /// Returns its name in messages.
+    /// Returns the name of the table or query for use in messages.
     pub(super) fn label(&self) -> String {
         self.query.as_ref().map_or_else(|| self.table.clone(), |query| query.declared.label())
     }
@@ -147,7 +155,7 @@ impl Record {
 /// The names of columns that events must omit although they are logged, by aggregate type.
 pub(crate) type HiddenColumns = HashMap<String, Vec<String>>;
 
-/// Everything but the hashes of the rows.
+/// The stored state of all captures, without the hashes of the rows.
 #[derive(Debug)]
 pub(crate) struct State {
     pub(crate) source: Source,
@@ -155,8 +163,9 @@ pub(crate) struct State {
     /// By the id of the capture.
     pub(crate) records: HashMap<i64, Record>,
     pub(crate) layouts: HashMap<i64, Arc<Layout>>,
-    /// The unfinished comparisons with the id of their capture, urgent ones first.
+    /// The unfinished comparisons, each with the id of its capture. Urgent comparisons come first.
     pub(crate) comparisons: Vec<(i64, Comparison)>,
+    /// The tables that the last plan has seen, skipped and held back.
     pub(crate) survey: Option<Survey>,
 }
 
@@ -166,7 +175,7 @@ fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
 
 fn unreadable(error: serde_json::Error) -> StoreError {
     StoreError::Refused(format!(
-        "the state of the captures cannot be read ({error}); restore a backup of outboxd's file"
+        "the capture state in outboxd's file cannot be read ({error}); restore a backup of outboxd's file"
     ))
 }
 
@@ -183,7 +192,7 @@ impl Source {
         Locking::of_capture(self.is_read_only())
     }
 
-    /// Returns `None` unless the database captures from another file.
+    /// Returns `None` unless the database has an external capture.
     pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
         schema::meta_get(conn, SOURCE_KEY)?.as_deref().map(parse).transpose()
     }
@@ -194,7 +203,8 @@ impl Source {
 }
 
 impl Cursor {
-    /// Returns false before the first plan, and after that of a read-only capture.
+    /// Returns whether the position is in a log. This is false before the first plan, and after the plan of a read-only
+    /// capture.
     pub(crate) fn follows_log(&self) -> bool {
         self.position.is_some_and(|position| position.seq > 0)
     }
@@ -207,21 +217,29 @@ impl Cursor {
         schema::meta_set_json(tx, CURSOR_KEY, Some(self))
     }
 
+    /// Records that this transaction changes the source, a record or a layout, so that cached copies are read again.
+    pub(super) fn invalidate_cached_captures(&mut self) {
+        self.planned = self.revision;
+    }
+
     /// Makes the reader plan the captures again, although the schema may be unchanged.
     pub(super) fn require_new_plan(&mut self) {
         self.schema = None;
     }
 
-    /// Has the emit table read from its start again.
-    pub(super) fn lose_mark(&mut self) {
-        self.emitted = self.emitted.map(|_| Mark::LOST);
+    /// Makes the reader read the emit table from its start again.
+    pub(super) fn rescan_emit_table(&mut self) {
+        if self.emitted.is_some() {
+            self.emitted = Some(Mark::LOST);
+        }
     }
 }
 
 impl State {
-    /// Returns `None` unless the database captures from another file. What is still current in `known` is kept.
+    /// Returns `None` unless the database has an external capture. `known` is the result of an earlier call. The parts
+    /// of `known` that are still current are not read again.
     pub(crate) fn read(conn: &Connection, known: Option<Self>) -> Result<Option<Self>> {
-        let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(READ)?;
+        let _snapshot = if conn.is_autocommit() { Some(conn.unchecked_transaction().step(READ)?) } else { None };
         let cursor = Cursor::read(conn)?;
         match known {
             Some(known) if known.cursor == cursor => return Ok(Some(known)),
@@ -252,15 +270,15 @@ impl State {
         self.comparisons.iter().find(|(capture, _)| *capture == id).map(|(_, comparison)| comparison)
     }
 
-    /// Returns the comparisons that were not set aside, and whose tables are captured.
+    /// Returns the comparisons that can run: those that have not failed, and whose tables are currently captured.
     pub(super) fn active_comparisons(&self) -> impl Iterator<Item = &(i64, Comparison)> {
         self.comparisons.iter().filter(|(id, comparison)| {
             comparison.failure.is_none() && self.records.get(id).is_some_and(|record| record.definition.is_some())
         })
     }
 
-    /// Returns the columns that must not reach an event. The log is read before new declarations are applied, and can
-    /// have rows of earlier triggers afterwards.
+    /// Returns the columns that must not reach an event. The log can contain such columns for two reasons: the log is
+    /// read before new declarations are applied, and it can still have rows from earlier triggers afterwards.
     pub(crate) fn hidden_by(&self, declarations: &Declarations) -> HiddenColumns {
         let is_applied = self.source.declarations == *declarations;
         let hidden = |Record { table, spec, .. }: &Record| {
@@ -273,7 +291,7 @@ impl State {
         self.records.values().filter_map(hidden).collect()
     }
 
-    /// Returns the records of tables with their ids, including the tables that are no longer declared.
+    /// Returns the records of tables with their ids, including the tables that were removed from the declarations.
     pub(super) fn table_records(&self) -> impl Iterator<Item = (i64, &Record)> {
         self.records.iter().map(|(id, record)| (*id, record)).filter(|(_, record)| record.query.is_none())
     }
@@ -333,7 +351,7 @@ pub(super) fn record(conn: &Connection, id: i64) -> Result<Record> {
     parse(&conn.fetch_one(SQL, [id], |row| row.get::<_, String>(0)).step(READ)?)
 }
 
-/// Stores a record, and returns the id of its capture. Without `id`, the capture is new.
+/// Stores a record, and returns the id of its capture. If `id` is `None`, a new capture is created.
 pub(super) fn save_record(tx: &Transaction<'_>, id: Option<i64>, record: &Record) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_log_captures (id, aggregate_type, record) VALUES (?1, ?2, ?3)
         ON CONFLICT (id) DO UPDATE SET record = excluded.record RETURNING id";
@@ -366,13 +384,14 @@ pub(super) fn comparison(conn: &Connection, id: i64) -> Result<Option<Comparison
     json.as_deref().map(parse).transpose()
 }
 
-/// Makes the comparison of a capture serve `purpose`.
+/// Begins a comparison of a capture for `purpose`. The new comparison also does the work of any unfinished comparison.
 pub(super) fn begin_comparison(tx: &Transaction<'_>, id: i64, purpose: Purpose) -> Result<()> {
     let unfinished = comparison(tx, id)?;
     save_comparison(tx, id, Some(&Comparison::begin(purpose, unfinished.as_ref())))
 }
 
-/// Makes the transaction fail that the reader may have prepared. Every other writer of its state must call this.
+/// Increments the revision, so that any transaction which the reader has already prepared fails. All code outside the
+/// reader that changes the state of the captures must call this function.
 pub(super) fn fence(tx: &Transaction<'_>) -> Result<()> {
     let cursor = Cursor::read(tx)?;
     Cursor { revision: cursor.revision + 1, ..cursor }.write(tx)
@@ -391,7 +410,7 @@ pub(super) fn known_rows(conn: &Connection, id: i64) -> Result<i64> {
     conn.fetch_one("SELECT known_rows FROM outboxd_log_captures WHERE id = ?1", [id], |row| row.get(0)).step(READ)
 }
 
-/// Returns the ids of all captures, by the number of their rows.
+/// Returns the ids of all captures, starting with the capture that has the most rows.
 pub(super) fn largest_first(conn: &Connection) -> Result<Vec<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_log_captures ORDER BY known_rows DESC, id DESC";
     conn.fetch_all(SQL, [], |row| row.get(0)).step(READ)

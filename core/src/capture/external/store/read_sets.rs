@@ -1,4 +1,7 @@
-//! The tables of captured queries in outboxd's file. See [`ddl::QUERY_STATE`].
+//! The state of captured queries in outboxd's file. See [`ddl::QUERY_STATE`] for the tables.
+//!
+//! A document's *read set* lists the searches that computed the document. The *backlog* is the queue of stale documents
+//! that wait to be computed again. A *fault* is the reason why a document cannot be computed.
 
 use rusqlite::{Connection, Transaction};
 
@@ -13,7 +16,8 @@ use crate::sqlite::transfer;
 use crate::sqlite::values::lossy;
 use crate::text::count_with;
 
-/// It sorts before every key, so an entry of the backlog has it until its first document is evaluated.
+/// A value that sorts before every key. An entry of the backlog has this value as its `document` until the entry's
+/// first document has been evaluated.
 const BEFORE_ALL: OwnedValue = OwnedValue::Real(f64::NEG_INFINITY);
 
 fn tables() -> impl Iterator<Item = &'static str> {
@@ -33,7 +37,7 @@ pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Removes everything that these tables hold about a capture.
+/// Removes the read sets, row hashes, backlog and faults of a capture.
 pub(crate) fn forget(tx: &Transaction<'_>, capture: i64) -> Result<()> {
     if exists(tx)? {
         for table in tables() {
@@ -43,7 +47,7 @@ pub(crate) fn forget(tx: &Transaction<'_>, capture: i64) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the tables by those of the database whose captures a restore takes over.
+/// During a restore, replaces the state of the queries with the state in the `replaced` database.
 pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     for table in tables() {
         tx.execute_batch(&format!("DROP TABLE IF EXISTS {table}")).step(WRITE)?;
@@ -57,7 +61,8 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
     Ok(())
 }
 
-/// Returns up to `limit` of the documents after `after` that have this entry in their read sets, by segment and key.
+/// Returns up to `limit` documents that have `read` in their read sets. The documents are ordered by
+/// [segment](DocumentKey::segment) and key, and the result begins after the document `after`.
 pub(crate) fn readers(
     own: &Connection,
     capture: i64,
@@ -89,7 +94,7 @@ pub(crate) fn readers(
     Ok(documents)
 }
 
-/// Returns the hash of the columns that a query reads from a row, if it is stored.
+/// Returns the hash of the columns that a query reads from a row, if such a hash is stored.
 pub(crate) fn row_hash(own: &Connection, capture: i64, row: Read) -> Result<Option<i64>> {
     const SQL: &str = "SELECT hash FROM outboxd_query_rows WHERE capture = ?1 AND search = ?2 AND value = ?3";
     own.fetch_optional(SQL, (capture, row.search, row.value), |row| row.get(0)).step(READ)
@@ -108,11 +113,12 @@ pub(crate) fn save_row_hash(tx: &Transaction<'_>, capture: i64, row: Read, hash:
 #[derive(Clone, Debug)]
 pub(crate) enum Stale {
     Document(DocumentKey),
-    /// The documents after this key that have this entry in their read sets.
+    /// All documents that have this entry in their read sets. If a key is given, only the documents after the key
+    /// remain.
     Readers(Read, Option<DocumentKey>),
 }
 
-/// Adds an entry to the end of the backlog, unless the backlog has it.
+/// Adds an entry to the end of the backlog, unless the backlog already has the entry.
 pub(crate) fn enqueue(tx: &Transaction<'_>, capture: i64, stale: &Stale) -> Result<()> {
     const SQL: &str =
         "INSERT INTO outboxd_query_stale (capture, search, value, document) VALUES (?1, ?2, ?3, coalesce(?4, ?5))
@@ -169,26 +175,28 @@ pub(crate) fn describe_faults(own: &Connection, capture: i64) -> Result<Option<S
     Ok((!reasons.is_empty()).then(|| reasons.join(". ")))
 }
 
-/// Returns the number of documents that have a hash, but can no longer be computed.
+/// Returns the number of documents that have a hash from an earlier evaluation, but currently cannot be computed.
 pub(crate) fn count_hashed_faults(own: &Connection, capture: i64) -> Result<i64> {
     const SQL: &str =
         "SELECT count(*) FROM outboxd_query_faults CROSS JOIN outboxd_log_rows USING (capture, id) WHERE capture = ?1";
     own.fetch_one(SQL, [capture], |row| row.get(0)).step(READ)
 }
 
-/// What the evaluations of one chunk leave in these tables.
+/// What the evaluations of one chunk change in the state of a query.
 #[derive(Debug, Default)]
 pub(crate) struct Evaluations {
     pub(crate) documents: Vec<DocumentKey>,
-    /// Each entry with the index of its document. They are sorted, so that each page is visited once.
+    /// The entries of the read sets, each with the index of its document in `documents`. The entries are sorted, so
+    /// that writing them visits each database page once.
     pub(crate) reads: Vec<(Read, usize)>,
-    /// The documents that have a new fault, or no longer have one.
+    /// The documents whose fault has changed, each with the new reason. `None` means that the fault has ended.
     pub(crate) faults: Vec<(DocumentKey, Option<String>)>,
     /// The id of the last entry of the backlog that is done.
     pub(crate) done: Option<i64>,
-    /// The id of an entry that is partly done, and its last document.
+    /// The id of the backlog entry that is partly done, and the last document that was evaluated for the entry.
     pub(crate) begun: Option<(i64, DocumentKey)>,
-    /// The chunk begins a comparison. Rows may have changed without being logged, so their hashes prove nothing.
+    /// The chunk is the first of a comparison. Rows may have changed without being logged, so the stored hashes of the
+    /// rows that the query reads must be discarded.
     pub(crate) begins_comparison: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Looks up the stored hashes of a table's rows, for a comparison.
 //!
-//! The order of most keys is that of their ids, at least in long runs, so a lookup also reads the hashes that follow. It
-//! reads more of them if the previous ones were used.
+//! A comparison reads rows in key order, while hashes are stored in the order of their ids. For most keys the two
+//! orders agree, at least in long runs, so a lookup also reads a window of the hashes that follow. The more hits a
+//! window has had, the larger the next window is.
 
 use std::ops::Range;
 
@@ -14,10 +15,10 @@ const MAX_WINDOW: usize = 512;
 pub(crate) struct StoredHashes<'a> {
     select: CachedStatement<'a>,
     capture: i64,
-    /// Consecutive hashes, each with the place of its id in `ids`.
+    /// Consecutive hashes, each with the range of its id in `ids`.
     window: Vec<(Range<usize>, i64)>,
     ids: Vec<u8>,
-    /// The index after that of the last hit, which is the most likely to be asked for.
+    /// The index in `window` that follows the last hit. The next lookup most likely asks for this entry.
     next: usize,
     hits: usize,
 }
@@ -70,7 +71,7 @@ mod tests {
 
     #[test]
     fn stored_hashes_are_found_in_any_order() {
-        // Two captures have the same ids, and every seventh is missing.
+        // Two captures have the same ids, and every seventh id is missing.
         const FILL: &str = "WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < 1999)
             INSERT INTO outboxd_log_rows SELECT column1, i, i * column1, 0, x'' FROM n, (VALUES (1), (2)) WHERE i % 7";
         let conn = Connection::open_in_memory().unwrap();

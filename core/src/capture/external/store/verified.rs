@@ -7,18 +7,18 @@ use crate::event::Millis;
 use crate::schema;
 use crate::sqlite::error::Result;
 
-/// Followed by the id of a capture, the key in `outboxd_meta` of its [`Verified`].
+/// The prefix of the key in `outboxd_meta` that holds a [`Verified`]. The id of the capture follows the prefix.
 const KEY: &str = "capture verified ";
 
 /// What the comparisons of one table have found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Verified {
-    /// When the last one ended.
+    /// When the last comparison ended.
     pub(crate) at: Option<Millis>,
-    /// The rows that it has found to have no id of their own.
+    /// The number of rows that cannot have events, because their key is NULL or has the same id as another row's key.
     pub(crate) without_key: u64,
-    /// The events that all verifications have written.
+    /// The number of events that all verifications together have written, for changes that were not logged.
     pub(crate) unlogged: u64,
 }
 

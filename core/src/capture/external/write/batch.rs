@@ -34,16 +34,19 @@ fn origin_of(cursor: &Cursor) -> u64 {
     row::digest(log.cast_unsigned(), &cursor.revision.to_le_bytes())
 }
 
-/// The hash that a row has had, and the layout with which it was made.
+/// The stored hash of a row, and the id of the layout with which the hash was computed.
 #[derive(Clone, Copy)]
-struct Stored {
+struct StoredHash {
     hash: i64,
     layout: i64,
 }
 
-impl Stored {
-    /// Returns whether `row` has changed since. An earlier release has hashed the values of virtual columns, whose reals
-    /// this program may round or print differently.
+impl StoredHash {
+    /// Returns whether `row` has changed since this hash was stored.
+    ///
+    /// An earlier release included the values of virtual columns in the hash, so a hash of that kind also counts as a
+    /// match. This release may round or print the REAL values of such columns differently, so a mismatch during a
+    /// conversion may be ignored.
     fn differs_from(self, row: &Row, layout: &Layout, is_conversion: bool) -> bool {
         if self.hash == row.hash {
             return false;
@@ -67,12 +70,12 @@ struct Target {
 pub(super) struct Batch<'a> {
     tx: &'a Transaction<'a>,
     events: EventWriter<'a>,
-    erased: ErasureGuard<'a>,
+    erasure_guard: ErasureGuard<'a>,
     hidden: &'a HiddenColumns,
     find: CachedStatement<'a>,
     save: CachedStatement<'a>,
     delete: CachedStatement<'a>,
-    /// By aggregate type. `None` for a capture that takes no changes.
+    /// The captures by aggregate type. `None` for a capture whose logged changes are ignored.
     targets: HashMap<&'a str, Option<Target>>,
     /// By how much the number of hashes of each capture has grown.
     growth: HashMap<i64, i64>,
@@ -85,7 +88,7 @@ impl<'a> Batch<'a> {
         Ok(Self {
             tx,
             events: EventWriter::new(tx)?,
-            erased: ErasureGuard::new(tx)?,
+            erasure_guard: ErasureGuard::new(tx)?,
             hidden,
             find: tx.prepare_cached("SELECT hash, layout FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2")?,
             save: tx.prepare_cached(SAVE)?,
@@ -113,10 +116,10 @@ impl<'a> Batch<'a> {
         self.hidden.get(layout.aggregate_type()).map_or(&[], Vec::as_slice)
     }
 
-    /// Stores the hash of a row, and returns the previous one.
-    fn remember(&mut self, capture: i64, layout: &Layout, row: &Row) -> Result<Option<Stored>> {
+    /// Stores the hash of a row, and returns the previous hash.
+    fn save_hash(&mut self, capture: i64, layout: &Layout, row: &Row) -> Result<Option<StoredHash>> {
         let id = row::text(&row.id);
-        let read = |row: &rusqlite::Row<'_>| Ok(Stored { hash: row.get(0)?, layout: row.get(1)? });
+        let read = |row: &rusqlite::Row<'_>| Ok(StoredHash { hash: row.get(0)?, layout: row.get(1)? });
         let previous = self.find.query_row((capture, &id), read).optional().step(WRITE)?;
         if previous.is_none_or(|previous| previous.hash != row.hash) {
             let key = row::encode_key(&row.values[..layout.key_len()]);
@@ -126,14 +129,15 @@ impl<'a> Batch<'a> {
         Ok(previous)
     }
 
-    /// Deletes the hash of a row, and returns whether it had one.
-    fn forget(&mut self, capture: i64, row: &Row) -> Result<bool> {
+    /// Deletes the hash of a row, and returns whether the row had a hash.
+    fn delete_hash(&mut self, capture: i64, row: &Row) -> Result<bool> {
         let was_known = self.delete.execute((capture, row::text(&row.id))).step(WRITE)? > 0;
         *self.growth.entry(capture).or_default() -= i64::from(was_known);
         Ok(was_known)
     }
 
-    /// Writes the events of the changes and of the emit table's rows in their order. Returns the rows that it rejects.
+    /// Writes the events of the changes and of the emit table's rows, in the order of the log. Returns a notice if rows
+    /// of the emit table were rejected.
     pub(super) fn apply_all(
         &mut self,
         changes: &'a Changes,
@@ -163,18 +167,18 @@ impl<'a> Batch<'a> {
         let Change { layout, operation, row, at, origin, headers, .. } = change;
         let Some(Target { id, is_baseline }) = self.target(layout.aggregate_type())? else { return Ok(()) };
         let kind = if *operation == Operation::Delete {
-            self.forget(id, row)?;
+            self.delete_hash(id, row)?;
             EventKind::Deleted
         } else {
             let is_update = *operation == Operation::Update;
-            match self.remember(id, layout, row)? {
+            match self.save_hash(id, layout, row)? {
                 Some(stored) if stored.hash == row.hash && layout.skips_unchanged() => return Ok(()),
                 Some(_) => EventKind::Updated,
                 None if is_baseline && (is_update || change.before.is_some()) => EventKind::Updated,
                 None => EventKind::Created,
             }
         };
-        let before = change.before.as_deref().filter(|_| kind == EventKind::Updated);
+        let before = if kind == EventKind::Updated { change.before.as_deref() } else { None };
         let event = Draft {
             layout,
             hidden: self.hidden(layout),
@@ -185,10 +189,11 @@ impl<'a> Batch<'a> {
             origin: *origin,
             headers: headers.as_deref(),
         };
-        self.erased.write(&mut self.events, *operation, event)
+        self.erasure_guard.write(&mut self.events, *operation, event)
     }
 
-    /// Writes the events of a chunk and advances its comparison. Returns what that has found, if it is finished.
+    /// Writes the events of a chunk and advances the chunk's comparison. If the comparison has finished, may return a
+    /// notice with its findings.
     pub(super) fn compare(&mut self, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Option<Notice>> {
         let Chunk { capture, layout, .. } = chunk;
         let Some((_, Some(mut comparison))) = store::find(self.tx, layout.aggregate_type())? else { return Ok(None) };
@@ -206,7 +211,7 @@ impl<'a> Batch<'a> {
             let record = Record { has_missed: false, ..store::record(self.tx, *capture)? };
             store::save_record(self.tx, Some(*capture), &record)?;
             restored::settle(self.tx, layout.aggregate_type())?;
-            cursor.planned = cursor.revision;
+            cursor.invalidate_cached_captures();
         }
         let has_new_rows_without_key = comparison.findings.without_key > Verified::read(self.tx, *capture)?.without_key;
         if has_new_rows_without_key && !comparison.is_baseline() {
@@ -215,7 +220,7 @@ impl<'a> Batch<'a> {
         self.record_result(chunk, &comparison, at)
     }
 
-    /// Records that a comparison has finished, and returns what is worth reporting.
+    /// Records that a comparison has finished. Returns a notice if the result is worth reporting.
     fn record_result(&self, chunk: &Chunk, comparison: &Comparison, at: Millis) -> Result<Option<Notice>> {
         let capture = chunk.capture;
         let table = store::record(self.tx, capture)?.label();
@@ -236,7 +241,7 @@ impl<'a> Batch<'a> {
         Ok(notice)
     }
 
-    /// Writes the events of the stale documents that differ.
+    /// Writes the events of the stale documents that differ from their stored hashes.
     pub(super) fn write_documents(&mut self, chunk: &Chunk, at: Millis, cursor: &Cursor) -> Result<()> {
         let Chunk { capture, layout, .. } = chunk;
         let origin = row::digest(origin_of(cursor), b"stale");
@@ -246,8 +251,8 @@ impl<'a> Batch<'a> {
         chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
         self.write_deletions(chunk, at, origin)?;
         for row in &chunk.rows {
-            let hash = self.remember(*capture, layout, row)?.map(|stored| stored.hash);
-            let kind = match self.erased.check_document(chunk, row, hash, after_restore)? {
+            let hash = self.save_hash(*capture, layout, row)?.map(|stored| stored.hash);
+            let kind = match self.erasure_guard.check_document(chunk, row, hash, after_restore)? {
                 Treatment::Withhold => continue,
                 Treatment::Snapshot => EventKind::Snapshot,
                 Treatment::Ordinary if hash.is_some() => EventKind::Updated,
@@ -264,7 +269,7 @@ impl<'a> Batch<'a> {
     fn write_deletions(&mut self, chunk: &Chunk, at: Millis, origin: u64) -> Result<u64> {
         let mut deleted = 0;
         for (former, row) in &chunk.gone {
-            if self.forget(chunk.capture, row)? {
+            if self.delete_hash(chunk.capture, row)? {
                 // The image or the table's name may have changed since the row's last event.
                 let layout = if former.has_key_of(&chunk.layout) { &chunk.layout } else { former };
                 let kind = EventKind::Deleted;
@@ -284,6 +289,7 @@ impl<'a> Batch<'a> {
         Ok(deleted)
     }
 
+    /// Writes the events and the hashes of a chunk's rows, and counts the events in `comparison`.
     pub(super) fn write_differences(
         &mut self,
         chunk: &Chunk,
@@ -301,7 +307,7 @@ impl<'a> Batch<'a> {
         let resync_headers = comparison.resync.as_ref().map(Scan::headers);
         let mut appeared = Vec::new();
         for row in &chunk.rows {
-            let stored = self.remember(*capture, layout, row)?;
+            let stored = self.save_hash(*capture, layout, row)?;
             if stored.is_none() && !comparison.is_baseline() {
                 appeared.push(lossy(&row.id).into_owned());
             }
@@ -315,9 +321,9 @@ impl<'a> Batch<'a> {
             let hash = stored.map(|stored| stored.hash);
             let has_new_columns = comparison.differing == EventKind::Snapshot;
             let treatment = if layout.is_query() {
-                self.erased.check_document(chunk, row, hash, Some(comparison))?
+                self.erasure_guard.check_document(chunk, row, hash, Some(comparison))?
             } else {
-                self.erased.check(chunk, row, hash, has_new_columns)?
+                self.erasure_guard.check(chunk, row, hash, has_new_columns)?
             };
             let differing = match treatment {
                 Treatment::Ordinary => differing,
@@ -325,7 +331,8 @@ impl<'a> Batch<'a> {
                 Treatment::Withhold => continue,
             };
             let hidden = self.hidden(layout);
-            // No log reports this change, and its receivers may ignore the event of a backfill.
+            // No logged change will produce an event for this difference, and receivers may ignore the event of a
+            // backfill. The difference therefore gets its own event.
             if let Some(kind @ (EventKind::Created | EventKind::Updated)) = differing
                 && (chunk.is_read_only || layout.is_query())
                 && comparison.backfill.is_some_and(|backfill| backfill != kind)
@@ -350,7 +357,7 @@ impl<'a> Batch<'a> {
                 self.events.write(&event)?;
                 comparison.findings.count(kind);
             }
-            // Webhooks skip this event, so it does not replace the one above.
+            // Webhooks skip the events of a resync, so this event is written in addition to the events above.
             if let Some(resync) = &mut comparison.resync {
                 let kind = EventKind::Snapshot;
                 let before = Some(&row.values[..]);
@@ -365,7 +372,8 @@ impl<'a> Batch<'a> {
         returned::record(self.tx, layout.aggregate_type(), &appeared)
     }
 
-    /// Counts the rows of a chunk, and returns where its comparison goes on.
+    /// Adds the rows of a chunk to the findings. Returns the pass with which the comparison continues, or `None` if the
+    /// comparison has finished.
     fn next_pass(&mut self, chunk: &Chunk, comparison: &mut Comparison) -> Result<Option<Pass>> {
         if matches!(comparison.pass, Pass::Table(_)) {
             comparison.findings.rows += chunk.examined as u64;
@@ -374,7 +382,7 @@ impl<'a> Batch<'a> {
         Ok(match chunk.end {
             ChunkEnd::Next(ref pass) => Some(pass.clone()),
             ChunkEnd::Table { rows, without_key } => {
-                // Two rows with one hash could make up for a hash without a row.
+                // If two rows share an id, and therefore a hash, equal counts could hide a hash whose row was deleted.
                 let is_count_exact = comparison.findings.without_key == 0;
                 comparison.findings.without_key += without_key.unsigned_abs();
                 self.save_counts()?;

@@ -1,7 +1,7 @@
 //! Inserts many events into the outbox with few statements.
 //!
 //! The outbox's triggers can abort an INSERT, so SQLite first copies each page that the statement changes to a
-//! journal. With one event per statement, that takes longer than the insert itself.
+//! statement journal. With one event per statement, the copying takes longer than the insert itself.
 
 use std::sync::LazyLock;
 
@@ -12,36 +12,38 @@ use crate::capture::external::log::row::text;
 /// The most events in one statement.
 const GROUP_EVENTS: usize = 64;
 
-/// This many events of a transaction get a statement each, because a group has a higher fixed cost.
+/// The first events of a transaction, up to this number, are inserted one by one, because a group has a higher fixed
+/// cost.
 const SINGLE_EVENTS: usize = 4;
 
-/// So does a longer payload, because a group holds two more copies of it.
+/// An event with a longer payload than this is inserted alone, because a group holds two more copies of each payload.
 const MAX_GROUPED_BYTES: usize = 16 << 10;
 
 const PARAMETERS: usize = 8;
 
-/// An `available_at` after `created_at` would be a schedule, so both have the time of the change.
+/// An `available_at` after `created_at` would make the event a scheduled event, so both columns get the time of the
+/// change.
 const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
     event_type, payload_json, headers_json, created_at, available_at, schema_version)";
 
 static SINGLE: LazyLock<String> = LazyLock::new(|| format!("{INSERT} VALUES (?, ?, ?, ?, ?, ?, ?, ?8, ?8, 1)"));
 
-/// Its last parameter is the number of rows that have been bound.
+/// The statement that inserts a group. Its last parameter is the number of rows that have been bound.
 static GROUP: LazyLock<String> = LazyLock::new(|| {
     let rows = ["(?, ?, ?, ?, ?, ?, ?, ?)"; GROUP_EVENTS].join(", ");
     format!("{INSERT} SELECT *, column8, 1 FROM (VALUES {rows}) LIMIT ?")
 });
 
 /// A row of the outbox. The id and the payload are text, but need not be UTF-8.
-pub(crate) struct NewEvent<'a> {
-    pub(crate) event_id: &'a str,
-    pub(crate) aggregate_type: &'a str,
-    pub(crate) aggregate_id: &'a [u8],
-    pub(crate) version: i64,
-    pub(crate) event_type: &'a str,
-    pub(crate) payload: &'a [u8],
-    pub(crate) headers: Option<&'a str>,
-    pub(crate) created_at: &'a str,
+pub(super) struct NewEvent<'a> {
+    pub(super) event_id: &'a str,
+    pub(super) aggregate_type: &'a str,
+    pub(super) aggregate_id: &'a [u8],
+    pub(super) version: i64,
+    pub(super) event_type: &'a str,
+    pub(super) payload: &'a [u8],
+    pub(super) headers: Option<&'a str>,
+    pub(super) created_at: &'a str,
 }
 
 impl NewEvent<'_> {
@@ -75,13 +77,13 @@ pub(super) struct BulkInsert<'a> {
 }
 
 impl<'a> BulkInsert<'a> {
-    pub(crate) fn new(conn: &'a Connection) -> Self {
+    pub(super) fn new(conn: &'a Connection) -> Self {
         Self { conn, group: None, bound: 0, pushed: 0 }
     }
 
     /// # Errors
-    /// The outbox rejects this event or an earlier one.
-    pub(crate) fn push(&mut self, event: &NewEvent<'_>) -> rusqlite::Result<()> {
+    /// Fails if the outbox rejects this event, or an earlier event of the same group.
+    pub(super) fn push(&mut self, event: &NewEvent<'_>) -> rusqlite::Result<()> {
         self.pushed += 1;
         if self.pushed <= SINGLE_EVENTS || event.payload.len() > MAX_GROUPED_BYTES {
             self.insert_group()?;
@@ -106,7 +108,10 @@ impl<'a> BulkInsert<'a> {
 
     fn insert_group(&mut self) -> rusqlite::Result<()> {
         let bound = std::mem::take(&mut self.bound);
-        let Some(group) = self.group.as_mut().filter(|_| bound > 0) else { return Ok(()) };
+        if bound == 0 {
+            return Ok(());
+        }
+        let Some(group) = &mut self.group else { return Ok(()) };
         group.raw_bind_parameter(GROUP_EVENTS * PARAMETERS + 1, bound as i64)?;
         group.raw_execute().map(drop)
     }

@@ -18,7 +18,7 @@ use crate::sqlite::values::lossy;
 
 /// What becomes of a row that a comparison has nominated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Treatment {
+pub(super) enum Treatment {
     Ordinary,
     /// The row is in an erased state, and gets no event.
     Withhold,
@@ -27,13 +27,13 @@ pub(crate) enum Treatment {
 }
 
 /// Checks the rows of one transaction against their tombstones.
-pub(crate) struct ErasureGuard<'a> {
+pub(super) struct ErasureGuard<'a> {
     tx: &'a Transaction<'a>,
     has_tombstones: bool,
 }
 
 impl<'a> ErasureGuard<'a> {
-    pub(crate) fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
+    pub(super) fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
         Ok(Self { tx, has_tombstones: Tombstone::exist(tx)? })
     }
 
@@ -45,8 +45,9 @@ impl<'a> ErasureGuard<'a> {
         Ok(Tombstone::read(self.tx, &aggregate)?.map(|tombstone| (aggregate, tombstone)))
     }
 
-    /// Decides about a row of a comparison, given its previous hash, and reports the row if it has come back.
-    pub(crate) fn check(
+    /// Decides whether a row of a comparison gets an event, given its previously `stored` hash. Reports the row if an
+    /// erased row has come back.
+    pub(super) fn check(
         &self,
         chunk: &Chunk,
         row: &Row,
@@ -82,10 +83,11 @@ impl<'a> ErasureGuard<'a> {
         self.withhold(&aggregate, &mut tombstone, chunk, row)
     }
 
-    /// Like [`Self::check`], for a document. Without `comparison`, a logged change explains its state.
+    /// Like [`Self::check`], for a document. `comparison` is `None` if a logged change explains the document's state.
     ///
-    /// A withheld document stays so until its next erasure, because a change to any of its rows gives it a new state.
-    pub(crate) fn check_document(
+    /// A withheld document stays withheld until it is erased again. Matching the erased states would not be enough,
+    /// because a change to any of its rows gives the document a new state.
+    pub(super) fn check_document(
         &self,
         chunk: &Chunk,
         row: &Row,
@@ -121,8 +123,9 @@ impl<'a> ErasureGuard<'a> {
         Ok(Treatment::Withhold)
     }
 
-    /// Returns whether an anonymized row has changed without a logged update, and retention had removed some of its states
-    /// before the erasure.
+    /// Returns whether a row may be back in an erased state that the tombstone does not list. This is possible if an
+    /// anonymized row has changed without a logged update, and retention had removed some of its events before the
+    /// erasure.
     fn may_be_expired_state(
         &self,
         tombstone: &Tombstone,
@@ -142,8 +145,9 @@ impl<'a> ErasureGuard<'a> {
 
     /// Writes the event of a logged change without the erased states of its row.
     ///
-    /// A restored log can have changes from before the erasure. Deleting or anonymizing a restored row logs its values too.
-    pub(crate) fn write(&self, events: &mut EventWriter<'_>, operation: Operation, event: Draft<'_>) -> Result<()> {
+    /// Erased states can reach the log in two ways. A restored log can have changes from before the erasure. And
+    /// deleting or anonymizing a restored row logs the row's old values.
+    pub(super) fn write(&self, events: &mut EventWriter<'_>, operation: Operation, event: Draft<'_>) -> Result<()> {
         let Draft { layout, row, .. } = event;
         let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event) };
         let is_erased = tombstone.matches(layout, row);

@@ -1,4 +1,4 @@
-//! Writes the event of a change to the outbox, with the same envelope as the triggers of `capture add`.
+//! Writes the event of a change to the outbox, with the same envelope as the triggers of an inline capture write.
 
 use std::io::Write as _;
 
@@ -23,33 +23,35 @@ const MAX_EXACT: i64 = (1 << 53) - 1;
 
 /// An event without its version.
 pub(super) struct Draft<'a> {
-    pub(crate) layout: &'a Layout,
+    pub(super) layout: &'a Layout,
     /// The columns of the layout that the event omits.
-    pub(crate) hidden: &'a [String],
-    pub(crate) kind: EventKind,
-    pub(crate) row: &'a Row,
+    pub(super) hidden: &'a [String],
+    pub(super) kind: EventKind,
+    pub(super) row: &'a Row,
     /// The row before an update, if it is known.
-    pub(crate) before: Option<&'a [OwnedValue]>,
-    pub(crate) at: Millis,
-    /// Determines the event id together with `at` and the row, so a change that is read again keeps its id.
-    pub(crate) origin: u64,
+    pub(super) before: Option<&'a [OwnedValue]>,
+    pub(super) at: Millis,
+    /// The event id is derived from this number, `at` and the row's id, so a change that is read again gets the same
+    /// event id.
+    pub(super) origin: u64,
     /// The value of `headers_json`.
-    pub(crate) headers: Option<&'a str>,
+    pub(super) headers: Option<&'a str>,
 }
 
-/// Makes the events of one transaction. The last ones are in the outbox only after [`Self::flush`].
+/// Writes the events of one transaction. The last events reach the outbox only with [`Self::flush`].
 pub(super) struct EventWriter<'a> {
     versions: Allocator<'a>,
     insert: BulkInsert<'a>,
-    pub(crate) screen: Screen<'a>,
+    pub(super) screen: Screen<'a>,
     payload: Vec<u8>,
-    /// Changes when a restored outbox is reconciled with the stream. That raises the versions, so the stream would refuse
-    /// a change that is read again under the id of its first event.
+    /// Part of every event id. The salt changes when a restored outbox is reconciled with the stream. Reconciliation
+    /// raises the versions, so the stream would refuse a change that is read again if the change kept its first event
+    /// id.
     salt: u64,
 }
 
 impl<'a> EventWriter<'a> {
-    pub(crate) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
+    pub(super) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
         const RECONCILED: &str = "SELECT value FROM outboxd_meta WHERE key = ?1";
         let reconciled: Option<String> = tx.fetch_optional(RECONCILED, [RECONCILED_KEY], |row| row.get(0))?;
         Ok(Self {
@@ -62,16 +64,16 @@ impl<'a> EventWriter<'a> {
     }
 
     /// Writes an event without the secrets of its row.
-    pub(crate) fn write(&mut self, event: &Draft<'_>) -> Result<()> {
+    pub(super) fn write(&mut self, event: &Draft<'_>) -> Result<()> {
         const STEP: &str = "write the event of a change";
-        let Omitted { mut everywhere, former } = self.screen.omitted_columns(event)?;
-        if everywhere.is_empty() && former.is_empty() {
+        let Omitted { mut everywhere, before_only } = self.screen.omitted_columns(event)?;
+        if everywhere.is_empty() && before_only.is_empty() {
             return self.push(event).step(STEP);
         }
         everywhere.extend_from_slice(event.hidden);
         let mut before = event.before.map(<[_]>::to_vec);
         for (value, label) in before.iter_mut().flatten().zip(event.layout.labels()) {
-            if former.contains(label) {
+            if before_only.contains(label) {
                 *value = ABSENT.into();
             }
         }
@@ -105,7 +107,8 @@ impl<'a> EventWriter<'a> {
 impl Draft<'_> {
     /// Returns a UUID of version 7.
     fn id(&self, salt: u64) -> String {
-        // One statement can delete and create rows with one id, such as `x'ab'` and `'ab'`.
+        // One statement can delete a row and create another row with the same id, as with the keys `x'ab'` and `'ab'`.
+        // The two events need different ids.
         let seed = self.origin ^ salt ^ self.layout.id.cast_unsigned() ^ u64::from(self.kind == EventKind::Deleted);
         let [high, low] = [seed, !seed].map(|seed| u128::from(digest(seed, &self.row.id)));
         let mut random = [0; 10];
@@ -173,14 +176,16 @@ impl Draft<'_> {
         out.push(b'}');
     }
 
-    /// Returns the index and the value of each column that the event has, in their order there.
+    /// Returns the index and the value of each column that the event has, in the order of the event's members.
     fn columns<'a>(
         &'a self,
         values: &'a [OwnedValue],
         is_key_only: bool,
     ) -> impl Iterator<Item = (usize, ValueRef<'a>)> {
         let is_key_only = is_key_only || self.layout.image() == Image::Key;
-        let (key, all) = if is_key_only { (0..self.layout.key_len(), &[][..]) } else { (0..0, self.layout.order()) };
+        // Exactly one of these two lists of indexes is used, and the other is empty.
+        let key = if is_key_only { 0..self.layout.key_len() } else { 0..0 };
+        let all = if is_key_only { &[][..] } else { self.layout.order() };
         let columns = key.chain(all.iter().copied()).filter_map(|index| Some((index, values.get(index)?.as_value())));
         columns.filter(|(index, value)| !is_absent(*value) && !self.hidden.contains(self.layout.label(*index)))
     }
@@ -237,7 +242,8 @@ fn push_value(value: ValueRef<'_>, out: &mut Vec<u8>) {
     }
 }
 
-/// Bytes that are not UTF-8 are kept, as by SQLite. The event then fails with that reason, and is not altered in silence.
+/// Appends a JSON string. Bytes that are not UTF-8 are kept, as SQLite keeps them. The event then fails because of the
+/// invalid bytes, instead of being altered silently.
 fn push_string(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for chunk in bytes.utf8_chunks() {

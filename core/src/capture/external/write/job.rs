@@ -5,6 +5,7 @@ use rusqlite::{Connection, Transaction};
 use super::batch::Batch;
 use super::keyless;
 use crate::capture::common::declared::Survey;
+use crate::capture::external::application;
 use crate::capture::external::changes::Changes;
 use crate::capture::external::changes::compare::{Chunk, ChunkEnd};
 use crate::capture::external::emit::removal::{Deletion, FinishedRows};
@@ -20,10 +21,10 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::stamp::FileStamp;
 
-/// The key in `outboxd_meta` of the [`verified_stamp`].
+/// The key in `outboxd_meta` that holds the [`verified_stamp`].
 const STAMP_KEY: &str = "capture stamp";
 
-/// One transaction. It can be run again after a rollback.
+/// One transaction of the reader. A job can be run again after a rollback.
 #[derive(Debug)]
 pub struct Job {
     /// The state from which the job was derived.
@@ -37,27 +38,29 @@ pub(crate) enum Work {
     Begin(Source),
     /// Records that the application's file does not exist yet, so that all its tables will be new.
     ExpectFile,
-    /// Turns changes and a chunk of a comparison into events. The time is that of the chunk.
+    /// Turns logged changes, and optionally a chunk of a comparison, into events. The time is when the chunk was read.
     Batch(Box<Changes>, Option<Chunk>, Millis),
-    /// Writes the events of what a round of a read-only capture has found at this time.
+    /// Writes the events for the differences that a round of a read-only capture has found at this time.
     Differences(Chunk, Millis),
-    /// Records that such a round has compared these captures, each with the number of its rows without a key.
+    /// Records that a round of a read-only capture has compared these captures. Each pair is the id of a capture and
+    /// the number of its rows without a key.
     EndRound(Vec<(i64, u64)>, Millis),
     /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
     Versions(String, VersionCounters),
+    /// Stores the state that a plan has decided on.
     Revise(Box<Revision>),
-    /// Begins the verification of these captures. The stamp is that of the application's file, if any later write
-    /// changes it.
+    /// Begins the verification of these captures. The stamp describes the application's file. It is present only if any
+    /// later write is certain to change the stamp.
     Verify(Vec<i64>, Option<FileStamp>),
-    /// Sets the comparison of a capture aside, because its table cannot be read for this reason.
+    /// Suspends the comparison of a capture, because its table cannot be read for this reason.
     Fail(i64, String),
     /// Records that rows of the emit table were deleted at this time.
     Forget(FinishedRows, Deletion, Millis),
-    /// Has the emit table read from its start again.
+    /// Makes the reader read the emit table from its start again.
     Rescan,
     /// Records that the application locks its file with a directory.
     RememberLockDirectory,
-    /// Only brings the earlier transactions to disk.
+    /// Does no work of its own. The commit syncs the earlier transactions to disk.
     Sync,
 }
 
@@ -66,7 +69,8 @@ impl Job {
         Self { cursor, work }
     }
 
-    /// Returns whether the commit must be on disk before the reader goes on. A batch that is lost is read again.
+    /// Returns whether the commit must be on disk before the reader continues. A batch need not be, because a lost
+    /// batch is read from the log again.
     pub fn must_sync(&self) -> bool {
         matches!(
             self.work,
@@ -78,7 +82,7 @@ impl Job {
     /// [`StoreError::Conflict`] if another transaction has changed the state since the job was prepared.
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Vec<Notice>> {
         if Cursor::read(tx)? != self.cursor {
-            return Err(StoreError::Conflict("the state of the captures has changed".into()));
+            return Err(StoreError::Conflict("another transaction has changed the state of the captures".into()));
         }
         let mut cursor = Cursor { revision: self.cursor.revision + 1, ..self.cursor };
         let mut notices = Vec::new();
@@ -87,40 +91,18 @@ impl Job {
                 store::create_tables(tx)?;
                 let has_same_path = Source::read(tx)?.is_some_and(|former| former.path == source.path);
                 source.write(tx)?;
-                // What was noted about a path that was never captured does not apply to another one.
+                // The survey of a path that was never captured does not apply to a different path.
                 if cursor.position.is_none() && !has_same_path {
                     Survey::write(tx, None)?;
                 }
-                cursor.planned = cursor.revision;
+                cursor.invalidate_cached_captures();
                 cursor.require_new_plan();
             }
             Work::ExpectFile => {
                 Survey::write(tx, Some(&Survey::default()))?;
-                cursor.planned = cursor.revision;
+                cursor.invalidate_cached_captures();
             }
-            Work::Batch(changes, chunk, now) => {
-                notices = keyless::record_changes(tx, changes, &mut cursor)?;
-                let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
-                notices.extend(batch.apply_all(changes, &mut cursor, *now)?);
-                for documents in &changes.documents {
-                    batch.write_documents(documents, *now, &cursor)?;
-                }
-                if let Some(chunk) = chunk {
-                    notices.extend(batch.compare(chunk, *now, &mut cursor)?);
-                }
-                notices.extend(batch.finish(&mut cursor)?);
-                for marks in &changes.marks {
-                    marks.write(tx)?;
-                }
-                if !changes.valueless.is_empty() {
-                    repair_valueless(tx, changes, &mut cursor)?;
-                }
-                stored_ids::expire(tx, *now)?;
-                cursor.position = Some(changes.position);
-                if changes.has_gap {
-                    cursor.require_new_plan();
-                }
-            }
+            Work::Batch(changes, chunk, now) => notices = write_batch(tx, changes, chunk.as_ref(), *now, &mut cursor)?,
             Work::Differences(chunk, at) => notices = write_differences(tx, chunk, *at, &mut cursor)?,
             Work::EndRound(captures, at) => notices = end_round(tx, captures, *at, &mut cursor)?,
             Work::Versions(aggregate_type, counters) => {
@@ -129,17 +111,17 @@ impl Job {
             }
             Work::Revise(revision) => {
                 revision.write(tx)?;
-                cursor.planned = cursor.revision;
+                cursor.invalidate_cached_captures();
                 cursor.position = Some(revision.position);
                 cursor.schema = revision.schema;
-                cursor.lose_mark();
+                cursor.rescan_emit_table();
             }
             Work::Verify(captures, stamp) => {
                 for capture in captures {
                     store::begin_comparison(tx, *capture, Purpose::Verification)?;
                 }
                 schema::meta_set_json(tx, STAMP_KEY, stamp.as_ref())?;
-                cursor.lose_mark();
+                cursor.rescan_emit_table();
             }
             Work::Fail(capture, why) => {
                 let stored = store::comparison(tx, *capture)?;
@@ -149,8 +131,8 @@ impl Job {
                 notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.label(), why: why.clone() });
             }
             Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
-            Work::Rescan => cursor.lose_mark(),
-            Work::RememberLockDirectory => crate::capture::external::application::remember_lock_directory(tx)?,
+            Work::Rescan => cursor.rescan_emit_table(),
+            Work::RememberLockDirectory => application::remember_lock_directory(tx)?,
             Work::Sync => {}
         }
         cursor.write(tx)?;
@@ -158,6 +140,40 @@ impl Job {
     }
 }
 
+/// Runs a [`Work::Batch`]. The logged changes are written before the chunk, so that the chunk's rows are compared with
+/// hashes from the same snapshot.
+fn write_batch(
+    tx: &Transaction<'_>,
+    changes: &Changes,
+    chunk: Option<&Chunk>,
+    now: Millis,
+    cursor: &mut Cursor,
+) -> Result<Vec<Notice>> {
+    let mut notices = keyless::record_changes(tx, changes, cursor)?;
+    let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
+    notices.extend(batch.apply_all(changes, cursor, now)?);
+    for documents in &changes.documents {
+        batch.write_documents(documents, now, cursor)?;
+    }
+    if let Some(chunk) = chunk {
+        notices.extend(batch.compare(chunk, now, cursor)?);
+    }
+    notices.extend(batch.finish(cursor)?);
+    for marks in &changes.marks {
+        marks.write(tx)?;
+    }
+    if !changes.valueless.is_empty() {
+        repair_valueless(tx, changes, cursor)?;
+    }
+    stored_ids::expire(tx, now)?;
+    cursor.position = Some(changes.position);
+    if changes.has_gap {
+        cursor.require_new_plan();
+    }
+    Ok(notices)
+}
+
+/// Runs a [`Work::Differences`].
 fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
     let has_null_key = matches!(chunk.end, ChunkEnd::Table { without_key: 1.., .. });
     if has_null_key && keyless::replace_unused_key(tx, chunk.capture, cursor)? {
@@ -169,6 +185,7 @@ fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &m
     batch.finish(cursor)
 }
 
+/// Runs a [`Work::EndRound`].
 fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: &mut Cursor) -> Result<Vec<Notice>> {
     let mut notices = Vec::new();
     for &(capture, without_key) in captures {
@@ -185,14 +202,15 @@ fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: 
     Ok(notices)
 }
 
-/// Compares the tables whose changes were logged without values, and has the triggers replaced by ones that find them.
+/// Begins a comparison of each table whose changes were logged without values. Also requests triggers that accept the
+/// long names of result columns, which find the values.
 fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor) -> Result<()> {
     for capture in &changes.valueless {
         store::begin_comparison(tx, *capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))?;
     }
     if let Some(source) = Source::read(tx)?.filter(|source| !source.has_long_names) {
         Source { has_long_names: true, ..source }.write(tx)?;
-        cursor.planned = cursor.revision;
+        cursor.invalidate_cached_captures();
         cursor.require_new_plan();
     }
     Ok(())

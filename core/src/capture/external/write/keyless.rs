@@ -1,7 +1,8 @@
 //! Handles the rows whose key is NULL, which cannot have events.
 //!
-//! A table without a primary key may get a unique constraint as its key because no row had a NULL in it. While no
-//! receiver knows an id of the table, the first NULL makes the next plan choose another key. Otherwise the row is reported.
+//! For a table without a primary key, outboxd may choose a unique constraint as the key because no row has a NULL in
+//! its columns. If a NULL appears before the table has had any event, the next plan chooses another key. If the table
+//! has had events, receivers know its ids, so the key stays and the row is reported.
 
 use rusqlite::Transaction;
 
@@ -13,7 +14,8 @@ use crate::capture::external::store::{self, Cursor};
 use crate::outbox::versions;
 use crate::sqlite::error::Result;
 
-/// Replaces the keys or counts the rows for the keyless changes of a batch. Call it before the batch writes its events.
+/// Handles a batch's changes to rows without a key. For each affected table, either requests another key or counts the
+/// rows. Call this before the batch writes its events.
 pub(super) fn record_changes(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor) -> Result<Vec<Notice>> {
     let mut notices = Vec::new();
     for rows in changes.keyless.values() {
@@ -50,8 +52,8 @@ fn update_count(tx: &Transaction<'_>, capture: i64, rows: &KeylessRows) -> Resul
     Ok(verified.without_key)
 }
 
-/// Makes the next plan choose another key, if outboxd has chosen this one and no event has used it. Returns whether the
-/// key will be replaced.
+/// Makes the next plan choose another key, if outboxd has chosen the current key and no event has used it. Returns
+/// whether the key will be replaced.
 pub(super) fn replace_unused_key(tx: &Transaction<'_>, capture: i64, cursor: &mut Cursor) -> Result<bool> {
     let mut record = store::record(tx, capture)?;
     if record.needs_new_key {
@@ -64,7 +66,7 @@ pub(super) fn replace_unused_key(tx: &Transaction<'_>, capture: i64, cursor: &mu
     }
     record.needs_new_key = true;
     store::save_record(tx, Some(capture), &record)?;
-    cursor.planned = cursor.revision;
+    cursor.invalidate_cached_captures();
     cursor.require_new_plan();
     Ok(true)
 }

@@ -1,4 +1,5 @@
-//! Keeps the secrets that only a row reveals out of the events that the reader writes.
+//! Keeps secrets out of the events that the reader writes. This module handles the secrets that can be recognized only
+//! from the values of a row.
 
 use foldhash::HashMap;
 use rusqlite::Transaction;
@@ -13,15 +14,16 @@ use crate::sqlite::error::Result;
 /// The columns that an event must omit.
 #[derive(Debug, Default)]
 pub(super) struct Omitted {
+    /// The columns that are omitted from the whole event.
     pub(super) everywhere: Vec<String>,
-    /// These are omitted only from the row before an update.
-    pub(crate) former: Vec<String>,
+    /// The columns that are omitted only from the row's values before an update.
+    pub(super) before_only: Vec<String>,
 }
 
-/// Judges the events of one transaction.
+/// Checks the events of one transaction for secrets.
 pub(super) struct Screen<'a> {
     tx: &'a Transaction<'a>,
-    /// By aggregate type. `None` for a capture whose rows are not judged.
+    /// The captures by aggregate type. `None` for a capture whose rows are not checked.
     captures: HashMap<String, Option<ScreenedCapture>>,
 }
 
@@ -29,12 +31,12 @@ struct ScreenedCapture {
     id: i64,
     record: Record,
     rules: RowRules,
-    /// The columns in which this transaction has found the first secret.
+    /// The columns in which this transaction has found a secret for the first time.
     found: Vec<String>,
 }
 
 impl<'a> Screen<'a> {
-    pub(crate) fn new(tx: &'a Transaction<'a>) -> Self {
+    pub(super) fn new(tx: &'a Transaction<'a>) -> Self {
         Self { tx, captures: HashMap::default() }
     }
 
@@ -44,10 +46,11 @@ impl<'a> Screen<'a> {
             self.captures.insert(aggregate_type.into(), ScreenedCapture::read(self.tx, aggregate_type)?);
         }
         let capture = self.captures.get_mut(aggregate_type).and_then(Option::as_mut);
-        Ok(capture.map(|capture| capture.judge(event)).unwrap_or_default())
+        Ok(capture.map(|capture| capture.find_secrets(event)).unwrap_or_default())
     }
 
-    /// Records the new findings, and requests the plan that decides about their columns.
+    /// Stores the newly found secrets in their records, and requests a plan, which decides whether to withhold their
+    /// columns.
     pub(super) fn save(self, cursor: &mut Cursor) -> Result<Vec<Notice>> {
         let mut notices = Vec::new();
         for capture in self.captures.into_values().flatten().filter(|capture| !capture.found.is_empty()) {
@@ -55,7 +58,7 @@ impl<'a> Screen<'a> {
             let mut record = store::record(self.tx, capture.id)?;
             record.spec.secrets = capture.record.spec.secrets;
             store::save_record(self.tx, Some(capture.id), &record)?;
-            cursor.planned = cursor.revision;
+            cursor.invalidate_cached_captures();
             cursor.require_new_plan();
             notices.push(Notice::FoundSecret { table: record.table, columns: capture.found });
         }
@@ -71,11 +74,11 @@ impl ScreenedCapture {
         Ok(rules.map(|rules| Self { id, record, rules, found: Vec::new() }))
     }
 
-    fn judge(&mut self, event: &Draft<'_>) -> Omitted {
+    fn find_secrets(&mut self, event: &Draft<'_>) -> Omitted {
         let spec = &mut self.record.spec;
         let mut omitted = Omitted::default();
         let before = event.before.unwrap_or_default();
-        for (values, labels) in [(&event.row.values[..], &mut omitted.everywhere), (before, &mut omitted.former)] {
+        for (values, labels) in [(&event.row.values[..], &mut omitted.everywhere), (before, &mut omitted.before_only)] {
             let columns = event.layout.labels().iter().zip(values);
             let columns = columns.map(|(label, value)| (label.as_str(), value.as_value()));
             for secret in self.rules.judge(columns.filter(|(_, value)| !row::is_absent(*value))) {
@@ -85,7 +88,8 @@ impl ScreenedCapture {
                 labels.push(secret.label);
             }
         }
-        // The next plan withholds these columns, but it has to wait for the application's write lock.
+        // The next plan withholds these columns. That plan has to wait for the application's write lock, so the columns
+        // are omitted here in the meantime.
         for (column, _) in spec.secrets.iter().filter(|(_, evidence)| **evidence == Evidence::Setting) {
             omitted.everywhere.extend(spec.names_of(column).cloned());
         }

@@ -1,4 +1,4 @@
-//! Computes the hashes that a row has had from the events in the outbox.
+//! Uses the events in the outbox to compute the hashes of a row's earlier states.
 
 use std::collections::BTreeMap;
 
@@ -21,13 +21,13 @@ use crate::text::from_hex;
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) hashes: Vec<i64>,
-    /// The events go back to the row's first one, and carry its values.
-    pub(crate) is_complete: bool,
+    /// The events go back to the row's first event, and carry the row's values.
+    pub(super) is_complete: bool,
 }
 
 impl History {
     /// Reads the events up to `version`.
-    pub(crate) fn read(conn: &Connection, aggregate: &AggregateKey, version: i64) -> Result<Self> {
+    pub(super) fn read(conn: &Connection, aggregate: &AggregateKey, version: i64) -> Result<Self> {
         const SQL: &str = "SELECT payload_json FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2
             AND aggregate_version <= ?3 ORDER BY aggregate_version DESC LIMIT ?4";
         let read = |row: &rusqlite::Row<'_>| Ok(Self::of_event(&text(row, 0)?));
@@ -78,7 +78,8 @@ struct CaptureMember {
 }
 
 impl CaptureMember {
-    /// Returns `None` if the row has only its key, which any new row with that id has too.
+    /// Returns the hash of a row's image. Returns `None` if the image has only the key, because any new row with the
+    /// same id would match it.
     fn hash(&self, image: &Members<'_>) -> Option<i64> {
         let mut values = Vec::new();
         for (label, json) in image.iter().filter(|(_, json)| json.get() != "null") {

@@ -17,7 +17,7 @@ use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-/// Followed by an aggregate, the key of its tombstone.
+/// The prefix of a tombstone's key in `outboxd_meta`. The aggregate's name follows the prefix.
 const KEY: &str = "tombstone ";
 
 /// Whether a row existed at its erasure.
@@ -28,7 +28,7 @@ pub(crate) enum RowStatus {
     Deleted,
     /// The table still had the row, for example with anonymized values.
     Living { hash: i64 },
-    /// The row belonged to somebody else by then, and gets a snapshot.
+    /// The row belonged to somebody else at the time of the erasure, and gets a `snapshot` event.
     Reassigned { hash: i64 },
 }
 
@@ -36,22 +36,23 @@ pub(crate) enum RowStatus {
 pub(crate) struct Tombstone {
     pub(crate) status: RowStatus,
     pub(crate) erased_at: Millis,
-    /// The aggregate's last version at that time.
+    /// The aggregate's last version at the time of the erasure.
     version: i64,
     /// The [`checksum`] of each erased state.
     checksums: BTreeSet<u32>,
-    /// No state that has had an event is missing from `checksums`.
+    /// `checksums` covers every state of the row that has had an event.
     pub(crate) is_complete: bool,
-    /// The published columns at the erasure. A migration may add others to a restored row.
+    /// The published columns at the time of the erasure. A migration may add further columns to a restored row.
     columns: Vec<String>,
 }
 
-/// Keeps no more of a row's hash than it takes to distinguish the rows that have had one id.
+/// Truncates a row's hash. A tombstone keeps only enough bits to distinguish the rows that have had the same id.
 fn checksum(hash: i64) -> u32 {
     hash as u32
 }
 
 impl Tombstone {
+    /// Returns whether the database has any tombstone.
     pub(crate) fn exist(conn: &Connection) -> rusqlite::Result<bool> {
         conn.exists("SELECT 1 FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'", [KEY])
     }
@@ -65,7 +66,7 @@ impl Tombstone {
         schema::meta_set_json(tx, &meta_key(KEY, aggregate), Some(self))
     }
 
-    /// Counts the row's state among the erased ones, so that no later event carries it.
+    /// Adds the row's current state to the erased states, so that no later event carries this state.
     pub(crate) fn add_state(
         &mut self,
         tx: &Transaction<'_>,
@@ -78,7 +79,7 @@ impl Tombstone {
         self.write(tx, aggregate)
     }
 
-    /// Returns whether the hash is that of an erased state.
+    /// Returns whether `hash` is the hash of an erased state.
     pub(crate) fn has_state(&self, hash: i64) -> bool {
         self.kept_hash() != Some(hash) && self.checksums.contains(&checksum(hash))
     }
@@ -94,7 +95,7 @@ impl Tombstone {
         [row.hash, without_later_columns, as_in_event].into_iter().any(|hash| self.checksums.contains(&checksum(hash)))
     }
 
-    /// Returns the hash with which the row has outlived its erasure.
+    /// Returns the hash that the row had at its erasure, if the row stayed in its table.
     pub(crate) fn kept_hash(&self) -> Option<i64> {
         match self.status {
             RowStatus::Living { hash } | RowStatus::Reassigned { hash } => Some(hash),
@@ -102,7 +103,7 @@ impl Tombstone {
         }
     }
 
-    /// Returns whether the row is known to have other values than it was left with.
+    /// Returns whether the row is known to differ from the state in which it stayed in its table after the erasure.
     pub(crate) fn differs_from_kept_state(&self, layout: &Layout, row: &Row) -> bool {
         let has_column = |name: &String| (0..layout.width()).any(|index| layout.label(index) == name);
         let hash = layout.hash(self.earlier_values(layout, row));
@@ -136,14 +137,15 @@ fn published_columns(conn: &Connection, aggregate: &AggregateKey) -> Result<Vec<
     Ok((0..layout.width()).map(|index| layout.label(index).clone()).collect())
 }
 
-/// Returns the hash of a row, if its table had the row when it was last read.
+/// Returns the stored hash of a row. A row has a stored hash if it existed when its table was last read.
 pub(crate) fn stored_hash(conn: &Connection, aggregate: &AggregateKey) -> Result<Option<i64>> {
     const SQL: &str = "SELECT r.hash FROM outboxd_log_captures c CROSS JOIN outboxd_log_rows r
         WHERE c.aggregate_type = ?1 AND r.capture = c.id AND r.id = ?2";
     conn.fetch_optional(SQL, [&*aggregate.kind, &*aggregate.id], |row| row.get(0)).step(READ)
 }
 
-/// Records the states of a row whose events are about to be erased. Does nothing for any other kind of aggregate.
+/// Records the states of a row whose events are about to be erased. Does nothing unless the aggregate belongs to an
+/// external capture.
 pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
     const NOW: &str = "SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER)";
     if !is_captured(tx, aggregate)? {
