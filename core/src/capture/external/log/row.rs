@@ -13,7 +13,7 @@ use crate::text::from_hex;
 /// The bytes of [`DROPPED`](crate::capture::common::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";
 
-/// Stands for the value of a column that a row does not have. Hashes ignore this value.
+/// The placeholder for a column that a row does not have. Hashes ignore this value.
 pub(crate) const ABSENT: ValueRef<'static> = ValueRef::Blob(PLACEHOLDER);
 
 /// Returns a hash of `bytes`. The result is stored, so it must be the same in every build.

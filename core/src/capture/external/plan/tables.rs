@@ -39,7 +39,7 @@ impl<'a> Planner<'a> {
 
     /// Plans one declared table, which is captured, held back, deferred or skipped.
     pub(super) fn add(&mut self, name: &str, options: &CaptureOptions) -> Result<()> {
-        self.end_capture_to_adopt_type(name, options);
+        self.end_capture_to_take_type(name, options);
         let previous = match self.previous(name, options) {
             None => self.newcomers.recognize(name, &self.unmatched)?,
             known => known,
@@ -106,7 +106,7 @@ impl<'a> Planner<'a> {
 
     /// Ends a table's own capture if the table is declared with the aggregate type of a vanished table. The table then
     /// continues the capture of the vanished table.
-    fn end_capture_to_adopt_type(&mut self, name: &str, options: &CaptureOptions) {
+    fn end_capture_to_take_type(&mut self, name: &str, options: &CaptureOptions) {
         let Some(wanted) = &options.aggregate_type else { return };
         let is_free = |record: &&Record| record.spec.aggregate_type == *wanted && !contains(self.tables, &record.table);
         let own = self.unmatched.iter().find(|(_, record)| record.table.eq_ignore_ascii_case(name));
