@@ -27,7 +27,7 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Run the daemon, which delivers the outbox's events and consumes into the inbox
+    /// Run the daemon, which delivers the outbox's events and fills the inbox
     Run(crate::cli::run::RunArgs),
     /// Deliver to a webhook or a private nats-server for development, and print each event
     Dev(crate::cli::dev::DevArgs),
@@ -67,7 +67,7 @@ pub(super) enum Command {
     /// Create and check copies of captured tables in another database
     #[command(subcommand)]
     Copy(crate::cli::copy::CopyCommand),
-    /// Run a migration while daemons have the database closed, and emit what it changed
+    /// Run a migration while daemons have the database closed, then emit its row changes
     Maintenance(crate::cli::maintenance::MaintenanceArgs),
     /// Write rows of the example table `assets` together with their events
     #[command(subcommand)]
@@ -166,12 +166,12 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TenantsCommand {
-    /// List the tenants; the same as without a subcommand
+    /// List the tenants; this is the default subcommand
     List {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Wait until a tenant's events are delivered, then delete its database and the files beside it
+    /// Wait until a tenant's events are delivered, then delete its database and the files that belong to it
     Remove(crate::cli::tenants::remove::RemoveArgs),
 }
 
@@ -215,7 +215,8 @@ pub(super) struct BenchArgs {
     /// Rows in backoff in the history of `flatness`, each in its own aggregate
     #[arg(long, value_name = "ROWS", default_value_t = 20_000)]
     pub(super) backoff: usize,
-    /// Small pending rows for `memory`, `webhook` and `tenants`, and rows that `capture` compares and `inbox` resyncs
+    /// Number of small pending rows in `memory`, `webhook` and `tenants`; also the number of rows that `capture`
+    /// compares and that `inbox` resyncs
     #[arg(long, value_name = "ROWS", default_value_t = 200_000)]
     pub(super) pending: usize,
     /// Largest number of idle files in `tenants`, which needs about 200 KB of disk space for each
@@ -252,7 +253,7 @@ pub(super) enum Benchmark {
     Scheduled,
     /// Drain and poll performance with a long history, compared with an empty one
     Flatness,
-    /// Effect of the relay on the application's commits
+    /// Effect of the daemon on the application's commits
     Impact,
     /// Write lock time and application commits while old rows are removed
     Retention,

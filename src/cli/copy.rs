@@ -29,13 +29,14 @@ use source::Sources;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum CopyCommand {
-    /// Create a database for a copy of the captured tables, or add the tables, columns and indexes that it lacks
+    /// Create a database for a copy of the captured tables, or add missing tables, columns and indexes to a copy
     Init {
         #[command(flatten)]
         files: CopyFiles,
         #[command(flatten)]
         selection: CopySelection,
-        /// Also rebuild the tables whose columns, key or unique indexes differ, and make SOURCE their only source
+        /// Also rebuild the copy's tables whose columns, key or unique indexes differ from those in SOURCE, and make
+        /// SOURCE their only source database
         #[arg(long)]
         alter: bool,
         #[command(flatten)]
@@ -49,19 +50,20 @@ pub(super) enum CopyCommand {
         #[command(flatten)]
         selection: CopySelection,
     },
-    /// Compare a copy with its source, in value and storage type; exit with 3 if they differ
+    /// Compare the values and storage types in a copy with the source database; exit with 3 if they differ
     Compare {
         #[command(flatten)]
         files: CopyFiles,
         #[command(flatten)]
         selection: CopySelection,
-        /// Value of the source column for this source [default: the tenant or source that is stored in SOURCE]
+        /// In a merged copy, the value that the source column has in the rows from SOURCE [default: the tenant or
+        /// source that is stored in SOURCE]
         #[arg(long, value_name = "NAME")]
         source_name: Option<String>,
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// At the source: make every copy equal, by sending all rows and removing the copies' extra ones
+    /// Run on the source database: send all rows again, and make every copy remove its extra rows
     Resync {
         /// Captured tables [default: all]
         #[arg(value_name = "TABLE")]
@@ -69,7 +71,7 @@ pub(super) enum CopyCommand {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// At the copy: remove the rows of a source or tenant, and forget it
+    /// Run on the copy: remove the rows of a source or tenant, and the state that the copy keeps about it
     Remove {
         /// Value of the source column, or ID of the source
         #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -77,7 +79,7 @@ pub(super) enum CopyCommand {
         #[command(flatten)]
         change: ChangeFlags,
     },
-    /// At the copy: move the rows of a renamed tenant to its new name
+    /// Run on the copy: move the rows of a renamed tenant to its new name
     Move {
         /// Former value of the source column, or ID of the source
         #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -144,7 +146,7 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
                 }
                 (Some(_), None) => json.print(&tenants::compare(&sources, (&context, &receiver), &options, &advice)?),
                 (Some(_), Some(_)) => Err(CliError::usage("--source-name cannot be used with a pattern")
-                    .fix("leave it out, or pass the file of one tenant")),
+                    .fix("leave out --source-name, or pass the file of one tenant")),
             }
         }
         CopyCommand::Resync { tables, json } => {

@@ -30,16 +30,16 @@ pub(super) struct EraseArgs {
     /// Aggregate to erase, such as users/42; can be repeated
     #[arg(long = "aggregate", value_name = "TYPE/ID", required = true, num_args = 1.., value_hint = ValueHint::Other)]
     aggregates: Vec<AggregateName>,
-    /// Reason for the audit log, which must not repeat the data
+    /// Reason for the audit log; do not include the data that you are erasing
     #[arg(long, value_name = "TEXT", value_hint = ValueHint::Other)]
     reason: String,
-    /// Also erase the captured rows that refer to these by a foreign key, and the rows' custom events
+    /// Also erase the captured rows that refer to these aggregates by a foreign key, and the rows' custom events
     #[arg(long)]
     related: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Also erase events that a destination or a durable consumer has not received; it then never gets them
+    /// Also erase events that a destination or a durable consumer has not received yet; they are then never delivered
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -85,7 +85,9 @@ pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, Cli
 
 fn run(context: &Context, order: &EraseOrder) -> Result<Erasure, CliError> {
     let config = context.config();
-    if let Some(tenant) = config.tenant.as_deref().filter(|_| !context.database().exists()) {
+    if let Some(tenant) = config.tenant.as_deref()
+        && !context.database().exists()
+    {
         return erase_removed_tenant(context, order, tenant);
     }
     let source = direct::read(context.database(), |conn| context.source(conn))?;
@@ -108,7 +110,8 @@ fn erase_removed_tenant(context: &Context, order: &EraseOrder, tenant: &str) -> 
     erasure.ok_or_else(|| {
         let path = context.database().display();
         let message = format!(
-            "there is no tenant {tenant:?}, because {path} does not exist, and no stream has such messages of a removed one"
+            "there is no tenant {tenant:?}, because {path} does not exist, and no stream has messages of these \
+             aggregates from a removed tenant of that name"
         );
         CliError::unavailable(message).fix(format!("list the tenants with `{}`", suggest!(Tenants)))
     })
@@ -118,7 +121,8 @@ fn unless_refused(erasure: Erasure) -> Result<Erasure, CliError> {
     if !erasure.is_refused() {
         return Ok(erasure);
     }
-    Err(CliError::failure(erasure.refusal()).fix("try again once these are delivered; to give them up, add --force"))
+    Err(CliError::failure(erasure.refusal())
+        .fix("try again once these events are delivered; to erase them without delivering them, add --force"))
 }
 
 impl EraseFrontEnd for Session<'_> {
@@ -153,8 +157,8 @@ impl Erasure {
         out.line(match (counts.is_empty(), self.dry_run) {
             (true, _) if !self.failures.is_empty() => format!("{aggregates}: erased nothing"),
             (true, _) => format!(
-                "{aggregates}: found no data to erase; unless it was erased before, check that the type and the id are \
-                 spelled as in events, where a renamed table keeps its type"
+                "{aggregates}: found no data to erase; unless the data was erased before, check that the type and the \
+                 id are spelled as in the events; the events of a renamed table keep their original type"
             ),
             (false, true) => format!("{aggregates}: would erase the data in {counts}"),
             (false, false) => format!("{aggregates}: erased the data in {counts}"),
@@ -162,7 +166,10 @@ impl Erasure {
         if !self.reassigned.is_empty() {
             let sent = if self.dry_run { "would be sent" } else { "is sent" };
             let rows = abridged(&self.reassigned);
-            out.line(format!("{rows}: still in use, so the current state {sent} as a snapshot"));
+            out.line(format!(
+                "{rows}: still in use and no longer related to an erased row, so the current state {sent} as a \
+                 snapshot"
+            ));
         }
     }
 }
@@ -175,7 +182,7 @@ impl Report for Erasure {
         for (heading, items) in [
             ("would be refused without --force:", &self.obstacles),
             (failed, &self.failures),
-            ("out of reach:", &self.remains),
+            ("out of reach, so outboxd cannot erase the data there:", &self.remains),
         ] {
             out.lines((!items.is_empty()).then_some(heading));
             out.lines(items.iter().map(|item| format!("  {item}")));

@@ -6,7 +6,7 @@ pub(super) const OVERVIEW: &str = "\
 Examples:
   outboxd dev --capture-from app.db --capture jobs     See the events of your own table
   outboxd run --capture-from app.db --capture jobs --webhook URL     Post them to a URL
-  outboxd db init app.db                         Or put the outbox inside the application's file
+  outboxd db init app.db                         Or use the inline setup: add the outbox to app.db
   outboxd run --database app.db                  and publish its events to a local NATS server
   outboxd status                                 Show the daemon's state and the backlog
   outboxd doctor                                 Diagnose problems and suggest fixes
@@ -62,7 +62,8 @@ as healthy while a destination is down, the disk is full or publishing is paused
   outboxd tenants --json | jq -r '.[] | select(.failed > 0) | .name'
   outboxd status --tenant acme                   Show one tenant in detail
 
-There are tenants if database.path contains {tenant}. If no daemon is running, their files are read.
+If database.path contains {tenant}, each matching file is a tenant. If no daemon is running, the
+command reads the tenants' files.
 
 ## tenants remove
   outboxd tenants remove acme --dry-run          List the files and the undelivered events
@@ -87,7 +88,7 @@ Exits with COMMAND's exit code, with 128 plus the signal number if it was killed
 
 Events accumulate in the outbox and are published in order afterwards. The pause applies to every
 daemon on the database. The command returns once publishing has stopped.
-Without --tenant it pauses every tenant's file, but not those that are created later.
+Without --tenant, the command pauses every existing tenant. Tenants created later are not paused.
 
 ## resume
   outboxd resume
@@ -114,7 +115,8 @@ taken with it are recorded in the audit log under the user who requested it.
   TOKEN=$(outboxd token shop produce)            Send it as "Authorization: Bearer $TOKEN"
 
 `produce` allows sending events and changing assets. `read` allows listing events, dead letters and
-the audit log. `operate` adds viewing payloads, retrying, discarding and pausing to `read`.
+the audit log. `operate` allows the same as `read`, and also viewing payloads, retrying, discarding
+and pausing.
 To revoke a token, delete its line from the http.tokens file.
 
 ## audit
@@ -128,7 +130,7 @@ To revoke a token, delete its line from the http.tokens file.
 
 Events that the stream's limits removed are counted separately. --repair only changes rows that
 have a stream sequence. An event counts as missing only if the stream leader confirms it, and the
-relay checks again before republishing.
+daemon checks again before republishing.
 
 ## erase
   outboxd erase --aggregate users/42 --reason 'ticket 1234' --dry-run
@@ -221,8 +223,9 @@ unreachable, the daemon does this before it publishes again.
 ## db new-source
   outboxd db new-source --tenant acme-copy
 
-Two files must not publish under one source, so the copy of a file that has published is held until
-this command is run. A renamed file and a copy of an unused template do not need it.
+The source is the name that identifies a database in its events, and two files must not share one.
+If you copy a file that has published events, the copy publishes nothing until you run this command.
+A renamed file does not need a new source, and neither does a copy of an unused template.
 
 ## db prune
   outboxd db prune
@@ -262,9 +265,10 @@ The daemon prunes continuously. Use this command for a database without a runnin
   outboxd events retry --all
   outboxd events retry --all --webhook billing
 
-A failed event starts again with no attempts counted. One that was refused and waits for its next
-attempt is due now. The later events of its aggregate follow in order. A scheduled event keeps its
-time. If there is a stream, an event that has failed at a webhook needs --webhook.
+A failed event starts again with no attempts counted. An event that was refused and is waiting for
+its next attempt is sent at once. The later events of the same aggregate follow in order.
+A scheduled event keeps its time. If there is a stream, use --webhook to retry an event that failed
+at a webhook.
 
 ## events replay
   outboxd events replay evt-01K6W3P8Y7
@@ -278,7 +282,8 @@ A stream drops a repeated Nats-Msg-Id within its duplicate window, so such event
 unless --as-new-msg-id publishes them as SOURCE:ID:rN. Consumers that deduplicate by ce-id ignore
 the replay either way. Replayed events enter the stream after later events of their aggregate.
 Without --webhook, the command acts on the stream or, if there is none, on every webhook. A webhook
-receives the events under the same webhook-id, including any from before it was added.
+receives each event under its original webhook-id. You can also replay events from before the
+webhook was added.
 
 ## events discard
   outboxd events discard evt-01K6W3P8Y7 --reason 'created by a faulty import'
@@ -287,7 +292,7 @@ receives the events under the same webhook-id, including any from before it was 
   outboxd events discard --pending --older-than 7d --reason 'the disk is full'
 
 Selectors match failed events, whose payloads are kept in the audit log. With --pending they match
-pending events, of which only the IDs are kept, so that their space is freed.
+pending events. The audit log keeps only the IDs of pending events, so that their space is freed.
 A discarded event is never published. Events that are in flight are skipped, as are events that may
 already be in the stream unless you pass --even-if-stored.
 With --webhook, only that webhook gives up the event. Without it, the event is deleted for the
@@ -308,7 +313,7 @@ after a restart. Exits with 69 if no daemon is running.
 
 ## webhook test
   outboxd webhook test billing
-  outboxd webhook test default --database shop.db    Beside `run --webhook`
+  outboxd webhook test default --database shop.db    Test the webhook of `run --webhook`
   outboxd webhook test slack --data '{"total":150}' --json
   outboxd webhook test search --event evt-01K6W3P8Y7 --dry-run
 
@@ -316,7 +321,7 @@ The sample has the type outboxd.test and a new id. It is built, signed and sent 
 event, whatever event_types and filter say. Nothing is stored. No daemon is needed, except for a
 webhook that only the daemon knows; the daemon then sends the sample itself.
 A stored event must pass event_types and filter. It is sent regardless of its state and of the order
-of its aggregate, so look at it with --dry-run first, which prints *** for what may be a secret.
+of its aggregate, so check the request with --dry-run first. Likely secrets are shown as ***.
 Exits with 0 if the response delivers the event, with 69 after 429, 503 or no response, with 1 after
 any other response, and with 78 if a file is unusable.
 
@@ -325,8 +330,8 @@ any other response, and with 78 if a file is unusable.
   outboxd webhook remove billing
 
 Delete the webhook from the configuration and reload first, or stop the daemon if it is the only
-destination. Until it is removed, retention keeps the events that it has not received. If the
-command is interrupted, run it again.
+destination. Until you run this command, retention keeps the events that the webhook has not
+received. If the command is interrupted, run it again.
 
 ## inbox list
   outboxd inbox list                             List dead letters, and waiting events by reason
@@ -394,8 +399,8 @@ then 3, unless the table was dropped.
   outboxd copy init 'tenants/{tenant}.db' hub.db --source-column tenant
   outboxd copy init shop.db copy.db --alter      After a column's type or a table's key has changed
 
-Does the work of `db init`, and names each way in which a table differs from the source's. Without
---alter it only adds, so it is safe to repeat after a migration of the source.
+The command includes `db init`, and reports how the copy's tables differ from the source database's.
+Without --alter it only adds tables, columns and indexes, so it is safe to repeat after a migration.
 `outboxd run --database copy.db --copy` then fills the tables.
 
 ## copy schema
@@ -411,25 +416,26 @@ and no columns that the captures do not publish.
   outboxd --config hub.toml copy compare north.db --table orders --json
 
 Both databases are only read. The table names and the source column are taken from the handlers in
-the copy's configuration, if it has any. What is not compared is named.
+the copy's configuration, if it has any. The output lists whatever was not compared.
 
 ## copy resync
   outboxd copy resync --database shop.db
   outboxd copy resync orders customers
 
-The source's daemon must be running. Webhooks get none of these events. It is safe while the
-application writes, and can be run again after an interruption.
+The source database's daemon must be running. Webhooks do not receive the events of a resync. The
+application can keep writing during a resync. If the command is interrupted, run it again.
 
 ## copy remove
   outboxd copy remove acme --database hub.db --dry-run
   outboxd copy remove acme --database hub.db
 
-Rows that another source has written too are kept.
+A row is kept if another source has also written it.
 
 ## copy move
   outboxd copy move acme acme-inc --database hub.db
 
-A row that already has a later state under the new name is removed instead.
+If the copy already has a later state of a row under the new name, the row under the old name is
+removed instead of moved.
 
 ## asset get
   outboxd asset get asset-042

@@ -172,9 +172,9 @@ fn select(context: &Context, which: MessageSelector) -> Result<(Selection, Vec<S
         (true, false, None | Some(SelectedState::Waiting)) => Selection::Waiting(waiting),
         _ => {
             return Err(CliError::usage(
-                "a command takes either dead letters, such as 7, or waiting events, such as w7",
+                "one command cannot select both dead letters, such as 7, and waiting events, such as w7",
             )
-            .fix("run it once for each kind, without --state"));
+            .fix("run the command once for each kind, without --state"));
         }
     };
     Ok((selection, notes))

@@ -30,7 +30,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(super) struct MaintenanceArgs {
-    /// Remove the capture triggers while COMMAND runs, for statements that fail with them; for good if the capture is read-only
+    /// Remove the capture triggers while COMMAND runs, for statements that fail if the triggers exist. If the capture
+    /// is read-only, the triggers are not created again
     #[arg(long)]
     drop_triggers: bool,
     /// Program to run and its arguments, executed without a shell
@@ -76,8 +77,8 @@ pub(super) fn run(scope: &Scope, options: &MaintenanceArgs) -> Result<Exit, CliE
     if let Err(error) = finished {
         let message = format!("the command exited with {code}, but the maintenance is not finished: {}", error.message);
         let error = CliError { message, ..error }.fix(format!(
-            "remove the cause, for a damaged file with `{restore}`; the daemon then finishes the maintenance, \
-                 and without a daemon `{maintenance}` does",
+            "fix the cause, and if the file is damaged, use `{restore}`; the daemon then finishes the maintenance; if \
+             no daemon is running, finish it with `{maintenance}`",
             restore = suggest!(DbRestore, "FILE"),
             maintenance = suggest!(Maintenance, "--", "true")
         ));
@@ -145,7 +146,8 @@ impl Steps<'_> {
             return maintenance_of(context).finish(messages);
         }
         if context.config().tenant.is_none() {
-            messages.info(&format!("{} is gone, so a daemon that has served it exits", database.display()));
+            messages
+                .info(&format!("{} is gone, so any daemon that was running on that file exits", database.display()));
         }
         self.forget(database, messages)
     }
@@ -156,8 +158,9 @@ impl Steps<'_> {
         let database = path.read_link().map_or_else(|_| path.to_owned(), |target| parent_dir(path).join(target));
         if let Some(kept) = removal::clear_name(&database, context::now())? {
             messages.warn(&format!(
-                "{} is gone, but its latest commits are in its WAL, which is now {}; if the file was moved, rename \
-                 that to the file's new name plus -wal before the file is used, and otherwise delete it",
+                "{} is gone, but its latest commits are in its WAL, which is now {}; if the file was moved, rename the \
+                 WAL to the file's new name plus -wal before the file is used; if the file was deleted, delete the WAL \
+                 too",
                 database.display(),
                 kept.display()
             ));

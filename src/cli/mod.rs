@@ -128,7 +128,7 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
             report::print(&tenants::remove::remove(&load, &args)?, json.json || args.change.json.json)
         }
         Command::Run(_) | Command::Dev(_) | Command::Tenants { .. } if load.tenant.is_some() => Err(CliError::usage(
-            "--tenant cannot be used with this command, which concerns every file that the path matches",
+            "--tenant cannot be used with this command, which works on every file that the path matches",
         )
         .fix("to work on one file alone, pass its path to --database")),
         Command::Run(args) => run::run(load, args),

@@ -49,13 +49,13 @@ impl PauseArgs {
     /// Explains why the pause has not taken effect yet.
     fn unconfirmed(&self, context: &Context) -> String {
         if self.webhook.is_some() || !context.uses_nats() {
-            "a relay has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; \
+            "a daemon has not confirmed the pause yet, because it is waiting for a webhook's response or is stuck; \
              requests that are in flight may still arrive"
                 .into()
         } else {
             format!(
-                "a relay has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; \
-                 leased events may still be published until relay.leased in `{}` is 0",
+                "a daemon has not confirmed the pause yet, because it is waiting for NATS or a webhook, or is stuck; \
+                 events that it has already reserved (leased) may still be published until relay.leased in `{}` is 0",
                 suggest!(Status)
             )
         }
@@ -112,7 +112,9 @@ fn pause_tenants(tenants: &TenantSet, args: &PauseArgs) -> Result<Exit, CliError
     }
     let mut out = Output::default();
     let earliest_end = files.iter().map(|(_, paused)| render::cell(&paused.paused_until)).min();
-    if let Some(end) = earliest_end.filter(|_| !args.json.json) {
+    if !args.json.json
+        && let Some(end) = earliest_end
+    {
         out.line(format!("paused: {end}"));
         out.line("the pause is stored in each file, so it does not cover files that are created later");
     }
@@ -167,7 +169,9 @@ impl Report for ResumeReport<'_> {
         let Resumed { was_paused, paused_webhooks, relay_paused } = &self.resumed;
         match self.webhook {
             _ if *was_paused => out.line("resumed"),
-            Some(name) => out.line(format!("webhook {name} was not paused; any wait for its endpoint has ended")),
+            Some(name) => out.line(format!(
+                "webhook {name} was not paused; if its endpoint had asked for a delay, that delay is cancelled"
+            )),
             None => out.line("publishing was not paused"),
         }
         for name in paused_webhooks {

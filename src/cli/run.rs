@@ -25,19 +25,20 @@ pub(crate) struct RunArgs {
     /// Sign the requests of --webhook with the secret in this file
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, requires = "webhook")]
     webhook_secret_file: Option<PathBuf>,
-    /// Capture tables and custom events of this file from outside; the outbox is then in --database, by default outboxd.db
+    /// Capture the tables and custom events of this application file (external setup); the outbox is then in
+    /// --database, by default outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<PathBuf>,
-    /// Find changes by comparison, without triggers, and never write or lock the file of --capture-from
+    /// Find changes by comparing rows instead of with triggers, and never write to or lock the --capture-from file
     #[arg(long)]
     read_only: bool,
-    /// Capture this table, or those that match a pattern with *; can be repeated
+    /// Capture this table, or the tables that match a pattern with *; can be repeated
     #[arg(long, value_name = "TABLE", value_parser = NonEmptyStringValueParser::new())]
     capture: Vec<String>,
-    /// Capture the rows of a SELECT on the file of --capture-from as documents of this type; can be repeated
+    /// Run a SELECT on the --capture-from file, and capture its rows as documents of this type; can be repeated
     #[arg(long, value_name = "TYPE=SQL")]
     capture_query: Vec<String>,
-    /// Apply the captured changes in the stream to this database's tables of the same names
+    /// Keep a copy: apply each captured change in the stream to the table of the same name in this database
     #[arg(long)]
     copy: bool,
     /// With --copy, merge several sources, and write the source of each row to this column

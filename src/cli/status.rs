@@ -192,7 +192,10 @@ pub(crate) fn text(status: &Status) -> String {
         let parked = outbox.parked_aggregates;
         line(
             "aggregates",
-            &format!("{held} blocked by a failed event; {parked} waiting to retry a rejected or unanswered subject"),
+            &format!(
+                "{held} blocked by a failed event; {parked} waiting to retry an event that NATS rejected or did not \
+                 answer"
+            ),
         );
     }
     for parked in outbox.parked.iter().take(5) {
@@ -203,7 +206,13 @@ pub(crate) fn text(status: &Status) -> String {
     line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &rate_limit(&relay.path)]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
-        line("", &format!("a relay on {twin} publishes under the same source; give the copy its own `source`"));
+        line(
+            "",
+            &format!(
+                "a daemon on {twin} publishes under the same source, so one database is probably a copy of the other; \
+                 give the copy its own `source`"
+            ),
+        );
     }
     for webhook in &status.webhooks {
         line("webhook", &webhooks::summary(webhook));

@@ -326,7 +326,7 @@ fn summary(report: &VerifyReport) -> String {
         (moved, "is", "are", "stored at a different stream sequence"),
         (differs, "has", "have", "a different payload in the stream"),
         (expired, "was", "were", "removed by the stream's limits"),
-        (unproven, "was", "were", "published by another relay and cannot be compared"),
+        (unproven, "was", "were", "published by another program and cannot be compared"),
     ] {
         if *number > 0 {
             lines.push(format!("{} {what}", count_with(*number, singular, plural)));

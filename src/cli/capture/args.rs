@@ -51,7 +51,7 @@ pub(in crate::cli) enum CaptureCommand {
         /// Backfill the tables that may have had missing or incomplete events since their last backfill
         #[arg(long, conflicts_with = "table")]
         missed: bool,
-        /// Emit TYPE.snapshot, or TYPE.updated for consumers that do not handle snapshots
+        /// Type of the events: TYPE.snapshot, or TYPE.updated for consumers that do not handle snapshots
         #[arg(long = "as", value_name = "KIND", default_value = "snapshot")]
         #[arg(value_parser = PossibleValuesParser::new(["snapshot", "updated"]).try_map(parse_variant::<BackfillKind>))]
         kind: BackfillKind,
@@ -92,7 +92,8 @@ pub(in crate::cli) struct AddOptions {
     /// Remove the --columns restriction from an existing capture
     #[arg(long, conflicts_with = "columns")]
     all_columns: bool,
-    /// Publish columns that are withheld, excluded or not listed in --columns; implies --refresh
+    /// Publish these columns even though they are withheld as likely secrets, excluded or not listed in --columns;
+    /// implies --refresh
     #[arg(long, value_name = "COL", value_delimiter = ',')]
     include: Option<Vec<String>>,
     /// Automatically publish added columns (except likely secrets) and the new names of renamed columns (default)

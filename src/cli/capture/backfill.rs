@@ -66,8 +66,9 @@ impl Subscriptions {
 /// Says which webhooks a backfill would reach.
 fn warn_of_webhooks<'a>(webhooks: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let names = Vec::from_iter(BTreeSet::from_iter(webhooks.into_iter().map(String::as_str)));
-    (!names.is_empty())
-        .then(|| format!("these webhooks would get every row that their filter admits: {}", names.join(", ")))
+    (!names.is_empty()).then(|| {
+        format!("these webhooks would get an event for every row that passes their filter: {}", names.join(", "))
+    })
 }
 
 #[derive(Serialize)]

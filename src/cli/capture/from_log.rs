@@ -56,15 +56,15 @@ pub(super) fn backfill(
             reader = open_reader(database)?;
         }
         let mut write = |job: Job| direct::write(database, |tx| job.run(tx));
-        let next = match reader.as_mut().filter(|_| !has_daemon) {
-            Some(reader) => {
+        let next = match &mut reader {
+            Some(reader) if !has_daemon => {
                 let next = reader.step(&mut write, false, Instant::now(), context::now());
                 if let Some(write) = reader.status().overdue_write.filter(|write| write.kind != WriteKind::Prune) {
                     return Err(CliError::unavailable(write.to_string()));
                 }
                 reader.status().write_error.clone().map_or(next, Err)
             }
-            None => Ok(Next::After(POLL_INTERVAL)),
+            _ => Ok(Next::After(POLL_INTERVAL)),
         };
         match next {
             Ok(Next::Now) => {}

@@ -56,7 +56,7 @@ pub(super) fn warning_line(table: &str, warning: &str) -> String {
 fn describe_exclusion(result: &CaptureResult) -> Option<String> {
     let Exclusion { columns, removed_from, still_in, .. } = result.excluded.as_ref()?;
     Some(format!(
-        "{}: removed {} from {}; still in {} in the outbox, and in whatever was sent earlier",
+        "{}: removed {} from {}; the values are still in {} in the outbox, and in whatever was sent earlier",
         result.table,
         columns.join(", "),
         count(*removed_from, "undelivered event"),

@@ -18,7 +18,7 @@ pub(in crate::cli) fn describe_verification(captures: &ExternalCaptures) -> Opti
     let names = Vec::from_iter(missed.clone().map(|table| &table.table));
     if !names.is_empty() {
         let changes = count(missed.map(|table| table.unlogged).sum(), "change");
-        text += &format!("; sent {changes} to {} that fired no trigger", abridged(&names));
+        text += &format!("; found and sent {changes} to {} that fired no trigger", abridged(&names));
     }
     Some(text)
 }
@@ -48,7 +48,7 @@ mod tests {
         assert_eq!(describe(&[table("a", Some("T1"), 0)]).unwrap(), "1 table at T1");
         assert_eq!(
             describe(&[table("a", Some("T2"), 2), table("b", Some("T1"), 0), table("c", None, 0)]).unwrap(),
-            "2 of 3 tables at T1 or later; sent 2 changes to a that fired no trigger"
+            "2 of 3 tables at T1 or later; found and sent 2 changes to a that fired no trigger"
         );
     }
 }

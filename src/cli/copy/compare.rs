@@ -160,7 +160,7 @@ impl CompareReport {
         let behind = places.into_iter().filter(|(events, _)| *events > 0);
         let lines: Vec<String> = behind.map(|(events, place)| format!("{} {place}", count(events, "event"))).collect();
         if !self.differences.is_empty() {
-            return [lines, vec![format!("to make it equal, run `{alter}`, and then `{resync}`")]].concat();
+            return [lines, vec![format!("to make the copy equal, run `{alter}`, and then `{resync}`")]].concat();
         }
         if !lines.is_empty() && !self.has_diverged {
             return lines;
@@ -169,11 +169,13 @@ impl CompareReport {
         let remedies = [
             (
                 self.source_name.is_some() && any(|t| t.missing > 0) && !any(|t| t.missing < t.rows),
-                "the copy has no rows of this source; if it runs under another name, pass --source-name".into(),
+                "the copy has no rows of this source; if the source column has another name for it, pass that name \
+                 with --source-name"
+                    .into(),
             ),
             (
                 self.has_diverged || any(|table| table.missing + table.different + table.extra > 0),
-                format!("to make it equal, run `{resync}`"),
+                format!("to make the copy equal, run `{resync}`"),
             ),
         ];
         let remedies = remedies.into_iter().filter(|(applies, _)| *applies).map(|(_, remedy)| remedy);

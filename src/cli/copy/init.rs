@@ -57,7 +57,8 @@ pub(super) fn print_schema(source: &Path, selection: CopySelection) -> Result<Ex
     let tables: String = setup.definitions().map(script).collect();
     let state = setup.registration_script();
     render::text(&format!(
-        "{tables}-- what the source has now, so that the copy can skip what only older events have\n{state}"
+        "{tables}-- the source's current tables and columns, so that the copy can skip those that only older events \
+         have\n{state}"
     ))
 }
 
@@ -90,15 +91,25 @@ pub(super) fn init(
     })?;
     notes.extend(changes);
     notes.extend(outdated.iter().map(|table| {
-        format!("{table}: its capture has not followed the last migration; run this again once the source's daemon has")
+        format!(
+            "{table}: the capture has not been updated since the last migration; run this command again once the \
+             source's daemon has updated it"
+        )
     }));
     let path = path.display().to_string();
     let tables = setup.table_count() as u64;
     if needs_backfill {
-        notes.push("the source has rows from before its capture, which no event brings".into());
+        notes.push(
+            "the source has rows from before its capture began; these rows have no events, so the copy has not \
+             received them"
+                .into(),
+        );
     }
     if has_stream_gap {
-        notes.push("earlier events of the source went only to webhooks or to another stream".into());
+        notes.push(
+            "earlier events of the source went only to webhooks or to another stream, so the copy cannot receive them"
+                .into(),
+        );
     }
     Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
 }
@@ -138,14 +149,16 @@ impl Report for CopyInitialized {
         self.describe_changes(out);
         out.lines(differences.iter().map(|TableDifference { table, difference }| format!("{table}: {difference}")));
         if differences.iter().any(|found| found.difference.prevents_equality()) {
-            return out.line(format!("{path}: cannot become equal as it is; run `{alter}`, and then `{resync}`"));
+            return out.line(format!(
+                "{path}: cannot become equal to the source with these differences; run `{alter}`, and then `{resync}`"
+            ));
         }
         if differences.iter().any(|found| found.difference.needs_rebuild()) {
             out.line(format!("the copy can become equal despite these differences; `{alter}` removes them"));
         }
         out.line(format!("{path}: ready to receive {}", count(self.tables, "table")));
         if self.needs_resync {
-            out.line(format!("its rows may differ from the source's; run `{resync}`"));
+            out.line(format!("the copy's rows may differ from the source's; run `{resync}`"));
         }
     }
 }

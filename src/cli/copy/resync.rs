@@ -56,7 +56,7 @@ pub(super) fn resync(context: &Context, tables: &[String]) -> Result<ResyncRepor
     }
     if !lock_file::has_relay(context.database()) && matches!(context.send(&Request::Status), RequestOutcome::NoDaemon) {
         return Err(CliError::unavailable("no daemon is running on this database; nothing was sent")
-            .fix("start it and try again"));
+            .fix("start the daemon and try again"));
     }
     require_publishing(context)?;
     let mut resync = Resync::new(context)?;
@@ -174,7 +174,8 @@ impl<'a> Resync<'a> {
 
     /// Fails if the log reader cannot go on. It continues the resync by itself once it can.
     fn check_reader(&self, stall: &mut Stall) -> Result<(), CliError> {
-        const FIX: &str = "the daemon continues this table when it can; run the command again for the others";
+        const FIX: &str =
+            "the daemon continues the resync of this table when it can; run the command again for the remaining tables";
         let problem = match self.context.ask::<Status>(&Request::Status) {
             Ok(Some(status)) => status.capture.log.and_then(CaptureLog::into_hindrance),
             _ if lock_file::has_relay(self.context.database()) => None,
@@ -196,7 +197,9 @@ impl Report for ResyncReport {
         out.lines(skipped.iter().map(|result| format!("{}: skipped; {}", result.table, result.detail)));
         let rows = count(done.iter().map(|result| result.rows).sum(), "row");
         let tables = count(done.len() as u64, "table");
-        out.line(format!("sent {rows} of {tables}; the status of each copy shows when it is equal"));
+        out.line(format!(
+            "sent {rows} of {tables}; the status of each copy shows when that copy is equal to the source"
+        ));
     }
 
     fn exit(&self) -> Exit {

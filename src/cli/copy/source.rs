@@ -75,7 +75,10 @@ fn application_path(outbox: &Path, report: &external::Report) -> Result<PathBuf,
             outbox.display(),
             recorded.display()
         ))
-        .fix("if this is a backup, put that of the application's file beside it, under its original name")),
+        .fix(
+            "if this outbox is a backup, put the backup of the application's file in the same directory, under its \
+             original name",
+        )),
     }
 }
 
@@ -97,7 +100,8 @@ impl SourceFiles {
         if tenant.is_none() && application::read(&path, Locking::Never, is_plain).unwrap_or(false) {
             let capture = suggest!(Run, "--capture-from", path.display(), "--capture", "TABLE");
             return Err(CliError::unavailable(format!("no table of {} is captured yet", path.display())).fix(format!(
-                "start `{}`, and try again once it runs; for a read-only capture, pass its outbox as SOURCE",
+                "start `{}`, and try again once the daemon is running; for a read-only capture, pass its outbox as \
+                 SOURCE",
                 Arc::new(Target::default()).enter(|| capture.to_string())
             )));
         }

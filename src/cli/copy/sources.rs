@@ -38,14 +38,18 @@ pub(super) fn change(context: &Context, name: &str, to: Option<&str>, dry_run: b
 impl Report for SourceReport {
     fn text(&self, out: &mut Output) {
         let [moves, removes] = if self.dry_run { ["would move", "would remove"] } else { ["moved", "removed"] };
-        out.lines(self.tables.is_empty().then_some("its rows have this name already"));
+        out.lines(
+            self.tables.is_empty().then_some("the rows of this source already have the new name; nothing was moved"),
+        );
         for SourceRows { table, moved, removed, .. } in &self.tables {
             let moved = if *moved == 0 { String::new() } else { format!("{moves} {}, ", count(*moved, "row")) };
             out.line(format!("{table}: {moved}{removes} {}", count(*removed, "row")));
         }
         if !self.dry_run && self.tables.iter().any(|table| table.needs_resync) {
             let resync = suggest!(CopyResync).render(&Target::default());
-            out.line(format!("the rows that remain may differ from their source; run `{resync}` there"));
+            out.line(format!(
+                "the rows that remain may differ from their source; run `{resync}` on their source database"
+            ));
         }
     }
 }

@@ -49,8 +49,8 @@ impl ApplicationAdvice {
         }
         out.lines(&self.settings);
         out.line(format!(
-            "while the daemon runs, a copy lacks the commits of the last two seconds, and replacing the file can \
-             corrupt it; use `{}` and `{}`",
+            "while the daemon runs, a copy of the file lacks the commits of the last two seconds, and replacing the \
+             file can corrupt it; use `{}` to copy the file, and `{}` to replace it",
             suggest!(DbBackup, "FILE"),
             suggest!(Maintenance, "--", "COMMAND")
         ));
@@ -64,7 +64,10 @@ impl ApplicationAdvice {
 pub(in crate::cli) fn wal_notice(path: &Path) -> Result<Option<String>, CliError> {
     let notice = |_| {
         let path = path.display();
-        format!("{path} will be converted to WAL mode, in which a transaction over ATTACHed files is atomic per file")
+        format!(
+            "{path} will be converted to WAL mode, in which a transaction over ATTACHed files is atomic only within \
+             each file"
+        )
     };
     Ok(connection::wal_conversion_notice(path)?.map(notice))
 }

@@ -35,10 +35,10 @@ pub(in crate::cli) enum DbCommand {
     },
     /// Print the schema as SQL, for use in your own migrations
     Schema {
-        /// Print SQL that runs inside a migration's transaction, any number of times
+        /// Print SQL that can run inside a migration's transaction, and is safe to run more than once
         #[arg(long)]
         for_migration: bool,
-        /// Print only the table for custom events in a file that is captured from outside
+        /// Print only the table outboxd_emit, into which the application inserts custom events in the external setup
         #[arg(long, conflicts_with = "for_migration")]
         emit_table: bool,
     },
@@ -63,7 +63,7 @@ pub(in crate::cli) enum DbCommand {
         #[command(flatten)]
         json: JsonFlag,
     },
-    /// Give a tenant a source of its own, if its file is held because it is a copy of another tenant's
+    /// Give a tenant a new source, if its file does not publish because it was copied from another tenant's file
     NewSource {
         #[command(flatten)]
         json: JsonFlag,

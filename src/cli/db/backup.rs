@@ -109,8 +109,8 @@ impl Report for Restored {
         out.lines(&self.comparison);
         if let Some(other) = &self.source_of_tenant {
             out.line(format!(
-                "the backup has the source of tenant {other}; if that tenant still has a file, nothing is published \
-                 from this one until you run `{}`",
+                "the backup has the source of tenant {other}; if that tenant still has a file, the restored file \
+                 publishes nothing until you run `{}`",
                 suggest!(DbNewSource)
             ));
         }
@@ -130,13 +130,17 @@ fn compare_with_stream(context: &Context, candidate: &PreparedRestore) -> Result
     Ok(match compared {
         Ok(None) if candidate.is_merged => "the stream has no later events than the restored file".into(),
         Ok(None) if candidate.has_later_events => {
-            "the stream no longer has the events that were published since the backup was made, but its readers may"
+            "the stream no longer has the events that were published since the backup was made, but its consumers may \
+             have received them"
                 .into()
         }
         Ok(None) => "nothing was published since the backup was made".into(),
         Ok(Some(lost)) => format!("{lost}; new events continue with higher versions"),
         Err(reason) => {
-            format!("not yet compared with the stream ({reason}); the daemon does this before it publishes anything")
+            format!(
+                "not yet compared with the stream ({reason}); the daemon compares the file with the stream before it \
+                 publishes anything"
+            )
         }
     })
 }

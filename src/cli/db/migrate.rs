@@ -61,7 +61,9 @@ impl Report for Migrated {
             }
             _ => {
                 out.lines(migration.changes.iter().map(|change| format!("{path}: {change}")));
-                if let Some(locked) = migration.lock_duration.filter(|_| self.shows_lock_duration) {
+                if self.shows_lock_duration
+                    && let Some(locked) = migration.lock_duration
+                {
                     out.line(format!("the write lock was held for {}", render::duration(locked.as_secs_f64())));
                 }
             }
@@ -83,7 +85,7 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
             count(*rows, "row"),
             render::bytes(plan.file_bytes)
         ),
-        "nothing was changed; run without --dry-run to take it over in one transaction".into(),
+        "nothing was changed; run without --dry-run to convert the outbox in one transaction".into(),
     ];
     if let Some(estimate) = plan.estimate {
         lines.push(format!(
@@ -97,7 +99,7 @@ fn plan_lines(path: &str, plan: &ConversionPlan) -> Vec<String> {
         (
             plan.held_aggregates,
             ["aggregate has", "aggregates have"],
-            "a failed row before pending ones, which --failed hold would block",
+            "a failed row before pending rows; with --failed hold, the failed row would block them",
         ),
         (
             plan.reordered_aggregates,

@@ -72,7 +72,7 @@ impl Uninstalled {
     /// Names the data in the removed tables that an operator may want to back up first.
     fn lost_data(&self) -> Vec<&'static str> {
         let tables = [
-            (ddl::OUTBOX.name, "all events in the outbox"),
+            ("outbox_events", "all events in the outbox"),
             ("inbox_events", "the inbox's messages"),
             ("outboxd_audit", "the audit log"),
             (ddl::ASSETS.name, "the rows of the example table assets"),

@@ -46,13 +46,14 @@ pub(super) struct DevArgs {
     /// Capture this table, unless it is already captured; can be repeated
     #[arg(long, value_name = "TABLE")]
     capture: Vec<String>,
-    /// Capture the rows of a SELECT on the file of --capture-from as documents of this type; can be repeated
+    /// Run a SELECT on the --capture-from file, and capture its rows as documents of this type; can be repeated
     #[arg(long, value_name = "TYPE=SQL")]
     capture_query: Vec<String>,
-    /// Capture the tables of this file from outside; the outbox is then in --database, by default outboxd.db
+    /// Capture the tables of this application file (external setup); the outbox is then in --database, by default
+    /// outboxd.db
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     capture_from: Option<std::path::PathBuf>,
-    /// Find changes by comparison, without triggers, and never write or lock the file of --capture-from
+    /// Find changes by comparing rows instead of with triggers, and never write to or lock the --capture-from file
     #[arg(long)]
     read_only: bool,
     /// Post events to this URL instead of starting a nats-server

@@ -48,8 +48,8 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
             render::escape_control(name)
         ))
         .fix(format!(
-            "use `{run}`, and watch with `{tail}`; to start over, on a copy if the stream is in use, run \
-             `{uninstall}`",
+            "use `{run}`, and watch with `{tail}`; or start over with `{uninstall}`, but only on a copy of the file if \
+             that stream is still in use",
             run = suggest!(Run),
             tail = suggest!(EventsTail, "--data"),
             uninstall = suggest!(DbUninstall, "--database", relative(database), "--yes")

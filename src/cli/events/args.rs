@@ -17,7 +17,7 @@ pub(in crate::cli) enum EventsCommand {
     Show(ShowOptions),
     /// Print new events as they are committed, until interrupted
     Tail(TailOptions),
-    /// Retry failed events, and make events that wait for a retry due now
+    /// Retry failed events, and send events that are waiting for a retry at once
     #[command(group = required_selection())]
     #[command(override_usage = "outboxd events retry [OPTIONS] <IDS...|--all|--type <TYPE>|...>")]
     Retry {
@@ -76,7 +76,7 @@ pub(in crate::cli) struct ShowOptions {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct TailOptions {
-    /// Start after the event with this number instead of the newest; 0 prints all events
+    /// Start after the event with this number, instead of after the newest event; 0 prints all events
     #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(Seq).range(0..))]
     pub(super) after: Option<Seq>,
     /// Also print each event's data; long data is shortened, except with --json
@@ -91,7 +91,8 @@ pub(in crate::cli) struct TailOptions {
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct DiscardOptions {
-    /// Select pending events instead of failed ones, including scheduled ones; their payloads are not kept
+    /// Select pending events, including scheduled events, instead of failed events; the audit log does not keep their
+    /// payloads
     #[arg(long, conflicts_with = "ids")]
     pub(super) pending: bool,
     /// Reason for the audit log; optional for failed events given by ID
@@ -125,7 +126,7 @@ fn required_selection() -> ArgGroup {
     ArgGroup::new("selection").arg("ids").args(SELECTORS).required(true).multiple(true)
 }
 
-/// Selects events by ID, or by a filter among those that the command is for.
+/// Selects events by ID or by a filter. A filter only matches events in the states that the command acts on.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub(in crate::cli) struct EventSelector {
     /// Event IDs
@@ -136,13 +137,14 @@ pub(in crate::cli) struct EventSelector {
     /// Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
     #[arg(long, visible_alias = "since", value_name = "TIME")]
     pub(super) from: Option<String>,
-    /// Events created at or before TIME: as for --from, but a date means the end of the day
+    /// Events created at or before TIME, which is written as for --from; a date means the end of that day
     #[arg(long, value_name = "TIME")]
     pub(super) to: Option<String>,
     /// Events older than this, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) older_than: Option<Duration>,
-    /// All events that the command is for
+    /// All events that can be selected: for retry, those that have failed or wait for a retry; for replay, the
+    /// published events; for discard, the failed events, or the pending events with --pending
     #[arg(long)]
     pub(super) all: bool,
 }
@@ -159,7 +161,7 @@ pub(super) struct EventMatch {
     /// Events whose NATS subject matches, such as 'events.asset.>'
     #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
     pub(super) subject: Option<String>,
-    /// Work on this webhook only, with the status that events have there
+    /// Work on this webhook only, and use each event's status at this webhook
     #[arg(long, value_name = "NAME")]
     pub(super) webhook: Option<String>,
 }

@@ -71,7 +71,10 @@ pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<Row
         && direct::read(context.database(), |conn| Ok(has_copied_change(conn, &ids))).unwrap_or(false);
     let change = BulkChange::for_rows(context, "discard", ids.len(), change.json.json);
     let report = change.run(&ids, |ids| request(ids).narrowed(which.webhook()))?;
-    let closing = Vec::from_iter(resync_note(&report).filter(|_| affects_copies));
+    let mut closing = Vec::new();
+    if affects_copies {
+        closing.extend(resync_note(&report));
+    }
     Ok(report.with_preface(notes).with_closing(closing))
 }
 
@@ -111,13 +114,18 @@ fn select_for_retry(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Se
             ids.extend(select(reader, &filter)?);
         }
     }
-    annotate(reader, ids, &failed, "no failed events match, and none that wait for a retry")
+    annotate(reader, ids, &failed, "no failed events match, and no events that are waiting for a retry match either")
 }
 
 /// Selects the failed events. One that has failed only at some webhooks would be deleted for the others as well.
 fn select_for_discard(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Selection, CliError> {
     let failed = with_status(filter, StatusFilter::Failed);
-    annotate(reader, select(reader, &failed)?, &failed, "no failed events match; --pending selects the pending ones")
+    annotate(
+        reader,
+        select(reader, &failed)?,
+        &failed,
+        "no failed events match; add --pending to select pending events",
+    )
 }
 
 /// Adds the notes to a selection: that it is empty, and which webhooks have other `failed` events.
@@ -153,7 +161,7 @@ fn discard_backlog(
     let has_stream = !store::is_summarizing(&reader.conn)?;
     // The events of the only destination are deleted at once, because nothing else needs them.
     let is_shared = has_stream || store::list(&reader.conn)?.len() > 1;
-    let webhook = pending.webhook.as_deref().filter(|_| is_shared);
+    let webhook = if is_shared { pending.webhook.as_deref() } else { None };
     let progress = Progress::spinner(context, "discard");
     let mut change = BulkChange::new(context, Some(progress.clone()), options.change.json.json);
     let mut total = 0;
@@ -167,7 +175,10 @@ fn discard_backlog(
         Ok(())
     });
     let report = change.finish(outcome)?;
-    let mut notes = Vec::from_iter(resync_note(&report).filter(|_| affects_copies));
+    let mut notes = Vec::new();
+    if affects_copies {
+        notes.extend(resync_note(&report));
+    }
     if total == 0 {
         notes.push("no pending events match".to_owned());
         notes.extend(reader.misspelled_types()?);

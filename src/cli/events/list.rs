@@ -60,7 +60,7 @@ fn hints(reader: &EventReader<'_>, filter: &EventFilter) -> Result<Vec<String>, 
     if matches!(filter.status, Some(StatusFilter::Failed | StatusFilter::Retrying)) {
         for filter in at_each_webhook(&reader.conn, filter)? {
             if let (Some(name), false) = (&filter.webhook, reader.first(&filter, 1)?.is_empty()) {
-                hints.push(format!("webhook {name} has such events; use --webhook {name} to list them"));
+                hints.push(format!("webhook {name} has matching events; use --webhook {name} to list them"));
             }
         }
     }

@@ -83,8 +83,8 @@ fn filter_note(Webhook { name, filter, event_types, .. }: &Webhook) -> Option<St
     }
     let show = suggest!(EventsShow, "ID");
     Some(format!(
-        "webhook {name} skips the events that its filter or event_types leave out, also in a replay; `{show}` shows \
-         those as filtered"
+        "webhook {name} skips the events that its filter or event_types leave out, even in a replay; `{show}` shows \
+         those events as filtered"
     ))
 }
 

@@ -113,7 +113,8 @@ impl<'a> EventReader<'a> {
         let mut found = Vec::new();
         loop {
             let page = browse::find_with_all_errors(&self.conn, &filter, limit)?;
-            filter.after = page.last().filter(|_| page.len() == limit as usize).map(|last| last.seq);
+            let is_full_page = page.len() == limit as usize;
+            filter.after = if is_full_page { page.last().map(|last| last.seq) } else { None };
             found.extend(self.with_subject(page)?);
             if found.len() >= limit as usize || filter.after.is_none() {
                 found.truncate(limit as usize);

@@ -10,10 +10,9 @@ use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
-use outboxd_core::reports::browse::{self, EventDetails, EventRef, WebhookDelivery};
+use outboxd_core::reports::browse::{self, EventDetails, EventRef, EventStatus, WebhookDelivery};
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
-use outboxd_core::webhook::event_state::EventStatus;
 
 #[derive(Serialize)]
 pub(super) struct ShownEvent {
@@ -21,7 +20,7 @@ pub(super) struct ShownEvent {
     event: EventDetails,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     webhooks: Vec<WebhookDelivery>,
-    /// With `--webhook`, the event's status is its status at that webhook, but `holds` still describes the outbox's row.
+    /// With `--webhook`, the event has its status at that webhook, but `holds` still describes the outbox's row.
     #[serde(skip)]
     is_at_webhook: bool,
 }
@@ -44,7 +43,8 @@ pub(super) fn show(context: &Context, options: &ShowOptions) -> Result<ShownEven
     }
     let fix = match id.parse::<u32>() {
         Ok(seq) => format!(
-            "for the id of an aggregate, use `{}`; for the number that lists print as SEQ, use `{}`",
+            "if you meant the id of an aggregate, use `{}`; if you meant the number in the SEQ column of a list, use \
+             `{}`",
             suggest!(EventsList, "--aggregate", format!("TYPE/{id}")),
             suggest!(EventsShow, "--seq", seq)
         ),

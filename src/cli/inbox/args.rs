@@ -104,12 +104,12 @@ pub(in crate::cli) struct MessageSelector {
     #[arg(required_unless_present_any = ["event_type", "matching", "all"])]
     #[arg(conflicts_with_all = ["event_type", "matching", "all"])]
     pub(super) ids: Vec<MessageId>,
-    /// Select among the dead letters, which is the default, or among the waiting events
+    /// Select dead letters (the default) or waiting events
     #[arg(long, value_enum)]
     pub(super) state: Option<SelectedState>,
     #[command(flatten)]
     pub(super) filter: MessageFilter,
-    /// Select all messages in that state
+    /// Select all dead letters, or all waiting events with --state waiting
     #[arg(long)]
     pub(super) all: bool,
 }

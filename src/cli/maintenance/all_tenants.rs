@@ -37,7 +37,7 @@ pub(super) fn prepare(tenants: &TenantSet, steps: &Steps<'_>) -> Result<Director
     }
     // Its errors are printed, and a daemon finishes what is left.
     let _ = finish(tenants, steps);
-    Err(CliError::failure("not every tenant could be prepared")
+    Err(CliError::failure("not every tenant could be prepared for the maintenance")
         .fix("correct the errors above, or move those files out of the directory, and try again"))
 }
 
@@ -71,9 +71,9 @@ fn wait_for_daemon(context: &Context) -> Result<(), CliError> {
         && status.state != DaemonState::Maintenance
     {
         if started.elapsed() > NOTICE_TIMEOUT {
-            let message = "the daemon does not respond to a maintenance of all tenants, probably because it is of an \
+            let message = "the daemon does not respond to a maintenance of all tenants, probably because it runs an \
                            earlier release";
-            return Err(CliError::failure(message).fix("restart or stop it, and try again"));
+            return Err(CliError::failure(message).fix("restart or stop the daemon, and try again"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }

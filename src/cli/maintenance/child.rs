@@ -33,7 +33,9 @@ pub(super) fn run(program: &OsStr, arguments: &[OsString], is_interrupted: Arc<A
                 status = child.wait() => return io::Result::Ok((status?, signals)),
                 signal = signals.next() => {
                     let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-                    if let Some(pid) = pid.filter(|_| !is_from_terminal(signal)) {
+                    if let Some(pid) = pid
+                        && !is_from_terminal(signal)
+                    {
                         let _ = kill_process(pid, signal);
                     }
                 }

@@ -66,7 +66,7 @@ fn secrets(capture: &CaptureStatus) -> Vec<Line> {
     let list = suggest!(CaptureList);
     let whole = capture.withheld.iter().map(|table| withheld_columns(table, "not published, may hold a secret"));
     let partial = capture.withheld_values.iter();
-    let partial = partial.map(|table| withheld_columns(table, "only the values that look like secrets"));
+    let partial = partial.map(|table| withheld_columns(table, "published, except for values that look like secrets"));
     let mut tables = whole.chain(partial);
     let mut lines = Vec::from_iter(tables.by_ref().take(TABLES_SHOWN).flatten());
     let others = tables.count() as u64;
@@ -75,8 +75,11 @@ fn secrets(capture: &CaptureStatus) -> Vec<Line> {
     }
     if capture.has_pattern {
         let columns = if lines.is_empty() { "every column that is not excluded" } else { "every other column" };
-        lines.push(("review", format!("a pattern publishes {columns}, and outboxd does not recognize all secrets")));
-        lines.push(("", format!("check the columns with `{list}`, and name the tables in production")));
+        lines.push((
+            "review",
+            format!("capturing by a pattern publishes {columns}, and outboxd does not recognize all secrets"),
+        ));
+        lines.push(("", format!("check the columns with `{list}`, and list the tables by name in production")));
     }
     lines
 }

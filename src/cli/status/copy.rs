@@ -34,7 +34,7 @@ fn describe(table: &CopiedTableStatus) -> String {
     let sources = if table.sources > 1 { count(table.sources, "source") } else { String::new() };
     let state = if table.divergence.is_some() { "may differ" } else { "" };
     let shared = if table.is_shared {
-        "has several writers, so it can stay different and no resync removes its rows"
+        "has several writers, so it can stay different from the source, and a resync does not remove its extra rows"
     } else {
         ""
     };

@@ -43,7 +43,9 @@ pub(super) fn details(webhook: &WebhookStatus) -> Vec<String> {
     if let Some(at) = &webhook.last_response_at {
         lines.push(format!("last response at {at}: {}", webhook.last_response));
     }
-    if let Some(at) = webhook.last_error_at.as_ref().filter(|_| webhook.last_error != webhook.last_response) {
+    if let Some(at) = &webhook.last_error_at
+        && webhook.last_error != webhook.last_response
+    {
         lines.push(format!("last error at {at}: {}", webhook.last_error));
     }
     lines

@@ -110,7 +110,12 @@ pub(in crate::cli) fn keep_source(name: &str, database: &Path, file: &Path) -> R
     let has_content = database.metadata().is_ok_and(|file| file.len() > 0);
     let stored = has_content.then(|| direct::read(database, own_source).ok()).flatten();
     // The lock file of a deleted database may be that of a file that was renamed, and still has its source.
-    let Some(source) = stored.unwrap_or_else(|| lock_file::last_source(database).filter(|_| database.exists())) else {
+    let source = match stored {
+        Some(source) => source,
+        None if database.exists() => lock_file::last_source(database),
+        None => None,
+    };
+    let Some(source) = source else {
         return Ok(RestoredSource::Unused);
     };
     direct::write(file, |tx| identity::assign(tx, name, &source))?;

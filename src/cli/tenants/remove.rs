@@ -48,7 +48,7 @@ pub(in crate::cli) struct RemoveArgs {
 pub(in crate::cli) fn remove(load: &LoadOptions, args: &RemoveArgs) -> Result<TenantRemoved, CliError> {
     let name = args.name.as_str();
     if load.tenant.as_ref().is_some_and(|other| other != name) {
-        return Err(CliError::usage("--tenant names another tenant than NAME").fix("leave out --tenant"));
+        return Err(CliError::usage("--tenant and NAME name different tenants").fix("leave out --tenant"));
     }
     let all = Context::load_quietly(load).map_err(|problems| context::report_problems(&problems))?.valid()?;
     let files = TenantFiles::new(&selection::require_pattern(all.config())?, name);
@@ -107,7 +107,8 @@ fn wait_for_recovery(context: &Context) -> Result<(), CliError> {
             let message =
                 format!("{path} has an unfinished maintenance, whose changes have no events yet; nothing was removed");
             return Err(CliError::failure(message).fix(format!(
-                "finish it with `{maintenance}` and try again; to give them up, add --force",
+                "finish it with `{maintenance}` and try again; to remove the tenant without events for those changes, \
+                 add --force",
                 maintenance = suggest!(Maintenance, "--", "true")
             )));
         }
@@ -145,7 +146,8 @@ fn wait_for_delivery(context: &Context) -> Result<(), CliError> {
             continue;
         };
         let message = format!("{} has {what}; nothing was removed", context.database().display());
-        return Err(CliError::failure(message).fix(format!("{fix}; to give them up, add --force")));
+        return Err(CliError::failure(message)
+            .fix(format!("{fix}; to remove the tenant without delivering these events, add --force")));
     }
 }
 
@@ -183,7 +185,7 @@ impl Report for TenantRemoved {
         out.lines(kept.iter().map(|file| format!("kept: {file}")));
         if self.has_captures && *removed {
             let remove = suggest!(CopyRemove, &self.name).render(&Target::default());
-            out.line(format!("a merged copy keeps the tenant's rows until you run `{remove}` there"));
+            out.line(format!("a merged copy keeps the tenant's rows until you run `{remove}` on the copy"));
         }
         if pending + failed > 0 {
             let outcome = if *removed { "gave up" } else { "not delivered yet:" };

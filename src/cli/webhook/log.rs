@@ -15,13 +15,13 @@ use outboxd_core::suggest;
 pub(in crate::cli) struct LogArgs {
     /// Name of the webhook
     name: String,
-    /// Only the requests with this event
+    /// Only show the requests that contain this event
     #[arg(long, value_name = "ID")]
     event: Option<String>,
-    /// Only the requests that did not deliver their events
+    /// Only show the requests that did not deliver their events
     #[arg(long)]
     failed: bool,
-    /// Maximum number of requests
+    /// Maximum number of requests to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     #[command(flatten)]
@@ -46,16 +46,17 @@ pub(super) fn log(context: &Context, args: &LogArgs) -> Result<RequestList, CliE
     };
     match context.ask(&Request::WebhookLog { name: args.name.clone(), filter }) {
         Ok(Some(requests)) => Ok(RequestList { requests, event: args.event.clone() }),
-        Ok(None) => {
-            Err(CliError::unavailable("no daemon is running, and only its memory has the requests").fix(format!(
-                "start it, or see the state and the last error of each event with `{}`",
-                suggest!(EventsList, "--webhook", &args.name)
-            )))
-        }
+        Ok(None) => Err(CliError::unavailable(
+            "no daemon is running, and requests are only logged in the daemon's memory",
+        )
+        .fix(format!(
+            "start the daemon, or see the state and the last error of each event with `{}`",
+            suggest!(EventsList, "--webhook", &args.name)
+        ))),
         // The daemon cannot parse the request.
         Err(error) if error.exit == Exit::Internal => {
-            Err(CliError::failure("the running daemon is of an earlier release, and keeps no requests")
-                .fix("restart it"))
+            Err(CliError::failure("the running daemon is from an earlier release, which does not log its requests")
+                .fix("restart the daemon"))
         }
         Err(error) => Err(error),
     }

@@ -23,7 +23,7 @@ pub(super) enum WebhookCommand {
     Log(log::LogArgs),
     /// Send a sample or a stored event to a webhook, and explain the response
     Test(test::TestArgs),
-    /// Remove a webhook that is no longer configured, and give up the events that it has not received
+    /// Remove a webhook that is no longer configured; it never gets the events that it has not received yet
     Remove {
         /// Name of the webhook
         name: String,

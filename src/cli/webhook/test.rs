@@ -82,10 +82,17 @@ fn ask_daemon(context: &Context, sample: TestEvent, args: &TestArgs) -> Result<T
     let configured = context.config().webhooks.iter().map(|webhook| webhook.name.as_str());
     let mut known = Vec::from_iter(configured);
     known.extend(running.filter(|name| context.config().webhook(name).is_none()));
-    let own_url = || format!("give its URL here, as in `OUTBOXD_WEBHOOK_URL=URL {}`", suggest!(WebhookTest, name));
+    let own_url = || {
+        format!(
+            "give the webhook's URL to this command, as in `OUTBOXD_WEBHOOK_URL=URL {}`",
+            suggest!(WebhookTest, name)
+        )
+    };
     if !known.contains(&name) {
         let error = CliError::from(webhook_test::unknown(name, &known));
-        let fix = || format!("only a running daemon knows the webhook of `run --webhook`; start it, or {}", own_url());
+        let fix = || {
+            format!("only a running daemon knows the webhook of `run --webhook`; start that daemon, or {}", own_url())
+        };
         return Err(if name == DEFAULT_WEBHOOK { error.fix(fix()) } else { error });
     }
     match context.ask(&Request::WebhookTest {
@@ -97,8 +104,8 @@ fn ask_daemon(context: &Context, sample: TestEvent, args: &TestArgs) -> Result<T
         Ok(test) => test.ok_or_else(|| CliError::unavailable("the daemon has exited; nothing was sent")),
         // The daemon cannot parse the request.
         Err(error) if error.exit == Exit::Internal => {
-            Err(CliError::failure(format!("the running daemon is of an earlier release, and cannot test {name}"))
-                .fix(format!("restart it, or {}", own_url())))
+            Err(CliError::failure(format!("the running daemon is from an earlier release, and cannot test {name}"))
+                .fix(format!("restart the daemon, or {}", own_url())))
         }
         Err(error) => Err(error),
     }
