@@ -94,6 +94,6 @@ fn wal_stays_small_under_continuous_commits() {
         largest = largest.max(std::fs::metadata(&wal).expect("a WAL").len());
     }
     println!("the WAL grew to {} MiB", largest / MIB);
-    assert!(largest < 64 * MIB);
+    assert!(largest < 64 * MIB, "the WAL grew to {largest} bytes");
     await_published(&node, 100 * 200, s(120));
 }

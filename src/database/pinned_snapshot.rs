@@ -12,10 +12,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 use crate::database::commit_watcher::data_version;
 use crate::limits;
 use outboxd_core::sqlite::error::{Result, Step};
+use outboxd_core::sqlite::locks::LockInspector;
 
 /// Pages by which the snapshot advances at a time. Syncing many more would delay the application's fsyncs.
 const STEP_PAGES: i32 = 250;
@@ -28,6 +30,11 @@ const MAX_WAL_BYTES: u64 = limits::WAL_TRUNCATE_BYTES / 4 * 3;
 /// An application that truncates the WAL waits for the snapshot, and the writer waits for that application, so the
 /// release cannot be left to the writer.
 const PIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How often the size of the WAL is checked while a snapshot is pinned.
+///
+/// An application that commits continuously keeps the writer waiting for the write lock, so the writer cannot notice
+/// that the WAL has passed [`MAX_WAL_BYTES`].
+const SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A shared handle to the connection and the snapshot it may have pinned.
 #[derive(Clone, Debug)]
@@ -35,6 +42,7 @@ pub(super) struct PinnedSnapshot {
     state: Arc<Mutex<SnapshotState>>,
     /// The WAL lengths, in pages, at which a snapshot is pinned.
     pin_range: Range<i32>,
+    wal_index: LockInspector,
 }
 
 #[derive(Debug)]
@@ -57,10 +65,11 @@ impl SnapshotState {
 }
 
 impl PinnedSnapshot {
-    pub(super) fn new(conn: Connection) -> Result<Self> {
+    /// `wal_index` inspects the -shm file of the connection's database.
+    pub(super) fn new(conn: Connection, wal_index: LockInspector) -> Result<Self> {
         let page_size: u32 = conn.query_row("PRAGMA page_size", [], |row| row.get(0)).step("read the page size")?;
         let pin_range = MIN_WAL_PAGES..(MAX_WAL_BYTES / u64::from(page_size)) as i32;
-        Ok(Self { state: Arc::new(Mutex::new(SnapshotState { conn, pinned: None })), pin_range })
+        Ok(Self { state: Arc::new(Mutex::new(SnapshotState { conn, pinned: None })), pin_range, wal_index })
     }
 
     /// Pins or advances the snapshot for a WAL of `pages` pages. A short or very long WAL is not pinned.
@@ -86,11 +95,18 @@ impl PinnedSnapshot {
         true
     }
 
+    /// Starts the task that releases the snapshot after [`PIN_TIMEOUT`], or as soon as the WAL is too long to be pinned.
     fn spawn_release_timer(&self) -> AbortHandle {
         let snapshot = self.clone();
+        let deadline = Instant::now() + PIN_TIMEOUT;
         let timer = async move {
-            tokio::time::sleep(PIN_TIMEOUT).await;
-            snapshot.release();
+            // A release aborts this task.
+            loop {
+                tokio::time::sleep(SIZE_CHECK_INTERVAL).await;
+                if Instant::now() >= deadline || snapshot.wal_index.header().bytes() >= MAX_WAL_BYTES {
+                    snapshot.release();
+                }
+            }
         };
         tokio::spawn(timer).abort_handle()
     }
@@ -130,7 +146,7 @@ mod tests {
         let application = open();
         let sql = format!("PRAGMA page_size = {page_size}; PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
         application.execute_batch(&sql).unwrap();
-        let snapshot = PinnedSnapshot::new(open()).unwrap();
+        let snapshot = PinnedSnapshot::new(open(), LockInspector::new(&dir.path().join("a.db-shm"))).unwrap();
         (dir, application, snapshot)
     }
 
@@ -170,6 +186,17 @@ mod tests {
                 "{page_size}"
             );
             assert!(!is_pinned(&snapshot));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn snapshot_is_released_before_its_timeout_when_the_application_fills_the_wal() {
+        let (_dir, application, snapshot) = setup(4_096);
+        snapshot.pin(MIN_WAL_PAGES);
+        for is_expected in [true, false] {
+            application.execute("INSERT INTO t VALUES (zeroblob(?1))", [MAX_WAL_BYTES as i64 * 2 / 3]).unwrap();
+            tokio::time::sleep(PIN_TIMEOUT / 10).await;
+            assert_eq!(is_pinned(&snapshot), is_expected);
         }
     }
 

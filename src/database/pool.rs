@@ -153,8 +153,9 @@ impl Store {
         let database_identity =
             FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
         let holders = LockInspector::new(&connection::sidecar(&path, "-shm"));
+        let checkpoint_connection = connection::open_for_checkpoints(&path, &settings)?;
         Ok(Self(Arc::new(Inner {
-            pinned_snapshot: PinnedSnapshot::new(connection::open_for_checkpoints(&path, &settings)?)?,
+            pinned_snapshot: PinnedSnapshot::new(checkpoint_connection, holders.clone())?,
             writer: ConnectionPool::new(&path, Access::Write, settings, 1)?.starting_with(opened.conn),
             readers: ConnectionPool::new(&path, Access::Read, settings, options.readers.max(1))?,
             monitors: ConnectionPool::new(&path, Access::Read, settings, MONITOR_CONNECTIONS)?,
