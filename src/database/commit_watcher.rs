@@ -274,7 +274,7 @@ impl WatcherThread {
             };
             let is_idle =
                 || now.seq == self.last.seq && generation::has_pending(&snapshot).is_ok_and(|pending| !pending);
-            self.postponed_until = due.filter(|_| is_idle());
+            self.postponed_until = if due.is_some() && is_idle() { due } else { None };
             if self.postponed_until.is_some() { OutboxMarkers { end: self.last.end, ..now } } else { now }
         });
         drop(snapshot);

@@ -216,7 +216,9 @@ impl Worker {
         let applicable = deadlines.into_iter().filter_map(|(applies, deadline)| applies.then_some(deadline));
         let timeout = applicable.fold(self.next_root_check, Instant::min).saturating_duration_since(now);
         let mut fds = vec![PollFd::new(&self.stopped, PollFlags::IN)];
-        fds.extend(self.tracker.notifier().filter(|_| is_listening).map(|fd| PollFd::new(fd, PollFlags::IN)));
+        if is_listening && let Some(notifier) = self.tracker.notifier() {
+            fds.push(PollFd::new(notifier, PollFlags::IN));
+        }
         // An interrupted wait is repeated by the caller.
         let _ = poll(&mut fds, Some(&Timespec::try_from(timeout).unwrap_or_default()));
         fds[0].revents().is_empty().then(|| fds.get(1).is_some_and(|fd| !fd.revents().is_empty()))

@@ -95,7 +95,10 @@ impl DiskHistory {
         self.forecast.record(now, bytes_left);
         let full_in = self.forecast.time_until_full();
         self.full_at = full_in.map(|left| now.saturating_add(left));
-        let Some(full_in) = full_in.filter(|_| self.forecast.is_alarming()) else { return };
+        let Some(full_in) = full_in else { return };
+        if !self.forecast.is_alarming() {
+            return;
+        }
         if self.logged_full_in.is_none_or(|logged| full_in <= logged / 2) {
             self.logged_full_in = Some(full_in);
             let hours = full_in as f64 / 3_600_000.0;

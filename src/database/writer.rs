@@ -433,7 +433,7 @@ fn run_transaction(
     let batch = take_jobs(batch);
     // We hold the write lock, so no other process's write can be missed while the watcher is muted.
     let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relay_internal());
-    let mute_guard = store.wal_watcher().filter(|_| is_relay_internal).and_then(WalWatcher::mute);
+    let mute_guard = if is_relay_internal { store.wal_watcher().and_then(WalWatcher::mute) } else { None };
     let writing = store.writes().begin(mute_guard.is_none());
     let started = Instant::now();
     let changes_before = tx.total_changes();
@@ -513,7 +513,10 @@ fn run_transaction(
     let fault = result.as_ref().err().and_then(database_fault);
     finish_jobs(ran, &result);
     // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
-    let pages = logged.filter(|_| fault.is_none()).map_or(0, |logged| logged.pages);
+    let pages = match logged {
+        Some(logged) if fault.is_none() => logged.pages,
+        _ => 0,
+    };
     store.wal_growth().check();
     let cost = hold_time + checkpoint_if_needed(conn, store, pages, is_relay_internal);
     Ok(TransactionResult { remaining, data_version: version, hold_time, cost, holder, wrote, fault })

@@ -103,9 +103,9 @@ impl LockHistogram {
         };
         let buckets: Vec<(f64, f64)> = metrics.lines().filter_map(bucket).collect();
         let longest = sample(metrics, "outboxd_write_lock_longest_seconds{holder=\"retention\"}");
-        match longest.filter(|_| !buckets.is_empty()) {
-            Some(longest) => Ok(Self { buckets, longest, rows_per_second }),
-            None => Err(LabError::failed("the daemon's metrics have no write lock times for retention")),
+        match longest {
+            Some(longest) if !buckets.is_empty() => Ok(Self { buckets, longest, rows_per_second }),
+            _ => Err(LabError::failed("the daemon's metrics have no write lock times for retention")),
         }
     }
 

@@ -35,7 +35,7 @@ impl Store {
             let begin = || store.ensure_not_replaced().map(|()| store.writes().begin_truncation());
             wal::truncate_if_unused(conn, store.holders(), begin)?;
             let header = store.holders().header();
-            let file = size_and_time(store.path()).filter(|_| header.frames == 0);
+            let file = if header.frames == 0 { size_and_time(store.path()) } else { None };
             *store.lock_empty_wal() = file.map(|file| EmptyWal { commits: header.commits, file });
             Ok(())
         })
