@@ -1,7 +1,7 @@
 //! Measures what capturing tables costs the application, and how fast their changes reach the stream.
 //!
-//! Both kinds of capture are measured: from another file (`capture.database`), and inline (`capture add`). The targets
-//! are for the first.
+//! Both kinds of capture are measured: external (`capture.database`) and inline (`capture add`). The targets are for an
+//! external capture.
 
 mod comparison;
 mod custom_events;

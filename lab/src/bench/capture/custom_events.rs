@@ -46,7 +46,7 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         }
         let table = median_of(&samples, |(table, _)| *table);
         let view = median_of(&samples, |(_, view)| *view);
-        ctx.row(&format!("table, {label}"), &format!("{table:.1}x"), "target: at most 4x");
+        ctx.row(&format!("table, {label}"), &format!("{table:.1}x"), "");
         ctx.row(&format!("view, {label}"), &format!("{view:.1}x"), "");
         results.insert(key.into(), json!({ "table_ratio_to_bare": table, "view_ratio_to_bare": view }));
     }

@@ -40,7 +40,7 @@ pub(super) fn transactions(ctx: &BenchContext<'_>) -> usize {
     (ctx.options.duration.div_duration_f64(INTERVAL) as usize).max(1)
 }
 
-/// Returns the sorted latencies of `count` rows that a new daemon captures from another file.
+/// Returns the sorted latencies of `count` rows that a new daemon captures externally.
 pub(super) fn row_latencies(ctx: &BenchContext<'_>, count: usize) -> Result<Vec<Duration>, LabError> {
     change_latencies(orders(ctx, CaptureKind::External)?, count)
 }
@@ -57,11 +57,11 @@ pub(super) fn latency(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         ctx.row(&format!("{name}, p50"), &format!("{p50:.2} ms"), &format!("p99 {p99:.2} ms"));
         (p50, json!({ "p50_ms": p50, "p99_ms": p99 }))
     };
-    let (external_p50, external) = report("from another file", row_latencies(ctx, count)?);
+    let (external_p50, external) = report("external", row_latencies(ctx, count)?);
     let with_journal = orders(ctx, CaptureKind::External)?;
     with_journal.execute("PRAGMA journal_mode = DELETE")?;
     let (_, rollback) = report("with a rollback journal", change_latencies(with_journal, count)?);
-    let (_, inline) = report("capture add", change_latencies(orders(ctx, CaptureKind::Inline)?, count)?);
+    let (_, inline) = report("inline", change_latencies(orders(ctx, CaptureKind::Inline)?, count)?);
     let (outbox_p50, outbox) = report("event in the outbox", event_latencies(ctx, count)?);
     let overhead = external_p50 - outbox_p50;
     let is_met = overhead <= TARGET_OVERHEAD_MS;
@@ -133,18 +133,18 @@ pub(super) fn backlog(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         let (external, peak_mib) = drain_changes(ctx, CaptureKind::External, count)?;
         let (inline, _) = drain_changes(ctx, CaptureKind::Inline, count)?;
         let plain = drain_events(ctx, count)?;
-        let note = format!("capture add {} · plain drain {}", format_thousands(inline), format_thousands(plain));
+        let note = format!("inline {} · plain drain {}", format_thousands(inline), format_thousands(plain));
         ctx.row(&format!("round {round}"), &format_rate(external), &note);
         rounds.push(Rates { external, inline, plain, peak_mib });
     }
     let external = median_of(&rounds, |round| round.external);
     let inline = median_of(&rounds, |round| round.inline);
     let plain = median_of(&rounds, |round| round.plain);
-    ctx.row("from another file, median", &format_rate(external), "the daemon writes the events");
-    ctx.row("capture add, median", &format_rate(inline), "the application has written them");
+    ctx.row("external, median", &format_rate(external), "the daemon writes the events");
+    ctx.row("inline, median", &format_rate(inline), "the application has written them");
     ctx.row("plain drain, median", &format_rate(plain), "as in `bench drain`");
     let ratio = median_of(&rounds, |round| round.external / round.plain);
-    ctx.target_row("from another file / plain drain", &percent(ratio), "at least 45 %", ratio >= TARGET_RATE);
+    ctx.target_row("external / plain drain", &percent(ratio), "at least 45 %", ratio >= TARGET_RATE);
     let peak = median_of(&rounds, |round| round.peak_mib);
     ctx.target_row("peak resident memory", &format!("{peak:.1} MiB"), "below 64 MiB", peak < TARGET_PEAK_MIB);
     Ok(json!({

@@ -26,9 +26,9 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         format_thousands(transactions as f64)
     ));
     let external = count_errors(ctx, CaptureKind::External, transactions)?;
-    ctx.target_row("from another file", &external.to_string(), "at most 2", external <= TARGET_ERRORS);
+    ctx.target_row("external", &external.to_string(), "at most 2", external <= TARGET_ERRORS);
     let inline = count_errors(ctx, CaptureKind::Inline, transactions)?;
-    ctx.row("capture add", &inline.to_string(), "");
+    ctx.row("inline", &inline.to_string(), "");
     Ok(json!({ "transactions": transactions, "external": external, "inline": inline }))
 }
 

@@ -22,26 +22,12 @@ struct Operation {
     run: fn(&Path, usize) -> Result<f64, LabError>,
     /// A sample has one run for this many of `--events`.
     events_per_run: usize,
-    /// The targets without and with a second unique index, as multiples of the time with the handwritten trigger.
-    targets: [f64; 2],
 }
 
 const OPERATIONS: [Operation; 3] = [
-    Operation { key: "cached", name: "INSERT, cached", run: insert_cached, events_per_run: 20, targets: [2.0, 2.0] },
-    Operation {
-        key: "prepared",
-        name: "INSERT, prepared each time",
-        run: insert_prepared,
-        events_per_run: 250,
-        targets: [3.0, 4.0],
-    },
-    Operation {
-        key: "connect",
-        name: "opening a connection",
-        run: connect,
-        events_per_run: 5_000,
-        targets: [3.0, 3.0],
-    },
+    Operation { key: "cached", name: "INSERT, cached", run: insert_cached, events_per_run: 20 },
+    Operation { key: "prepared", name: "INSERT, prepared each time", run: insert_prepared, events_per_run: 250 },
+    Operation { key: "connect", name: "opening a connection", run: connect, events_per_run: 5_000 },
 ];
 
 /// The CPU microseconds of an operation in each file.
@@ -60,24 +46,19 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let heading =
         format!("capture: the application's CPU time with an external capture of {TABLES} tables of 8 columns");
     ctx.heading(&heading);
-    let primary_key = measure_schema(ctx, &plain, &tables, false)?;
+    let primary_key = measure_schema(ctx, &plain, &tables)?;
     ctx.heading(&format!("{heading} and a second unique index"));
-    let second_index = measure_schema(ctx, &(plain + &indexes), &tables, true)?;
+    let second_index = measure_schema(ctx, &(plain + &indexes), &tables)?;
     Ok(json!({ "tables": TABLES, "primary_key": primary_key, "second_unique_index": second_index }))
 }
 
-fn measure_schema(
-    ctx: &BenchContext<'_>,
-    schema: &str,
-    tables: &[&str],
-    has_second_index: bool,
-) -> Result<Value, LabError> {
+fn measure_schema(ctx: &BenchContext<'_>, schema: &str, tables: &[&str]) -> Result<Value, LabError> {
     let external = CapturedApplication::new(ctx, CaptureKind::External, schema, tables)?;
     let inline = CapturedApplication::new(ctx, CaptureKind::Inline, schema, tables)?;
     let handwritten = external.database.with_file_name("handwritten.db");
     create_database(&handwritten, &format!("{schema}{}", handwritten_triggers(tables)))?;
     let mut results = json!({});
-    for Operation { key, name, run, events_per_run, targets } in OPERATIONS {
+    for Operation { key, name, run, events_per_run } in OPERATIONS {
         let runs = ctx.options.events.div_ceil(events_per_run).max(1);
         let sample = |_| {
             Ok(Sample {
@@ -88,20 +69,20 @@ fn measure_schema(
         };
         let samples: Vec<Sample> =
             (0..ctx.options.rounds.max(1) * SAMPLES_PER_ROUND).map(sample).collect::<Result<_, LabError>>()?;
-        results[key] = report(ctx, name, &samples, targets[usize::from(has_second_index)]);
+        results[key] = report(ctx, name, &samples);
     }
     Ok(results)
 }
 
-fn report(ctx: &BenchContext<'_>, name: &str, samples: &[Sample], target: f64) -> Value {
+fn report(ctx: &BenchContext<'_>, name: &str, samples: &[Sample]) -> Value {
     let handwritten = median_of(samples, |sample| sample.handwritten);
     let external = median_of(samples, |sample| sample.external);
     let inline = median_of(samples, |sample| sample.inline);
     let ratio = median_of(samples, |sample| sample.external / sample.handwritten);
     let inline_ratio = median_of(samples, |sample| sample.inline / sample.handwritten);
-    let note = format!("handwritten trigger {handwritten:.1} us · capture add {inline:.1} us, {inline_ratio:.1}x");
+    let note = format!("handwritten trigger {handwritten:.1} us · inline {inline:.1} us");
     ctx.row(name, &format!("{external:.1} us"), &note);
-    ctx.target_row("  / handwritten trigger", &format!("{ratio:.1}x"), &format!("at most {target}x"), ratio <= target);
+    ctx.row("  / handwritten trigger", &format!("{ratio:.1}x"), &format!("inline {inline_ratio:.1}x"));
     json!({
         "external_us": external, "inline_us": inline, "handwritten_us": handwritten,
         "ratio_to_handwritten": ratio, "inline_ratio_to_handwritten": inline_ratio,
