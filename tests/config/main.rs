@@ -110,33 +110,36 @@ fn reference() -> String {
         };
         let keys = KEYS.iter().filter(|key| key.split().0 == table);
         let variable = |key: &Key| match key.split().0 {
-            "capture.table" | "capture.query" => "none".into(),
-            _ => format!("`{}`", key.env_var()),
+            "capture.table" | "capture.query" => None,
+            _ => Some(key.env_var()),
         };
         text += &reference_table(&heading, keys, variable);
         if table == "inbox" {
-            text += &reference_table("[[inbox.handler]]", HANDLER_KEYS.iter(), |_| "none".into());
+            text += &reference_table("[[inbox.handler]]", HANDLER_KEYS.iter(), |_| None);
         }
     }
     text
 }
 
+/// The table has only two columns, because a column for each property pushes the descriptions off a laptop's screen.
 fn reference_table<'a, T: 'a>(
     heading: &str,
     keys: impl Iterator<Item = &'a Key<T>>,
-    variable: fn(&Key<T>) -> String,
+    variable: fn(&Key<T>) -> Option<String>,
 ) -> String {
     let mut text = format!("\n## {heading}\n");
-    text += "\n| Key | Default | Must be | Reload | Environment variable | Description |\n|---|---|---|---|---|---|\n";
+    text += "\n| Key | Description |\n|---|---|\n";
     for key in keys {
-        let cells = [
-            format!("`{}`", key.split().1),
-            if key.attribute == Attribute::Required { "required".into() } else { format!("`{}`", key.default) },
-            key.kind.describe(),
-            key.class.as_str().to_owned(),
-            variable(key),
-            key.doc.to_owned(),
-        ];
+        let default = match key.attribute {
+            Attribute::Required => "**Required.**".to_owned(),
+            _ => format!("**Default:** `{}`.", key.default),
+        };
+        let values = format!("{default} **Must be** {}.", key.kind.describe());
+        let mut sources = format!("**Reload:** {}.", key.class.as_str());
+        if let Some(variable) = variable(key) {
+            sources += &format!(" **Environment:** `{variable}`.");
+        }
+        let cells = [format!("`{}`", key.split().1), [key.doc, &values, &sources].join("<br>")];
         text.push_str(&format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | ")));
     }
     text

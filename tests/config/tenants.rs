@@ -66,7 +66,7 @@ fn configuration_of_a_tenant_is_that_of_a_single_file() {
 #[test]
 fn keys_that_do_not_work_with_tenants_are_rejected() {
     let with = |line: &str| format!("{PATTERN}{line}");
-    assert_one(&problems(&with("source = 'shop'")), "2:", &["source cannot be set", "remove it"]);
+    assert_one(&problems(&with("source = 'shop'")), "2:", &["source cannot be set", "remove the key"]);
     assert_one(&problems(&with("relay.enabled = false")), "2:", &["nothing to do"]);
     assert_one(&problems(&with("inbox.enabled = true")), "2:", &["an inbox is not supported", "separate daemon"]);
     assert_one(&problems(&with("stream.subjects = ['events.acme.>']")), "2:", &["does not cover"]);

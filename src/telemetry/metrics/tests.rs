@@ -167,9 +167,10 @@ fn reference_rows() -> String {
             "info" => format!("{family}_info"),
             _ => family.to_owned(),
         };
-        let unit = ["seconds", "bytes"].into_iter().find(|unit| family.ends_with(unit)).unwrap_or("");
+        let unit = ["seconds", "bytes"].into_iter().find(|unit| family.ends_with(unit));
+        let unit = unit.map(|unit| format!(", {unit}")).unwrap_or_default();
         let series = if kind == "histogram" { format!("{name}_count") } else { name.clone() };
-        rows.push_str(&format!("| `{name}` | {kind} | {unit} | {} | {help} |\n", labels(&exposition, &series)));
+        rows.push_str(&format!("| `{name}`<br>{kind}{unit} | {} | {help} |\n", labels(&exposition, &series)));
     }
     rows
 }
@@ -199,7 +200,7 @@ fn labels(exposition: &str, name: &str) -> String {
 
 #[test]
 fn metrics_reference_matches_the_exposition() {
-    const HEAD: &str = "|---|---|---|---|---|\n";
+    const HEAD: &str = "|---|---|---|\n";
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/metrics.md")).unwrap();
     let (before, table) = page.split_once(HEAD).unwrap();
     let after = table.split_once("\n\n").map_or("", |(_, after)| after);
