@@ -92,7 +92,8 @@ fn without_ids(text: &str) -> String {
 fn http_reference_examples_print_the_documented_output() {
     let dir = Workdir::new("docs").expect("create work directory");
     let (_node, address, token) = daemon(dir.path());
-    let pages = concat!(include_str!("../../docs/reference/http.md"), include_str!("../../docs/internals/http.md"));
+    let pages =
+        concat!(include_str!("../../docs/reference/http.md"), include_str!("../../docs/reference/http/writing.md"));
     let commands = console_commands(pages);
     assert!(commands.len() >= 11, "{commands:?}");
     for (command, expected) in commands {

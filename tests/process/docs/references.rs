@@ -77,6 +77,25 @@ fn summary_lists_every_page() {
     }
 }
 
+/// A user never needs Internals, so a user page may refer to it only for rare cases.
+#[test]
+fn user_pages_do_not_depend_on_internals() {
+    const CONTENTS: [&str; 2] = ["docs/SUMMARY.md", "docs/index.md"];
+    let is_internal = |text: &str| text.contains("internals/") || text.contains("design.md");
+    let mut dependent = Vec::new();
+    for (name, text) in manual_pages() {
+        if is_internal(&name) || CONTENTS.contains(&name.as_str()) {
+            continue;
+        }
+        let referring = Vec::from_iter(text.split("\n\n").filter(|paragraph| is_internal(paragraph)));
+        let is_optional = |paragraph: &&str| paragraph.starts_with("For rare cases, see");
+        if referring.len() > 1 || !referring.iter().all(is_optional) {
+            dependent.push(name);
+        }
+    }
+    assert!(dependent.is_empty(), "move what these pages need out of Internals: {dependent:#?}");
+}
+
 /// Covers comments, error messages, alert rules and packaging files, which refer to pages by path.
 #[test]
 fn mentioned_pages_exist() {
