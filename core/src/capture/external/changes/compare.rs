@@ -136,8 +136,8 @@ impl Scanner {
             if let Err(error) = conn.prepare(sql) {
                 return Err(match cursor::missing_definition(&error) {
                     Some(reason) => StoreError::Refused(format!(
-                        "only the application can read its rows ({reason}); exclude the column that needs it, or choose \
-                         another key"
+                        "only the application can read its rows ({reason}); exclude the column that needs this \
+                         function or collation, or choose another key"
                     )),
                     None => StoreError::classify(STEP, error),
                 });

@@ -124,7 +124,7 @@ impl EmitTable {
             return unusable(format!("it has no column {}; compare it with `{definition}`", missing.join(" or ")));
         }
         if info.is_without_rowid {
-            return unusable(format!("it is WITHOUT ROWID, so they have no order; compare it with `{definition}`"));
+            return unusable(format!("a WITHOUT ROWID table keeps no order; compare it with `{definition}`"));
         }
         if let Some(table) = referring_table(conn)? {
             return unusable(format!(

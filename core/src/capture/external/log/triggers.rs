@@ -68,8 +68,8 @@ pub(crate) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()
         return Ok(());
     }
     Err(StoreError::Refused(format!(
-        "at most {allowed} of its {} columns can be captured from another file; list them as columns in a \
-         [[capture.table]] with name = {:?}",
+        "at most {allowed} of its {} columns can be captured in the external setup; list the columns to capture \
+         under `columns` in a [[capture.table]] with name = {:?}",
         plan.all_columns.len(),
         plan.table
     )))

@@ -34,7 +34,7 @@ impl Planner<'_> {
             let mut records = records.filter(|record| contains(self.tables, &record.table));
             if let Some(Record { table, .. }) = records.find(|record| record.spec.aggregate_type == *aggregate_type) {
                 missing.reason = match declarations.has_options(table) {
-                    true => format!("it is now {table}, which has its own options; remove this declaration"),
+                    true => format!("it was renamed to {table}, which has its own options; remove this declaration"),
                     false => format!(
                         "it is now {table}, to which this declaration still applies; put that name in the configuration"
                     ),

@@ -138,7 +138,7 @@ impl Plan {
             record.definition = if refusal.is_some() { None } else { record.definition_in(schema) };
             record.has_begun |= refusal.is_none();
             if let (Some((table, reason)), Some(query)) = (refusal, &record.query) {
-                let reason = format!("its table {table} cannot be followed: {reason}");
+                let reason = format!("changes to its table {table} cannot be logged: {reason}");
                 survey.skipped.push(query.declared.skip(reason));
             }
         }

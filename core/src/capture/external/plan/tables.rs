@@ -207,8 +207,8 @@ impl<'a> Planner<'a> {
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         if self.schema.of(name).has_inline_capture() {
             return Err(StoreError::Refused(format!(
-                "it is captured into an outbox in its own file; to move it, stop the application, let that outbox \
-                 drain, and run `{}`",
+                "it already has an inline capture; to switch to the external setup, stop the application, let the \
+                 outbox in the application's file drain, and run `{}`",
                 suggest!(CaptureRemove, "--database", self.state.source.path.display(), name)
             )));
         }
