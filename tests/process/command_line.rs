@@ -339,13 +339,72 @@ fn path_with_a_slash_at_its_end_is_explained_and_not_created() {
     assert!(code == Some(78) && err.contains("slash") && !path.exists(), "{code:?}: {err}");
 }
 
+/// Returns an inline setup that captures 40 tables.
+fn fixture_with_many_captures() -> Fixture {
+    let fixture = Fixture::new(true);
+    let tables: String = (0..40).map(|n| format!("CREATE TABLE t{n} (id INTEGER PRIMARY KEY, a);")).collect();
+    rusqlite::Connection::open(fixture.dir.path().join("app.db")).unwrap().execute_batch(&tables).unwrap();
+    let (code, _, err) = fixture.run(&["capture", "add", "--all"]);
+    assert_eq!(code, Some(0), "{err}");
+    fixture
+}
+
+#[test]
+fn uninstall_of_many_captured_tables_prints_a_few_lines_and_the_json_lists_every_object() {
+    let fixture = fixture_with_many_captures();
+    let plan: serde_json::Value = serde_json::from_str(&fixture.run(&["db", "uninstall", "--json"]).1).unwrap();
+    let triggers = plan["removes"].as_array().unwrap().iter().filter(|object| object["kind"] == "trigger").count();
+    assert!(triggers >= 3 * 40, "{plan}");
+    for arguments in [&["db", "uninstall"][..], &["db", "uninstall", "--yes"]] {
+        let (code, out, err) = fixture.run(arguments);
+        assert_eq!(code, Some(0), "{err}");
+        assert!(out.lines().count() <= 10, "{out}");
+        let count = format!(", {triggers} triggers in ");
+        for part in [count.as_str(), "the audit log", "kept: the application's own tables"] {
+            assert!(out.contains(part), "no {part:?} in\n{out}");
+        }
+    }
+}
+
+#[test]
+fn refresh_and_copy_init_count_many_tables() {
+    let fixture = fixture_with_many_captures();
+    assert_eq!(fixture.run(&["capture", "refresh"]).1, "40 tables unchanged\n");
+    let source = fixture.dir.path().join("app.db");
+    let copy = fixture.dir.path().join("copy.db");
+    let (code, out, err) = fixture.run(&["copy", "init", source.to_str().unwrap(), copy.to_str().unwrap()]);
+    assert_eq!(code, Some(0), "{err}");
+    assert!(out.starts_with("40 tables created\n") && out.lines().count() <= 5, "{out}");
+}
+
+#[test]
+fn events_show_says_in_words_when_an_event_blocks_its_aggregate() {
+    const INSERT: &str = "INSERT INTO outbox_events
+        (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
+        VALUES ('e1', 'order', '7', 1, 'order.created', 1, '{}')";
+    let fixture = Fixture::new(true);
+    let conn = rusqlite::Connection::open(fixture.dir.path().join("app.db")).unwrap();
+    for (change, blocks) in [
+        (INSERT, false),
+        ("UPDATE outbox_events SET status = 'failed', last_error = 'why'", true),
+        ("UPDATE outbox_events SET holds = 0", false),
+    ] {
+        conn.execute_batch(change).unwrap();
+        let (code, out, err) = fixture.run(&["events", "show", "e1"]);
+        assert_eq!(code, Some(0), "{err}");
+        assert_eq!(out.contains("blocks the later events of order/7"), blocks, "{out}");
+        assert!(!out.contains("holds") && !out.contains("lease"), "{out}");
+    }
+    assert!(fixture.run(&["events", "show", "e1", "--json"]).1.contains("\"holds\": false"));
+}
+
 #[test]
 fn uninstall_needs_confirmation_and_keeps_application_tables() {
     let fixture = Fixture::new(true);
     let database = fixture.dir.path().join("app.db");
     rusqlite::Connection::open(&database).unwrap().execute_batch("CREATE TABLE orders (id)").unwrap();
     let (code, out, _) = fixture.run(&["db", "uninstall"]);
-    assert!(code == Some(0) && out.contains("would remove: table outbox_events"), "{out}");
+    assert!(code == Some(0) && out.contains("would delete with the tables: all events in the outbox"), "{out}");
     assert_eq!(fixture.run(&["status"]).0, Some(0), "nothing was changed");
     assert_eq!(fixture.run(&["db", "uninstall", "--yes"]).0, Some(0));
     let remaining: Vec<String> = {

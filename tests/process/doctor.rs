@@ -345,7 +345,7 @@ fn paused_misconfigured_or_unresponsive_daemon_is_reported() {
     DoctorReport::run(&node).assert_finding("running configuration", "warn", "was rejected", "outboxd config check");
 
     node.signal(Signal::STOP).expect("send signal");
-    DoctorReport::run(&node).assert_finding("daemon", "fail", "is not responding", "check its log");
+    DoctorReport::run(&node).assert_finding("daemon", "fail", "is not responding", "check the daemon's log");
     node.signal(Signal::CONT).expect("send signal");
 }
 

@@ -66,7 +66,7 @@ fn status_reports_a_capture_record_that_cannot_be_read() {
     node.cli(&["capture", "add", "notes"]).expect("run command").ok().expect("exit code 0");
     conn.execute_batch("UPDATE outboxd_captures SET spec = '{}'").expect("damage the record");
     node.start().expect("start daemon");
-    await_problem(&node, "the record of the captured table notes cannot be read");
+    await_problem(&node, "the stored options of the captured table notes cannot be read");
 }
 
 #[test]

@@ -97,7 +97,8 @@ fn uninstall_is_rejected_while_a_daemon_runs() {
     assert_eq!(count_by_status(&node, "pending"), 0, "the table still exists");
     node.stop(s(20)).expect("stopped");
     let removed = node.cli(&["db", "uninstall", "--yes"]).expect("it ran").ok().expect("removed");
-    assert!(removed.contains("removed: table outbox_events") && removed.contains("app.db.outboxd.lock"), "{removed}");
+    assert!(removed.contains("\ndeleted with the tables: all events in the outbox"), "{removed}");
+    assert!(removed.starts_with("removed: ") && removed.contains("app.db.outboxd.lock"), "{removed}");
     let remaining = std::fs::read_dir(node.dir()).expect("a directory").flatten().map(|e| e.file_name());
     assert!(remaining.into_iter().all(|name| !name.to_string_lossy().contains("outboxd.lock")));
 }

@@ -51,7 +51,7 @@ fn init_says_what_is_unsafe_and_warns_of_laravel() {
     let world = World::new();
     let node = world.node("plant-a");
     let init = || node.cli(&["db", "init"]).expect("run").ok().expect("initialized");
-    assert!(init().contains("a copy lacks the commits") && !init().contains("migrate:fresh"), "{}", init());
+    assert!(init().contains("a copy of the file lacks the commits") && !init().contains("migrate:fresh"), "{}", init());
     let tables = "CREATE TABLE migrations (id, migration, batch)";
     application::open(&node.database()).expect("a connection").execute_batch(tables).expect(tables);
     assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());

@@ -75,7 +75,7 @@ fn inaccessible_files_are_reported_with_a_working_fix() {
         "secrets",
         "fail",
         "/root is root:root 0700",
-        "move it to a directory that outboxd can access",
+        "move the file to a directory that outboxd can access",
     );
 }
 

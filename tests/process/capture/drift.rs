@@ -36,7 +36,7 @@ fn daemon_updates_captures_after_schema_changes() {
         DROP TABLE gone;
         COMMIT";
     application.execute_batch(migration).expect("migrate");
-    await_log(&node, "columns added: phone");
+    await_log(&node, "now capturing column phone");
     let capture_write = |node: &Node, sql: &str| {
         application.execute_batch(sql).expect(sql);
         last_row(node)

@@ -41,7 +41,7 @@ t: k = 'z' is only in the copy
 not compared: columns of t that are not published: pin
 not compared: columns of t that only the copy has: own
 the copy differs in 1 of 1 table
-to make it equal, run `outboxd copy resync --database ../site/app.db`
+to make the copy equal, run `outboxd copy resync --database ../site/app.db`
 ";
     let output = pair.command("compare", &[]);
     assert_eq!((output.code, output.stdout.as_str()), (Some(3), expected));
@@ -87,7 +87,7 @@ fn handlers_decide_the_table_and_the_source_column() {
     sql(&pair.copy, "INSERT INTO \"all things\" VALUES ('site', 1, 'x'), ('other', 1, 'y'), ('other', 2, 'z')");
     assert!(pair.succeeds("compare", &[]).contains("the copy is equal for the source site: 1 row in 1 table"));
     assert_eq!(counts(&report(&pair, &["--source-name", "other"]).1["tables"][0]), json!([1, 0, 1, 1]));
-    assert!(pair.command("compare", &["--source-name", "typo"]).stdout.contains("pass --source-name"));
+    assert!(pair.command("compare", &["--source-name", "typo"]).stdout.contains("with --source-name"));
 }
 
 #[test]

@@ -61,7 +61,8 @@ fn repairs_the_copy_and_spares_webhooks(kind: Kind) {
     assert!(run(&copy, &["status"]).contains("t: not yet confirmed by a resync"));
     sql(&copy, DAMAGE);
     let dry_run = run(&source, &["capture", "backfill", "t", "--dry-run"]);
-    assert!(dry_run.contains("these webhooks would get every row that their filter admits: all"), "{dry_run}");
+    let warning = "these webhooks would get an event for every row that passes their filter: all";
+    assert!(dry_run.contains(warning), "{dry_run}");
 
     let sent: Value = serde_json::from_str(&run(&source, &["copy", "resync", "--json"])).expect("JSON");
     assert_eq!(sent, json!([{"table": "t", "rows": 3, "skipped": false, "detail": ""}]));
@@ -190,12 +191,7 @@ fn source_advises_a_resync_after_a_restore() {
     run(&source, &["db", "restore", "backup.db"]);
     source.start().expect("up");
     await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
-    DoctorReport::run(&source).assert_finding(
-        "copies",
-        "warn",
-        "a restore has taken back changes",
-        "outboxd copy resync",
-    );
+    DoctorReport::run(&source).assert_finding("copies", "warn", "a restore has undone changes", "outboxd copy resync");
     run(&source, &["copy", "resync"]);
     await_confirmation(&copy);
     await_comparison(&copy, SOURCE, "the copy is equal: 3 rows");
@@ -446,5 +442,8 @@ fn table_whose_triggers_are_being_replaced_is_not_forgotten() {
     source.stop(s(30)).expect("stopped");
     Connection::open(source.dir().join("outboxd.db")).and_then(|conn| conn.execute(UNFINISHED, [])).expect("written");
     let output = run(&copy, &["copy", "init", SOURCE, "--alter"]);
-    assert!(output.contains("t: its capture has not followed") && !output.contains("no longer captured"), "{output}");
+    assert!(
+        output.contains("t: the capture has not been updated") && !output.contains("no longer captured"),
+        "{output}"
+    );
 }

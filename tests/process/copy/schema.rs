@@ -9,7 +9,7 @@ fn script(pair: &Pair, options: &[&str]) -> (String, Connection) {
     let script = pair.succeeds("schema", options);
     let conn = Connection::open_in_memory().expect("open");
     conn.execute_batch(&script.repeat(2)).expect(&script);
-    let (tables, _) = script.split_once("\n-- what the source has now").expect(&script);
+    let (tables, _) = script.split_once("\n-- the source's current tables").expect(&script);
     (tables.into(), conn)
 }
 
@@ -64,8 +64,8 @@ fn unpublished_columns_are_left_out_with_what_depends_on_them() {
     );
     sql(&pair.source, "ALTER TABLE users ADD COLUMN api_token TEXT");
     let (script, conn) = script(&pair, &[]);
-    let expected = "-- users: the generated column has\\npin is an ordinary column; events have no column pin
--- users: the index by_pin is left out; events have no column pin
+    let expected = "-- users: the generated column has\\npin is an ordinary column in the copy; it uses the column pin, which the events do not contain under that name
+-- users: the index by_pin is left out of the copy; it uses the column pin, which the events do not contain under that name
 CREATE TABLE IF NOT EXISTS \"users\" (
     \"id\" INTEGER,
     \"badge\" INT,

@@ -36,7 +36,7 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
 
     for tenant in ["acme", "bolt"] {
         let output = run(&source, &["tenants", "remove", tenant, "--yes"]);
-        assert!(output.contains(&format!("until you run `outboxd copy remove {tenant}` there")), "{output}");
+        assert!(output.contains(&format!("until you run `outboxd copy remove {tenant}` on the copy")), "{output}");
     }
     source.stop(s(30)).expect("stopped");
     let [from, to] = ["core", "corp"].map(|tenant| source.dir().join(format!("tenants/{tenant}.db")));

@@ -80,13 +80,19 @@ fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
     world.nats.stop().expect("stop server");
     node.start().expect("daemon starts");
     let output = cli(&node, "capture add people --refresh --exclude password_hash").ok().expect("excluded");
-    assert!(output.contains("removed password_hash from 3000 undelivered events; still in 0 other events"), "{output}");
+    assert!(
+        output.contains("removed password_hash from 3000 undelivered events; the values are still in 0 other events"),
+        "{output}"
+    );
     world.nats.restart().expect("start server");
     await_published(&node, 3_000, s(60));
     let messages = world.client().messages("EVENTS").expect("read stream");
     assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains(MARK)));
     let output = cli(&node, "capture add people --refresh --exclude password_hash,note").ok().expect("excluded");
-    assert!(output.contains("removed note from 0 undelivered events; still in 3000 other events"), "{output}");
+    assert!(
+        output.contains("removed note from 0 undelivered events; the values are still in 3000 other events"),
+        "{output}"
+    );
     cli(&node, "verify").ok().expect("the payloads match");
 }
 

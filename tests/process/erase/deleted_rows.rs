@@ -141,7 +141,7 @@ fn outbox_that_the_application_had_before_its_external_capture_is_named() {
     node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["people"]);
     node.start().expect("daemon starts");
     let remains = assert_succeeds(&node, "")["remains"].to_string();
-    assert!(remains.contains("2 events in the outbox that") && remains.contains("app.db has of its own"), "{remains}");
+    assert!(remains.contains("2 events in the outbox that") && remains.contains("app.db contains"), "{remains}");
 }
 
 #[test]

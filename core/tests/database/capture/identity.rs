@@ -183,7 +183,7 @@ fn table_that_was_declared_by_name_continues_once_its_new_name_is() {
     file.reconfigure(|settings| settings.declarations.tables = vec!["people".into()]);
     file.run("ALTER TABLE people RENAME TO customers");
     file.daemon().settle();
-    assert!(matches!(&file.skipped()[..], [only] if only.reason.contains("people was renamed to it")));
+    assert!(matches!(&file.skipped()[..], [only] if only.reason.contains("people was renamed to customers")));
     file.run("UPDATE customers SET name = 'Anna'");
     file.reconfigure(|settings| settings.declarations.tables = vec!["customers".into()]);
     file.settle();

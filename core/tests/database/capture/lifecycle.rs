@@ -14,7 +14,7 @@ fn versions_survive_purges_removals_and_manual_events() {
     file.run("INSERT INTO t VALUES ('a', 1); UPDATE t SET n = 2; DELETE FROM outbox_events; UPDATE t SET n = 3");
     assert_eq!(file.history(), ["t.updated a 3"]);
     let removed = file.change(|tx| capture::inline::remove(tx, "uid 1", "T", false, false)).unwrap();
-    assert!(removed.detail.contains("version counters kept: 1"), "{removed:?}");
+    assert_eq!((removed.state, removed.detail.as_str()), (CaptureState::Removed, ""));
     file.run("UPDATE t SET n = 4");
     assert_eq!(file.history().len(), 1, "no longer captured");
     file.run("INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
@@ -172,7 +172,7 @@ fn repeated_add_restores_lost_triggers_and_reports_it() {
     // No change was missed here. The events only lacked a column.
     file.run("ALTER TABLE t ADD COLUMN note");
     let done = file.add(&of("t")).unwrap();
-    assert_eq!((done.state, done.detail.as_str()), (CaptureState::Refreshed, "columns added: note"));
+    assert_eq!((done.state, done.detail.as_str()), (CaptureState::Refreshed, "now capturing column note"));
     assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged);
 }
 

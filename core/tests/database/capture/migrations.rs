@@ -78,7 +78,7 @@ fn every_kind_of_change_is_followed() {
          ALTER TABLE t RENAME COLUMN id TO number; CREATE UNIQUE INDEX u ON t (town); ALTER TABLE t RENAME TO people",
     );
     let done = file.follow();
-    let detail = "table renamed to: people; columns added: town; columns renamed: id to number, nick to name; columns dropped: fax";
+    let detail = "table renamed to: people; now capturing column town; columns renamed: id to number, nick to name; columns dropped: fax";
     assert_eq!((done[0].detail.as_str(), done[0].missed), (detail, false));
     file.run("INSERT INTO people VALUES (1, 'owl', 1, 'Ulm'); REPLACE INTO people VALUES (2, 'fox', 2, 'Ulm')");
     assert_eq!(file.history(), ["t.created 1 1", "t.deleted 1 2", "t.created 2 1"]);
@@ -173,7 +173,10 @@ fn an_excluded_column_that_comes_back_is_still_excluded() {
 fn a_new_column_that_looks_like_a_secret_waits_for_a_decision() {
     let mut file = TestDb::captured("CREATE TABLE t (id INTEGER PRIMARY KEY, note)", &of("t"));
     file.run("ALTER TABLE t ADD phone; ALTER TABLE t ADD totp_secret; ALTER TABLE t RENAME note TO apiKey");
-    assert_eq!(file.follow()[0].detail, "columns added: phone; withheld as possible secrets: apiKey, totp_secret");
+    assert_eq!(
+        file.follow()[0].detail,
+        "now capturing column phone; withheld as possible secrets: apiKey, totp_secret"
+    );
     assert_eq!(file.list()[0].withheld, ["apiKey", "totp_secret"]);
     assert_eq!(file.add(&of("t")).unwrap().state, CaptureState::Unchanged, "repeating the command decides nothing");
     file.run("INSERT INTO t VALUES (1, 'a', 'b', 'c')");

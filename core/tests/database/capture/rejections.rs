@@ -66,7 +66,7 @@ fn unsupported_captures_are_rejected_with_a_reason() {
 fn triggers_that_would_make_a_table_unwritable_are_not_committed() {
     let mut file = file("CREATE TABLE t (id INTEGER PRIMARY KEY); DROP TABLE outboxd_versions");
     let error = file.change(|tx| Ok(capture::inline::add(tx, "", &of("t"), false).unwrap_err())).unwrap().to_string();
-    assert!(error.contains("t could not be written") && error.contains("outboxd_versions"), "{error}");
+    assert!(error.contains("would make writes to t fail") && error.contains("outboxd_versions"), "{error}");
     assert_eq!(file.list(), []);
     file.run("INSERT INTO t VALUES (1)");
 }

@@ -215,6 +215,6 @@ fn capture_add_only_warns_even_about_added_columns() {
         assert!(warnings.len() == 1 && warnings[0].ends_with(&format!("--exclude {column}`")), "{warnings:?}");
     }
     file.run("ALTER TABLE api_tokens ADD remember_digest");
-    assert_eq!(file.follow()[0].detail, "columns added: remember_digest");
+    assert_eq!(file.follow()[0].detail, "now capturing column remember_digest");
     assert!(super::warnings(&file.conn)[0].1.contains("key_hash, remember_digest"));
 }

@@ -160,7 +160,10 @@ fn renamed_table_is_named_and_renamed_with_alter() {
         let mut site = Deployment::new(kind, TABLE, ROWS);
         site.source.follow_rename("t", "renamed");
         site.change("UPDATE renamed SET zip = 3");
-        assert_eq!(site.init(false).notes, ["t: the source's table is named renamed; --alter renames the copy's"]);
+        assert_eq!(
+            site.init(false).notes,
+            ["t: the source's table is named renamed; pass --alter to rename the copy's table too"]
+        );
         assert_eq!(site.init(true).notes, ["t: renamed to renamed"]);
         site.replay(..2);
         site.change("DELETE FROM renamed WHERE id = 1");
@@ -187,7 +190,7 @@ fn table_that_takes_the_name_of_a_renamed_one_is_reported_and_kept_apart() {
     let options = CaptureOptions { table: "t".into(), aggregate_type: Some("t2".into()), ..CaptureOptions::default() };
     site.source.capture(&options);
     site.change("INSERT INTO t VALUES (5, 5, 'new')");
-    site.copy.assert_divergence("two tables of the source have had its name");
+    site.copy.assert_divergence("the source has replaced the table with a different table of the same name");
     site.resync();
     assert!(site.copy.status().tables[0].needs_alter);
     site.init(true);

@@ -52,7 +52,9 @@ fn uninstall_keeps_unread_changes_and_then_leaves_the_file_as_it_was() {
     shop.node.start().expect("start daemon");
     shop.assert_events(1, &["notes.updated 1"]);
     shop.node.stop(TIMEOUT).expect("stop");
-    shop.run("db uninstall --yes");
+    let output = shop.run("db uninstall --yes");
+    let is_captured_file = |line: &str| line.starts_with("removed: 1 table, ") && line.ends_with("app.db");
+    assert!(output.lines().any(is_captured_file) && output.lines().count() <= 10, "{output}");
     assert_eq!(shop.count(OURS), 0);
     shop.execute("UPDATE notes SET body = 'alone'");
     shop.node.start().expect("start daemon");
