@@ -81,6 +81,7 @@ impl CaptureReport {
             // Only the capture is removed, not the table.
             CaptureState::Removed => format!("capture {would}removed"),
             CaptureState::Skipped => format!("{would}skipped"),
+            state if table.aggregate_type == table.table => format!("{would}{state}"),
             state => format!("{would}{state} as {}", table.aggregate_type),
         };
         let separator = if table.detail.is_empty() { "" } else { "; " };
@@ -228,7 +229,7 @@ mod tests {
         let done = json!([{"table": "orders", "type": "order", "state": "captured", "detail": ""}]);
         assert_eq!(text(done, false), "orders: captured as order\n");
         let dry = json!([{"table": "o", "type": "o", "state": "captured", "detail": "why", "sql": ["A", "B"]}]);
-        assert_eq!(text(dry, true), "-- o: would be captured as o; why\nA;\n\nB;\n");
+        assert_eq!(text(dry, true), "-- o: would be captured; why\nA;\n\nB;\n");
         assert_eq!(text(json!([]), false), "no tables are captured\n");
     }
 
@@ -238,6 +239,6 @@ mod tests {
         let mut tables = Vec::from_iter((0..40).map(|n| table(format!("t{n}"), "unchanged")));
         tables.push(table("orders".into(), "refreshed"));
         let report = CaptureReport { tables: serde_json::from_value(tables.into()).unwrap(), ..Default::default() };
-        assert_eq!(text_of(&report), "orders: refreshed as orders\n40 tables unchanged\n");
+        assert_eq!(text_of(&report), "orders: refreshed\n40 tables unchanged\n");
     }
 }

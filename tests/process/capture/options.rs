@@ -134,7 +134,7 @@ fn refresh_skips_dropped_table_and_records_missed_changes() {
     let lines: Vec<&str> = output.stdout.lines().collect();
     assert_eq!((output.code, lines.len()), (Some(3), 2), "{output:?}");
     assert!(lines[0].starts_with("orders: skipped; ") && lines[0].contains("capture remove orders"), "{output:?}");
-    assert!(lines[1].starts_with("users: refreshed as users"), "{output:?}");
+    assert!(lines[1].starts_with("users: refreshed"), "{output:?}");
 
     assert_eq!(node.status().expect("get status")["capture"]["missed"], json!(["users"]));
     assert!(
