@@ -6,6 +6,7 @@
 
 use rusqlite::{Connection, Transaction};
 
+use super::SetupNote;
 use super::TableCopy;
 use super::differences::{self, SchemaDifference};
 use crate::copy::handler::registry::KnownColumns;
@@ -82,14 +83,14 @@ impl TableDdl {
     ///
     /// # Errors
     /// Returns [`StoreError::Refused`] if an existing table cannot be merged into, or an index cannot be created.
-    pub fn apply(&self, tx: &Transaction<'_>) -> Result<Vec<String>> {
+    pub fn apply(&self, tx: &Transaction<'_>) -> Result<Vec<SetupNote>> {
         let table = &self.table;
         let existing = TableDefinition::read(tx, table)?;
         let mut changes = match &existing {
-            Some(existing) => self.add_columns(tx, existing)?,
+            Some(existing) => self.add_columns(tx, existing)?.into_iter().map(SetupNote::Other).collect(),
             None => {
                 tx.execute_batch(&self.create_table).step(STEP)?;
-                vec![format!("{table}: created")]
+                vec![SetupNote::TableCreated(table.clone())]
             }
         };
         for (name, sql) in &self.indexes {
@@ -102,7 +103,7 @@ impl TableDdl {
                 other => other,
             })?;
             if existing.is_some() && schema::cookie(tx)? != before {
-                changes.push(format!("{table}: index {name} created"));
+                changes.push(SetupNote::Other(format!("{table}: index {name} created")));
             }
         }
         Ok(changes)

@@ -43,7 +43,7 @@ pub use differences::SchemaDifference;
 use handler::Divergence;
 pub use handler::TableCopier;
 pub use omissions::Omission;
-pub use setup::{CopySetup, SetupResult, SourceIdentity, TableDifference};
+pub use setup::{CopySetup, SetupNote, SetupResult, SourceIdentity, TableDifference};
 pub use source::SourceDatabase;
 
 /// Which tables are copied, and where to.

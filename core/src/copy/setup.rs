@@ -1,9 +1,10 @@
 //! `copy init` and `copy schema`: gives a copy the tables of its sources, and records what those have now.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use rusqlite::{Connection, Transaction};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::differences::SchemaDifference;
 use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
@@ -32,11 +33,35 @@ pub struct TableDifference {
     pub difference: SchemaDifference,
 }
 
+/// One line in the report of `copy init`. A note is serialized as its text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SetupNote {
+    /// The table with this name was created in the copy.
+    TableCreated(String),
+    /// The description of any other change or finding.
+    Other(String),
+}
+
+impl fmt::Display for SetupNote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TableCreated(table) => write!(f, "{table}: created"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl Serialize for SetupNote {
+    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
 /// What [`CopySetup::apply`] has done and found.
 #[derive(Clone, Debug, Default)]
 pub struct SetupResult {
     /// A description of each change.
-    pub notes: Vec<String>,
+    pub notes: Vec<SetupNote>,
     /// The differences that remain.
     pub differences: Vec<TableDifference>,
     /// The rows of a table may differ from the source's.
@@ -146,7 +171,7 @@ impl CopySetup {
         }
         for (tables, extent) in &self.sources {
             if alters {
-                result.notes.extend(registry::take_over(tx, tables, *extent, self.now)?);
+                result.note_all(registry::take_over(tx, tables, *extent, self.now)?);
             }
             for table in tables {
                 table.record_gap(tx)?;
@@ -164,9 +189,9 @@ impl CopySetup {
         for (table, name) in self.names.iter().filter_map(|(table, name)| Some((table, name.as_ref()?))) {
             if alters {
                 registry::rename(tx, table, name)?;
-                result.notes.push(format!("{table}: renamed to {name}"));
+                result.note(format!("{table}: renamed to {name}"));
             } else {
-                result.notes.push(format!(
+                result.note(format!(
                     "{table}: the source's table is named {name}; pass --alter to rename the copy's table too"
                 ));
             }
@@ -186,6 +211,14 @@ fn all_tables_are_among(conn: &Connection, names: &[String]) -> Result<bool> {
 }
 
 impl SetupResult {
+    fn note(&mut self, text: String) {
+        self.notes.push(SetupNote::Other(text));
+    }
+
+    fn note_all(&mut self, texts: impl IntoIterator<Item = String>) {
+        self.notes.extend(texts.into_iter().map(SetupNote::Other));
+    }
+
     fn apply(&mut self, tx: &Transaction<'_>, ddl: &TableDdl, known: &KnownColumns, alters: bool) -> Result<()> {
         let table = &ddl.table;
         let Some(existing) = TableDefinition::read(tx, table)? else { return self.add(tx, ddl) };
@@ -194,8 +227,8 @@ impl SetupResult {
         if alters && before.iter().any(SchemaDifference::needs_rebuild) {
             ddl.check_source_column(&existing)?;
             let resolved = before.iter().filter(|difference| !matches!(difference, SchemaDifference::OwnColumn { .. }));
-            self.notes.extend(resolved.map(described).chain([format!("{table}: rebuilt")]));
-            self.notes.extend(rebuild::rebuild(tx, ddl, &existing, &before)?);
+            self.note_all(resolved.map(described).chain([format!("{table}: rebuilt")]));
+            self.note_all(rebuild::rebuild(tx, ddl, &existing, &before)?);
             let keeps_key = !before.iter().any(|difference| matches!(difference, SchemaDifference::Key { .. }));
             registry::record_change(tx, table, &Divergence::Altered, keeps_key)?;
         } else {
@@ -203,7 +236,7 @@ impl SetupResult {
             for difference in &before {
                 let divergence = match difference.clone() {
                     SchemaDifference::PossibleRename { from, to } => {
-                        self.notes.push(described(difference));
+                        self.note(described(difference));
                         Divergence::RenamedColumn { from, to }
                     }
                     // No waiting event brings the values that the copy has had.
@@ -224,7 +257,8 @@ impl SetupResult {
     fn add(&mut self, tx: &Transaction<'_>, ddl: &TableDdl) -> Result<()> {
         let changes = ddl.apply(tx)?;
         let notes = if changes.is_empty() { &[] } else { &ddl.notes[..] };
-        self.notes.extend(changes.iter().chain(notes).cloned());
+        self.notes.extend(changes);
+        self.note_all(notes.iter().cloned());
         Ok(())
     }
 
@@ -233,7 +267,7 @@ impl SetupResult {
         for ddl in definitions {
             self.add(tx, ddl)?;
         }
-        self.notes.push(format!(
+        self.note(format!(
             "{table}: its sources define it in {} ways, so the table was not compared with them; run this command \
              again when all sources are migrated",
             definitions.len()

@@ -13,7 +13,7 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::{CopyOptions, CopySetup, SetupResult, TableDdl, TableDifference};
+use outboxd_core::copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::outbox::audit;
 
@@ -78,38 +78,40 @@ pub(super) fn init(
     if !path.exists() {
         read(&sources, None, &options)?;
     }
-    let mut notes = maintenance::init(path, &context.config().source, false)?.all_notes();
+    let initialized = maintenance::init(path, &context.config().source, false)?;
+    let mut notes = Vec::from_iter(initialized.all_notes().into_iter().map(SetupNote::Other));
     let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =
         read(&sources, Some(&direct::open(path)?), &options)?;
     source::print_skipped(&skipped);
     let SetupResult { notes: changes, differences, needs_resync } = direct::write(path, |tx| {
         let result = setup.apply(tx, alters)?;
         if alters && !result.notes.is_empty() {
-            audit::write(tx, &context::actor(), "copy init", &source.to_string_lossy(), &result.notes.join("; "))?;
+            let detail = Vec::from_iter(result.notes.iter().map(SetupNote::to_string)).join("; ");
+            audit::write(tx, &context::actor(), "copy init", &source.to_string_lossy(), &detail)?;
         }
         Ok(result)
     })?;
     notes.extend(changes);
     notes.extend(outdated.iter().map(|table| {
-        format!(
+        SetupNote::Other(format!(
             "{table}: the capture has not been updated since the last migration; run this command again once the \
              source's daemon has updated it"
-        )
+        ))
     }));
     let path = path.display().to_string();
     let tables = setup.table_count() as u64;
     if needs_backfill {
-        notes.push(
+        notes.push(SetupNote::Other(
             "the source has rows from before its capture began; these rows have no events, so the copy has not \
              received them"
                 .into(),
-        );
+        ));
     }
     if has_stream_gap {
-        notes.push(
+        notes.push(SetupNote::Other(
             "earlier events of the source went only to webhooks or to another stream, so the copy cannot receive them"
                 .into(),
-        );
+        ));
     }
     Ok(CopyInitialized { path, tables, notes, differences, needs_resync: needs_resync || needs_backfill, advice })
 }
@@ -120,7 +122,7 @@ pub(super) struct CopyInitialized {
     /// The number of tables that it can receive.
     tables: u64,
     /// What was changed.
-    notes: Vec<String>,
+    notes: Vec<SetupNote>,
     /// How the tables still differ from the source's.
     differences: Vec<TableDifference>,
     /// Their rows may differ too.
@@ -133,12 +135,13 @@ impl CopyInitialized {
     /// Writes the notes, with a count in place of a long list of created tables.
     fn describe_changes(&self, out: &mut Output) {
         const CREATED_SHOWN: usize = 5;
-        let (created, others): (Vec<_>, Vec<_>) = self.notes.iter().partition(|note| note.ends_with(": created"));
+        let (created, others): (Vec<_>, Vec<_>) =
+            self.notes.iter().partition(|note| matches!(note, SetupNote::TableCreated(_)));
         if created.len() > CREATED_SHOWN {
             out.line(format!("{} tables created", created.len()));
-            out.lines(others);
+            out.lines(others.into_iter().map(SetupNote::to_string));
         } else {
-            out.lines(&self.notes);
+            out.lines(self.notes.iter().map(SetupNote::to_string));
         }
     }
 }

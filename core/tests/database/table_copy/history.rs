@@ -28,6 +28,11 @@ fn with_target(kind: Kind, target: TableTarget) -> Deployment {
     site
 }
 
+/// Runs `copy init`, and returns the text of its notes.
+fn init_notes(site: &mut Deployment, alters: bool) -> Vec<String> {
+    site.init(alters).notes.iter().map(ToString::to_string).collect()
+}
+
 #[test]
 fn new_copy_skips_the_columns_and_tables_that_the_source_has_dropped() {
     for kind in KINDS {
@@ -161,10 +166,10 @@ fn renamed_table_is_named_and_renamed_with_alter() {
         site.source.follow_rename("t", "renamed");
         site.change("UPDATE renamed SET zip = 3");
         assert_eq!(
-            site.init(false).notes,
+            init_notes(&mut site, false),
             ["t: the source's table is named renamed; pass --alter to rename the copy's table too"]
         );
-        assert_eq!(site.init(true).notes, ["t: renamed to renamed"]);
+        assert_eq!(init_notes(&mut site, true), ["t: renamed to renamed"]);
         site.replay(..2);
         site.change("DELETE FROM renamed WHERE id = 1");
         site.assert_equal();
@@ -176,7 +181,7 @@ fn renamed_table_leaves_nothing_behind_if_an_uncaptured_one_takes_its_name() {
     let mut site = Deployment::new(Kind::Inline, TABLE, ROWS);
     site.migrate("ALTER TABLE t RENAME TO old");
     site.migrate(TABLE);
-    assert_eq!(site.init(true).notes, ["t: renamed to old"]);
+    assert_eq!(init_notes(&mut site, true), ["t: renamed to old"]);
     site.change("UPDATE old SET zip = 3");
     assert_eq!(site.copy.site.texts("SELECT DISTINCT CAST(zip AS TEXT) FROM old"), ["3"]);
     assert_eq!(Vec::from_iter(site.copy.status().tables.into_iter().map(|status| status.table)), ["old"]);
@@ -271,7 +276,7 @@ fn alter_keeps_rowids_and_drops_a_trigger_that_needs_a_former_column() {
          CREATE TRIGGER zips AFTER INSERT ON t BEGIN INSERT INTO log VALUES (new.zip); END",
     );
     site.migrate("ALTER TABLE t DROP note");
-    let notes = site.init(true).notes;
+    let notes = init_notes(&mut site, true);
     assert!(notes.iter().any(|note| note.starts_with("t: trigger notes dropped, because it uses note")), "{notes:?}");
     assert_eq!(site.copy.site.texts("SELECT id || rowid FROM t ORDER BY id"), ["a10", "b20", "c30"]);
     assert_eq!(
