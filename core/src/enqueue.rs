@@ -215,7 +215,7 @@ impl Event {
     /// transaction that reads before it writes fails immediately, regardless of the busy timeout, if another process
     /// has written in between.
     ///
-    /// In a file that is captured from outside, the event goes to the table of `outboxd db schema --emit-table`. That
+    /// In the external setup, the event goes to the table of `outboxd db schema --emit-table`. That
     /// table takes neither [`version`](Self::version) nor [`not_before`](Self::not_before), and the daemon checks the
     /// headers.
     ///

@@ -129,7 +129,7 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     Ok((status, "statistics are read from the database".into()))
 }
 
-/// Counts the changes that wait in the application's file, if that is captured from outside.
+/// Counts the changes that wait in the application's file, in the external setup.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
     report.read_application(|snapshot| {

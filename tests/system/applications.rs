@@ -1,4 +1,4 @@
-//! Runs real applications alongside the daemon, with every table captured by `capture add` or from another file.
+//! Runs real applications alongside the daemon, with every table captured inline (`capture add`) or externally.
 //!
 //! This file installs the applications, and the scripts in `applications/` run them on loopback. Needs Python with pip,
 //! Node.js with npm, a C++ compiler and SQLite's headers for Sequelize's driver, Fossil, Git for Gitea, and micromamba

@@ -85,7 +85,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     // Without the outbox, nothing would record where the triggers are.
     if let Some(path) = &plan.captured_file {
         // Another outbox would send these events again.
-        prune::finished_events(&tx)?;
+        prune::prune_emit_table(&tx)?;
         if let Some(writer) = prune::writer_if_owned(&tx, path)? {
             remove_log(writer)?;
         }

@@ -61,7 +61,8 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
     })
 }
 
-/// Returns the newest event. Beside the application, a recent custom event comes first, because SQLite dates the others.
+/// Returns the newest event. In the external setup, a recent custom event is preferred, because SQLite dates the other
+/// events.
 fn newest_of_application(conn: &Connection) -> Result<Option<OutboxRecord>> {
     let Some(seq) = capture::external::emit::store::recent_event(conn)? else { return replay::newest(conn) };
     let page = replay::PageRequest { after: seq - 1, rows: 1, bytes: 0 };

@@ -174,7 +174,7 @@ pub(crate) const IDEMPOTENCY: SchemaObject = table(
 )",
 );
 
-/// The state of a capture from another file. Created on first use.
+/// The state of an external capture. Created on first use.
 pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
     table(
         "CREATE TABLE outboxd_log_captures (

@@ -1,4 +1,4 @@
-//! The emit table: a plain table that takes custom events in a file which is captured from outside.
+//! The emit table: a plain table that takes custom events in the application's file, in the external setup.
 //!
 //! It has the name and the columns of the view `outboxd_emit`, so one INSERT serves both. It belongs to the application,
 //! which may also create it as a model of its ORM.

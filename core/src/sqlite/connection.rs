@@ -7,7 +7,8 @@
 //! - Only [`Access::Create`] creates a file.
 //! - Every connection starts with this module's busy handler, mmap disabled and, if it may commit,
 //!   `synchronous=FULL`.
-//! - A connection that [`open`] returns for writing is in WAL mode, unless the file is only captured from outside.
+//! - A connection that [`open`] returns for writing is in WAL mode, unless it is the application's file of an
+//!   external capture.
 //! - The application's foreign keys are enforced.
 
 use std::cell::{Cell, RefCell};
@@ -139,8 +140,8 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
     journal_mode fails with \"database is locked\": remove that setting. A transaction over ATTACHed databases is atomic \
     only within each file, so keep the outbox and the application's tables in one file.";
 
-/// Opens the database at `path`, and converts it to WAL mode unless `access` is read-only or the file is only captured
-/// from outside.
+/// Opens the database at `path`, and converts it to WAL mode unless `access` is read-only or the database is the
+/// application's file of an external capture.
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`] for a file on a network file system, with several hard links, mounted without its

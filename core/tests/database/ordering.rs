@@ -255,9 +255,11 @@ impl Model {
             let numbers: Vec<Seq> =
                 request.rows.iter().map(|r| r.event.seq).filter(|seq| !self.unordered.contains(seq)).collect();
             assert!(numbers.windows(2).all(|w| w[0] < w[1]), "a batch is out of order: {numbers:?}");
-            for row in request.rows.iter().filter(|_| request.kind != RequestKind::Lookup) {
-                let forgotten = self.stored.get(&row.event.seq).is_some_and(|at| self.now - at > DUPLICATE_WINDOW);
-                assert!(!forgotten, "{} is resent after the duplicate window", row.event.seq);
+            if request.kind != RequestKind::Lookup {
+                for row in &request.rows {
+                    let forgotten = self.stored.get(&row.event.seq).is_some_and(|at| self.now - at > DUPLICATE_WINDOW);
+                    assert!(!forgotten, "{} is resent after the duplicate window", row.event.seq);
+                }
             }
             request_ids.push(request_id);
         }

@@ -579,7 +579,8 @@ impl Simulator {
         lookups: &[LookupRequest],
     ) {
         let open = self.open_connection(daemon, connection).map(|open| open.stream);
-        let Some(name) = open.filter(|_| connection > 0 && !self.faults.silent) else {
+        let is_answered = connection > 0 && !self.faults.silent;
+        let (Some(name), true) = (open, is_answered) else {
             let unreadable = LookupError("the connection was lost".into());
             return self.send_input(daemon, incarnation, 0, PublisherInput::LookupCompleted(asked, Err(unreadable)));
         };

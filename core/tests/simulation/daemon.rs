@@ -593,7 +593,9 @@ impl Simulator {
 
     fn record_results(&mut self, job: &RecordResultsJob) -> Result<Fenced<usize>> {
         let request = &job.request;
-        if let Some(update) = request.updates.first().filter(|_| std::mem::take(&mut self.faults.reject_next_update)) {
+        if let Some(update) = request.updates.first()
+            && std::mem::take(&mut self.faults.reject_next_update)
+        {
             self.faults.rejected_rows.insert(update.seq);
         }
         if let Some(row) = request.updates.iter().find(|row| self.faults.rejected_rows.contains(&row.seq)) {

@@ -159,8 +159,10 @@ pub(crate) fn compare_current_subject(
     lookups: &[LookupRequest],
     results: &mut [LookupResult],
 ) {
-    for (result, lookup) in results.iter_mut().zip(lookups).filter(|_| bug == Some(InjectedBug::ComparesCurrentSubject))
-    {
+    if bug != Some(InjectedBug::ComparesCurrentSubject) {
+        return;
+    }
+    for (result, lookup) in results.iter_mut().zip(lookups) {
         if let LookupResult::Stored { stream_seq } = *result
             && stream.get(stream_seq).is_some_and(|stored| lookup.subjects.first() != Some(&stored.subject))
         {
@@ -287,8 +289,8 @@ impl Simulator {
             }
             _ => return,
         };
-        let in_doubt = request.in_doubt.iter().filter(|_| self.bug == Some(InjectedBug::CountsInDoubtAttempts));
-        for seq in request.updates.iter().map(|row| row.seq).chain(in_doubt.map(|row| row.seq)) {
+        let in_doubt = if self.bug == Some(InjectedBug::CountsInDoubtAttempts) { &request.in_doubt[..] } else { &[] };
+        for seq in request.updates.iter().map(|row| row.seq).chain(in_doubt.iter().map(|row| row.seq)) {
             self.database.write(|tx| Ok(tx.execute(sql, [seq])?)).expect("the injected statement runs");
         }
     }

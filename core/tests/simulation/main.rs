@@ -20,7 +20,7 @@
 //! | `runner` | running many seeds, and shrinking a failing one |
 //! | `webhooks` | a second simulation, of delivery to webhooks |
 //! | `tenants` | a third simulation, of opening and closing the tenants' files |
-//! | `capture` | a fourth simulation, of the reader that captures tables from another file |
+//! | `capture` | a fourth simulation, of the reader of an external capture |
 //!
 //! `cargo test` runs 30 seeds, and with `--features full` 1,000. Other ways to run it:
 //!

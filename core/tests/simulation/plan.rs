@@ -155,7 +155,8 @@ impl SeedPlan {
             let longest = if rng.one_in(3) { 3 } else { longest_gap };
             at += rng.between(0, longest);
             let rolls_back = rng.one_in(8);
-            let count = match burst.filter(|_| events == 0) {
+            let current_burst = if events == 0 { burst } else { None };
+            let count = match current_burst {
                 None => rng.between(1, 5),
                 Some(Burst::OneAggregate) => rng.between(130, 260),
                 Some(Burst::ManyAggregates) => rng.between(300, 500),
@@ -163,7 +164,7 @@ impl SeedPlan {
             let aggregate = rng.between(1, aggregates) as u16;
             let planned_events: Vec<PlannedEvent> = (0..count)
                 .map(|number| PlannedEvent {
-                    aggregate: match burst.filter(|_| count > 5) {
+                    aggregate: match current_burst {
                         None => rng.between(1, aggregates) as u16,
                         Some(Burst::OneAggregate) => aggregate,
                         Some(Burst::ManyAggregates) => (number % 250) as u16,

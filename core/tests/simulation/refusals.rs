@@ -65,7 +65,10 @@ impl PlannedRefusals {
 impl Simulator {
     /// Starts the next part of the stage, when everything has been delivered. Returns `false` if none is left.
     pub(crate) fn advance_refusals(&mut self) -> bool {
-        let Some(step) = self.next_refusal_step.take().filter(|_| self.plan.refusals.is_some()) else { return false };
+        let Some(step) = self.next_refusal_step.take() else { return false };
+        if self.plan.refusals.is_none() {
+            return false;
+        }
         let frozen_until = self.daemons.iter().filter_map(|daemon| daemon.frozen_until).max();
         let calm_at = frozen_until.unwrap_or(0).max(self.faults.locked_until).max(self.now);
         // A daemon that thaws, stops or takes over needs a moment more.

@@ -154,7 +154,7 @@ fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Backf
 
 fn select(conn: &Connection, which: TableSelection<'_>) -> Result<Vec<String>, StoreError> {
     if let Captures::External(report) = Captures::read(conn)? {
-        return Ok(if which == TableSelection::Missed { report.missed() } else { report.tables() });
+        return Ok(if which == TableSelection::Missed { report.tables_needing_backfill() } else { report.tables() });
     }
     let mut tables = backfill::captured_tables(conn)?;
     if which == TableSelection::Missed {

@@ -94,7 +94,7 @@ struct Resync<'a> {
     session: Session<'a>,
     progress: Progress,
     pacer: Pacer,
-    /// The daemon reads the rows from another file, and a request only asks how far it has come.
+    /// In the external setup, the daemon reads the rows itself, and a request only asks how far it has come.
     is_external: bool,
 }
 

@@ -39,8 +39,8 @@ pub(super) fn target(source: &Path) -> Arc<Target> {
     Arc::new(Target { database: Some(source.to_string_lossy().into_owned()), ..Target::default() })
 }
 
-/// Returns the outbox of a file that is captured from outside, and otherwise the file itself. That of a backup is the
-/// backup beside it.
+/// Returns outboxd's file if `source` has an external capture, and otherwise `source` itself. If `source` is a backup,
+/// returns the backup of outboxd's file in the same directory.
 pub(super) fn outbox_path(source: &Path) -> PathBuf {
     let find = |snapshot: &Snapshot<'_>| {
         let of_backup = || beside(source, &external::recorded_outbox(snapshot).ok()??);
@@ -90,7 +90,7 @@ pub(super) struct SourceFiles {
 }
 
 impl SourceFiles {
-    /// For a capture from another file, `path` may be either of the two.
+    /// In the external setup, `path` may be the application's file or outboxd's file.
     fn open(path: &Path, tenant: Option<&str>) -> Result<Self, CliError> {
         lock::check(path)?;
         let path = outbox_path(path);

@@ -34,10 +34,10 @@ pub(in crate::cli) fn prune(context: &Context) -> Result<PruneReport, CliError> 
     }
     let removed = retention::prune(context.database(), &before, &context::actor(), std::thread::sleep)?;
     let mut tables = Vec::from_iter(removed.into_iter().map(|(table, removed)| PrunedTable { table, removed }));
-    if let Some(removed) = direct::read(context.database(), prune::read_rows)? {
+    if let Some(removed) = direct::read(context.database(), prune::prune_change_log)? {
         tables.push(PrunedTable { table: external::LOG_TABLE, removed });
     }
-    if let Some(removed) = direct::read(context.database(), prune::finished_events)? {
+    if let Some(removed) = direct::read(context.database(), prune::prune_emit_table)? {
         tables.push(PrunedTable { table: emit_table::NAME, removed });
     }
     Ok(PruneReport(tables))

@@ -28,7 +28,7 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     let stats = CaptureStats::read(conn)?;
     let verification = stats.external.as_deref().and_then(describe_verification);
     found.extend(verification.map(|detail| Finding::ok("verification", detail)));
-    for skipped in stats.skipped.iter().filter(|table| !table.is_named) {
+    for skipped in stats.skipped.iter().filter(|table| !table.is_problem) {
         found.push(describe_skipped(&captures, skipped));
     }
     found.extend(emit::report::aggregate_with_real_id(conn)?.as_ref().map(describe_real_id));

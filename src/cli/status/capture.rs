@@ -120,7 +120,7 @@ fn comparing(tables: &[ComparisonProgress]) -> Option<Line> {
 
 /// Tables that are declared by name are left out, because they are reported as a problem.
 fn skipped_tables(skipped: &[SkippedTable]) -> Vec<Line> {
-    let mut tables = skipped.iter().filter(|table| !table.is_named);
+    let mut tables = skipped.iter().filter(|table| !table.is_problem);
     let describe = |skipped: &SkippedTable| ("skipped", format!("{}: {}", skipped.table, skipped.reason));
     let mut lines = Vec::from_iter(tables.by_ref().take(TABLES_SHOWN).map(describe));
     let others = Vec::from_iter(tables.map(|skipped| skipped.table.as_str()));

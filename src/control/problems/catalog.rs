@@ -400,7 +400,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
             found.push(Problem::EmitIgnored {});
         }
     }
-    if facts.skipped.iter().any(|table| table.is_named) {
+    if facts.skipped.iter().any(|table| table.is_problem) {
         found.push(Problem::TablesSkipped { tables: facts.skipped });
     }
     if let Some(external) = facts.status.and_then(|status| status.capture.external.as_deref()) {
@@ -597,9 +597,9 @@ impl Problem<'_> {
             Self::TriggersUnused {} => read_only::describe_unused_triggers(),
             Self::EmitIgnored {} => read_only::describe_ignored_events(),
             Self::TablesSkipped { tables } => {
-                let named = tables.iter().filter(|table| table.is_named);
-                let queries = named.clone().filter(|skipped| skipped.is_query).count() as u64;
-                let reasons = Vec::from_iter(named.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));
+                let problems = tables.iter().filter(|table| table.is_problem);
+                let queries = problems.clone().filter(|skipped| skipped.is_query).count() as u64;
+                let reasons = Vec::from_iter(problems.map(|skipped| format!("{}: {}", skipped.table, skipped.reason)));
                 let captures = count_captures(reasons.len() as u64 - queries, queries);
                 let verb = if reasons.len() == 1 { "is" } else { "are" };
                 let headline = format!("{captures} {verb} not captured as declared");
@@ -765,12 +765,12 @@ impl Problem<'_> {
             }
 
             Self::TablesUnverified { tables } => {
-                let doubts = tables.iter().filter_map(|table| Some(format!("{}: {}", table.table, table.doubt()?)));
-                let doubts = Vec::from_iter(doubts);
+                let problems = tables.iter().filter_map(|table| Some(format!("{}: {}", table.table, table.problem()?)));
+                let problems = Vec::from_iter(problems);
                 let queries = tables.iter().filter(|table| table.is_query && table.is_doubtful()).count() as u64;
-                let captures = count_captures(doubts.len() as u64 - queries, queries);
+                let captures = count_captures(problems.len() as u64 - queries, queries);
                 let headline = format!("The events of {captures} may be incomplete");
-                let detail = shortlist(doubts.iter()).join(". ");
+                let detail = shortlist(problems.iter()).join(". ");
                 Description::new(headline, &detail)
                     .in_doctor(detail, "correct the table, or its declaration in the configuration")
             }

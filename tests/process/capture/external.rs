@@ -1,4 +1,4 @@
-//! Capture from another file, with a real daemon. The reader's decisions are tested in `outboxd-core`.
+//! The external setup, with a real daemon. The reader's decisions are tested in `outboxd-core`.
 
 mod commands;
 mod custom_events;

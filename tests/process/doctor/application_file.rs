@@ -14,7 +14,7 @@ fn connect(node: &Node) -> Connection {
     Connection::open(node.database()).expect("open database")
 }
 
-/// Returns a stopped node that has captured `notes` from another file with a rollback journal.
+/// Returns a stopped node with an external capture of `notes`. The application's file has a rollback journal.
 fn external_capture(site: &Site) -> Node {
     let mut node = site.bare_node("shop");
     let _receiver = site.webhook(&mut node, "all");

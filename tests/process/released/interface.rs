@@ -157,7 +157,9 @@ fn collect_metrics(exposition: &str, names: &mut Names) {
     for line in exposition.lines() {
         if let Some(name_and_type) = line.strip_prefix("# TYPE ") {
             names.insert(format!("metric {name_and_type}"));
-        } else if let Some((name, labels)) = line.split_once('{').filter(|_| !line.starts_with('#')) {
+        } else if !line.starts_with('#')
+            && let Some((name, labels)) = line.split_once('{')
+        {
             let labels = labels.split("\",").filter_map(|label| label.split_once('='));
             names.extend(labels.map(|(label, _)| format!("label {name} {label}")));
         }

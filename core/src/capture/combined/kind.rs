@@ -12,7 +12,7 @@ use crate::capture::common::report::CaptureInfo;
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::warnings::ColumnWarning;
 use crate::capture::external::admin::report::Report;
-use crate::capture::external::store::Source;
+use crate::capture::external::store::CapturedFile;
 use crate::capture::inline;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggest;
@@ -100,7 +100,7 @@ pub fn overviews(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureO
 /// Returns the path of the application's file, if this outbox has an external capture. This is cheaper than
 /// [`Captures::read`].
 pub fn application_path(outbox: &Connection) -> Result<Option<PathBuf>> {
-    Ok(Source::read(outbox)?.map(|source| source.path))
+    Ok(CapturedFile::read(outbox)?.map(|file| file.path))
 }
 
 /// Rejects a command that would change an external capture.

@@ -10,9 +10,9 @@ use super::spec::{CaptureSpec, contains, lookup};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ColumnPolicy<'a> {
     /// Whether added columns are published, and renamed columns are published under their new names.
-    pub(crate) accepts: bool,
+    pub(crate) publishes_changes: bool,
     /// Whether an added or renamed column is withheld if its name suggests a secret.
-    pub(crate) screens: bool,
+    pub(crate) withholds_secrets: bool,
     /// The integer ids, which are not withheld even if their names suggest a secret.
     pub(crate) integer_ids: &'a [String],
     /// The columns that are withheld if they are new, whatever their names.
@@ -73,8 +73,8 @@ pub(crate) fn follow(
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
     let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
-    let is_secret = |column: &str| policy.screens && (looks_secret(column) || resembles_hidden(column));
-    let is_doubtful = |column: &str| is_secret(column) || policy.screens && contains(policy.suspects, column);
+    let is_secret = |column: &str| policy.withholds_secrets && (looks_secret(column) || resembles_hidden(column));
+    let is_doubtful = |column: &str| is_secret(column) || policy.withholds_secrets && contains(policy.suspects, column);
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
@@ -83,7 +83,7 @@ pub(crate) fn follow(
     let mut next = CaptureSpec {
         key: spec.key.iter().map(last_name).collect(),
         columns: current.to_vec(),
-        only: spec.only.as_ref().map(|_| Vec::new()),
+        allow_list: spec.allow_list.as_ref().map(|_| Vec::new()),
         exclude: Vec::new(),
         withheld: Vec::new(),
         pending: Vec::new(),
@@ -98,12 +98,14 @@ pub(crate) fn follow(
         let before = inherited_role(spec, &known, current, column, is_key);
         let role = match before.clone() {
             ColumnRole::New if hidden_has_vanished => ColumnRole::Withheld,
-            ColumnRole::New if policy.accepts && spec.only.is_none() && is_doubtful(column) => ColumnRole::Withheld,
-            ColumnRole::New if policy.accepts => {
+            ColumnRole::New if policy.publishes_changes && spec.allow_list.is_none() && is_doubtful(column) => {
+                ColumnRole::Withheld
+            }
+            ColumnRole::New if policy.publishes_changes => {
                 changes.added.push(column.clone());
                 ColumnRole::Published(column.clone())
             }
-            ColumnRole::Published(label) if policy.accepts && label != *column => {
+            ColumnRole::Published(label) if policy.publishes_changes && label != *column => {
                 if !is_key && is_secret(column) && !is_secret(&label) {
                     ColumnRole::Withheld
                 } else {
@@ -127,8 +129,8 @@ pub(crate) fn follow(
         if role == ColumnRole::Withheld && before != ColumnRole::Withheld {
             changes.withheld.push(column.clone());
         }
-        if let (ColumnRole::Published(_) | ColumnRole::New, Some(only)) = (&role, &mut next.only) {
-            only.push(column.clone());
+        if let (ColumnRole::Published(_) | ColumnRole::New, Some(allow_list)) = (&role, &mut next.allow_list) {
+            allow_list.push(column.clone());
         }
         match role {
             ColumnRole::Published(label) if label != *column => drop(next.labels.insert(column.clone(), label)),
@@ -147,9 +149,10 @@ pub(crate) fn follow(
     }
     next.secrets.retain(|name, _| contains(current, name));
     next.retired.retain(|name| !contains(current, name));
-    if let Some(only) = &mut next.only {
+    if let Some(allow_list) = &mut next.allow_list {
         // A dropped column stays in the allow-list, so that the column is published again if it comes back.
-        only.extend(spec.only.iter().flatten().filter(|name| !contains(current, &last_name(name))).cloned());
+        allow_list
+            .extend(spec.allow_list.iter().flatten().filter(|name| !contains(current, &last_name(name))).cloned());
     }
     (next, changes)
 }
@@ -192,7 +195,9 @@ fn inherited_role(
         known.iter().find(|old| is_same(old.name) && (is_same(old.last_name) || !contains(current, old.last_name)));
     match renamed.or(same) {
         Some(old) => old.role.clone(),
-        None if spec.only.as_ref().is_some_and(|only| !contains(only, column)) => ColumnRole::Unlisted,
+        None if spec.allow_list.as_ref().is_some_and(|allow_list| !contains(allow_list, column)) => {
+            ColumnRole::Unlisted
+        }
         None => ColumnRole::New,
     }
 }

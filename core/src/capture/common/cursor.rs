@@ -13,7 +13,7 @@ use crate::sqlite::sql_value::OwnedValue;
 /// The cursor uses a unique index whose columns are all in the key, so the order is total and stable. If there is no
 /// such index, the key contains an alias of the rowid, which VACUUM does not change.
 pub(crate) fn key_order(plan: &TriggerPlan) -> KeyOrder {
-    if plan.is_logged && !plan.has_binary_key() {
+    if plan.is_external && !plan.has_binary_key() {
         return independent_of_index(plan);
     }
     let in_key = |(name, _): &(String, String)| plan.key.iter().any(|key| key.name.eq_ignore_ascii_case(name));

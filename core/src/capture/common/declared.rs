@@ -26,9 +26,9 @@ const SURVEY_KEY: &str = "declared";
 pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select \
     from it in a [[capture.query]], as docs/capture/queries.md describes";
 
-/// The kind of capture for which a declaration is resolved.
+/// The setup, inline or external, for which a declaration is resolved.
 #[derive(Clone, Copy)]
-pub(crate) enum Setting<'a> {
+pub(crate) enum CaptureSetup<'a> {
     Inline,
     /// Holds the records of the existing external captures.
     External(&'a [&'a CaptureSpec]),
@@ -68,7 +68,7 @@ impl QueryDeclaration {
     }
 
     pub(crate) fn skip(&self, reason: String) -> SkippedTable {
-        SkippedTable { table: self.label(), reason, is_named: true, is_query: true }
+        SkippedTable { table: self.label(), reason, is_problem: true, is_query: true }
     }
 
     pub(crate) fn includes(&self, table: &str, column: &str) -> bool {
@@ -145,7 +145,7 @@ impl Declarations {
     }
 
     pub(crate) fn skip(&self, table: &str, reason: String) -> SkippedTable {
-        SkippedTable { table: table.into(), reason, is_named: self.is_named(table), is_query: false }
+        SkippedTable { table: table.into(), reason, is_problem: self.is_named(table), is_query: false }
     }
 
     /// Returns the tables that are declared by name but are not among the `existing` tables.
@@ -187,7 +187,7 @@ impl Declarations {
             // Many unrelated tables have all the columns of a short allow-list. The absence of the other table is
             // therefore not enough evidence by itself: this table must have had an allow-list too.
             if let Some(listed) = &options.columns
-                && (is_copy || is_missing && previous.only.is_some())
+                && (is_copy || is_missing && previous.allow_list.is_some())
                 && listed.iter().all(|name| contains(columns, name))
             {
                 hidden.extend(columns.iter().filter(|name| !contains(listed, name) && !contains(&key, name)).cloned());
@@ -207,7 +207,7 @@ impl Declarations {
         table: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
-        setting: Setting<'_>,
+        setup: CaptureSetup<'_>,
         generate: TriggerGenerator,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         let inherited = previous.and_then(|previous| self.inherited_options(table, previous));
@@ -215,7 +215,7 @@ impl Declarations {
         let spec = match previous {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
             _ => {
-                let mut spec = self.new_spec(conn, table, options, previous, setting)?;
+                let mut spec = self.new_spec(conn, table, options, previous, setup)?;
                 rows::judge_new_record(conn, table, &mut spec, previous);
                 spec
             }
@@ -250,13 +250,13 @@ impl Declarations {
         conn: &Connection,
         table: &str,
         previous: Option<CaptureSpec>,
-        setting: Setting<'_>,
+        setup: CaptureSetup<'_>,
     ) -> Result<CaptureSpec> {
         let options = CaptureOptions { image: None, key: None, ..self.options_of(table).unwrap_or_default() };
         match previous {
             Some(previous) if previous.declared.as_deref() == Some(&options) => Ok(previous),
             previous => {
-                let mut spec = self.new_spec(conn, table, &options, previous.as_ref(), setting)?;
+                let mut spec = self.new_spec(conn, table, &options, previous.as_ref(), setup)?;
                 rows::judge_new_record(conn, table, &mut spec, previous.as_ref());
                 Ok(spec)
             }
@@ -271,19 +271,19 @@ impl Declarations {
         table: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
-        setting: Setting<'_>,
+        setup: CaptureSetup<'_>,
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
-        spec.is_logged = matches!(setting, Setting::External(_));
+        spec.is_external = matches!(setup, CaptureSetup::External(_));
         // Similar columns make a table a look-alike only until the table has a record or its own `[[capture.table]]`.
-        let is_undecided = previous.is_none() && spec.is_logged && !self.has_options(table);
+        let is_undecided = previous.is_none() && spec.is_external && !self.has_options(table);
         let empty_record = CaptureSpec::default();
         let former = previous.and_then(|previous| previous.declared.as_deref());
         let previous = previous.unwrap_or(&empty_record);
         let formerly_excluded = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(formerly_excluded, column);
         let mut hidden = self.withheld_as_look_alike(conn, table, &spec.columns, previous, is_undecided)?;
-        if let Setting::External(others) = setting
+        if let CaptureSetup::External(others) = setup
             && is_undecided
         {
             // Unlike the declarations, the records also cover tables that were renamed, and excluded columns that were
@@ -303,7 +303,7 @@ impl Declarations {
             let is_by_default = |former: &CaptureOptions| {
                 !is_listed(&former.include) && !is_listed(&former.columns) && !is_listed(&former.key)
             };
-            former.is_some_and(is_by_default) && previous.only.is_none() && previous.publishes(column)
+            former.is_some_and(is_by_default) && previous.allow_list.is_none() && previous.publishes(column)
         };
         let is_doubtful = |column: &&String| {
             has_secret_name(column) && !was_screened(column)
@@ -314,7 +314,7 @@ impl Declarations {
         if options.columns.is_none() {
             spec.withheld = spec.columns.iter().filter(is_doubtful).cloned().collect();
         } else {
-            spec.only.clone_from(&previous.only);
+            spec.allow_list.clone_from(&previous.allow_list);
         }
         let ever_excluded = previous.retired.iter().chain(formerly_excluded);
         spec.retired = ever_excluded.filter(|name| !contains(&spec.columns, name)).cloned().collect();
@@ -326,7 +326,7 @@ impl Declarations {
             spec.aggregate_type.clone_from(&previous.aggregate_type);
         }
         // A fallback key was chosen by looking at the rows, which may have changed since. New options keep that key.
-        if spec.is_logged && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
+        if spec.is_external && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
             spec.key.clone_from(&previous.key);
         }
         let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();
@@ -345,7 +345,7 @@ fn automatic_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<V
     if !table::default_key(conn, table)?.is_empty() {
         return Ok(Vec::new());
     }
-    let key = if spec.is_logged { table::fallback_key(conn, table, spec)? } else { Vec::new() };
+    let key = if spec.is_external { table::fallback_key(conn, table, spec)? } else { Vec::new() };
     if key.is_empty() {
         return Err(StoreError::Refused(
             "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add \
@@ -367,7 +367,7 @@ pub struct SkippedTable {
     /// Whether the skipped table is reported as a problem. False if only a pattern declares the table, and no table
     /// with this name has had events.
     #[serde(rename = "named")]
-    pub is_named: bool,
+    pub is_problem: bool,
     /// True for a query. Absent for a table.
     #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
     pub is_query: bool,

@@ -76,7 +76,7 @@ fn newly_hidden(old: &CaptureSpec, new: &CaptureSpec) -> Vec<String> {
 
 /// Returns all names under which earlier triggers may have logged the columns that `spec` does not publish.
 pub(crate) fn hidden(spec: &CaptureSpec) -> Vec<String> {
-    let candidates = if spec.only.is_some() { &spec.columns } else { &spec.exclude };
+    let candidates = if spec.allow_list.is_some() { &spec.columns } else { &spec.exclude };
     let columns = candidates.iter().chain(&spec.withheld).chain(&spec.retired);
     let names = columns.flat_map(|column| spec.former_names.get(column).into_iter().flatten().chain([column]));
     names.filter(|name| !spec.publishes(name)).cloned().collect()

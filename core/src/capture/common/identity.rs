@@ -46,7 +46,7 @@ impl Hold {
 
     pub(crate) fn describe(&self, table: &str) -> SkippedTable {
         let is_problem = matches!(self, Self::Successor { .. } | Self::Undeclared { .. });
-        SkippedTable { table: table.into(), reason: self.reason(table), is_named: is_problem, is_query: false }
+        SkippedTable { table: table.into(), reason: self.reason(table), is_problem, is_query: false }
     }
 
     fn reason(&self, table: &str) -> String {
@@ -75,7 +75,7 @@ impl Hold {
 
 /// Returns whether the operator has left out columns of a table.
 pub(crate) fn is_restricted(spec: &CaptureSpec) -> bool {
-    spec.only.is_some() || !spec.exclude.is_empty()
+    spec.allow_list.is_some() || !spec.exclude.is_empty()
 }
 
 /// Returns whether a column says something about its table, unlike `id` and `created_at`.
@@ -112,7 +112,7 @@ fn overlap(one: &[String], other: &[String]) -> (usize, usize) {
 /// A column that `spec` excludes is always returned. A column that is missing from the allow-list of `spec` is returned
 /// only if the two tables are similar.
 pub(crate) fn hidden_by(spec: &CaptureSpec, columns: &[String]) -> Vec<String> {
-    let has_list = spec.only.is_some() && are_similar(&spec.columns, columns);
+    let has_list = spec.allow_list.is_some() && are_similar(&spec.columns, columns);
     let is_excluded = |name: &str| contains(&spec.exclude, name) || contains(&spec.retired, name);
     columns.iter().filter(|name| is_excluded(name) || has_list && !spec.publishes(name)).cloned().collect()
 }

@@ -24,9 +24,9 @@ pub(super) struct KeyFinder<'a> {
 impl KeyFinder<'_> {
     /// Returns the `requested` key, or the table's default key if `requested` is empty.
     ///
-    /// `is_logged` is true for an external capture. Only an external capture may have the rowid as its key.
-    pub(crate) fn key(&self, requested: &[String], is_logged: bool) -> Result<Vec<KeyColumn>> {
-        let allows_rowid_key = is_logged && !self.info.is_without_rowid;
+    /// Only an external capture may have the rowid as its key.
+    pub(crate) fn key(&self, requested: &[String], is_external: bool) -> Result<Vec<KeyColumn>> {
+        let allows_rowid_key = is_external && !self.info.is_without_rowid;
         let rowid = if allows_rowid_key { rowid_name(self.columns) } else { None };
         if let (Some(rowid), [only]) = (rowid, requested)
             && only.eq_ignore_ascii_case(rowid)
@@ -35,7 +35,7 @@ impl KeyFinder<'_> {
             return Ok(vec![key]);
         }
         let found = self.find(requested)?;
-        if !is_logged && found.len() > KEY_MAX {
+        if !is_external && found.len() > KEY_MAX {
             let table = &self.info.name;
             let length = found.len();
             return refused(format!(
@@ -46,7 +46,7 @@ impl KeyFinder<'_> {
         self.check_unique(&names, rowid)?;
         let index = key_index(&names, self.uniques).unwrap_or_default();
         let describe = |column: &ColumnInfo| {
-            if !is_logged {
+            if !is_external {
                 check_inline_type(&self.info.name, column, self.info.is_strict)?;
             }
             let is_rowid = column.pk > 0 && self.has_rowid_alias;

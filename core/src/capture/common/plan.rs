@@ -51,7 +51,7 @@ pub(crate) struct TriggerPlan {
     pub(crate) generator_inputs: Vec<String>,
     /// The generated columns with REAL affinity.
     pub(crate) generated_reals: Vec<String>,
-    /// The name and the expression of each virtual column, if the table `is_logged`.
+    /// The name and the expression of each virtual column, if the capture is external.
     pub(crate) virtual_columns: Vec<(String, String)>,
     /// Deleting a row can update other rows of the table, through a foreign key.
     pub(crate) updates_itself: bool,
@@ -64,7 +64,7 @@ pub(crate) struct TriggerPlan {
     /// Events have the [`capture` member](super::metadata). False only to recognize triggers that predate it.
     pub(crate) has_metadata: bool,
     /// True for an external capture, whose triggers write to a change log.
-    pub(crate) is_logged: bool,
+    pub(crate) is_external: bool,
     /// The record of the capture, as JSON.
     pub(crate) record: String,
 }

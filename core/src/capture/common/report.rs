@@ -69,7 +69,7 @@ impl CaptureInfo {
             image: spec.image,
             exclude: spec.exclude,
             inbound: spec.inbound,
-            columns: spec.only.unwrap_or_default(),
+            columns: spec.allow_list.unwrap_or_default(),
             follow: spec.follow,
             skip_unchanged: spec.skip_unchanged,
             by_name: spec.by_name,

@@ -73,9 +73,9 @@ pub(crate) struct CaptureSpec {
     pub(crate) skip_unchanged: bool,
     #[serde(default)]
     pub(crate) by_name: bool,
-    /// The allow-list: if it is set, events carry only these columns and the key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) only: Option<Vec<String>>,
+    /// If the allow-list is set, events carry only these columns and the key.
+    #[serde(rename = "only", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) allow_list: Option<Vec<String>>,
     /// Columns that may hold a secret and wait for the operator's decision.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) withheld: Vec<String>,
@@ -98,9 +98,9 @@ pub(crate) struct CaptureSpec {
     /// The options in the configuration that the record was made from. `None` if `capture add` made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) declared: Option<Box<CaptureOptions>>,
-    /// True for an external capture, whose triggers write to a change log.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_logged: bool,
+    /// True for an external capture, including a read-only capture.
+    #[serde(rename = "is_logged", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_external: bool,
 }
 
 /// Returns the options of `capture add` that correspond to the stored record of `table`.
@@ -126,7 +126,7 @@ impl CaptureSpec {
     /// Returns true if events may carry this column. A column that the record does not know is never published.
     pub(crate) fn publishes(&self, column: &str) -> bool {
         let is_hidden = [&self.exclude, &self.withheld, &self.pending].iter().any(|list| contains(list, column));
-        let is_listed = self.only.as_ref().is_none_or(|only| contains(only, column));
+        let is_listed = self.allow_list.as_ref().is_none_or(|allow_list| contains(allow_list, column));
         contains(&self.key, column) || (contains(&self.columns, column) && is_listed && !is_hidden)
     }
 
@@ -159,7 +159,7 @@ impl CaptureSpec {
 
     /// Returns the name of the rowid, if the rowid is the key and no column is an alias of the rowid.
     pub(crate) fn rowid_key(&self) -> Option<&String> {
-        self.key.first().filter(|name| self.is_logged && !contains(&self.columns, name))
+        self.key.first().filter(|name| self.is_external && !contains(&self.columns, name))
     }
 
     pub(crate) fn to_json(&self) -> String {
@@ -179,7 +179,7 @@ impl CaptureSpec {
             ("--key", (!self.key_is_primary).then(|| self.key.join(","))),
             ("--image", image),
             ("--exclude", (!hidden.is_empty()).then(|| hidden.join(","))),
-            ("--columns", self.only.as_ref().map(|only| only.join(","))),
+            ("--columns", self.allow_list.as_ref().map(|allow_list| allow_list.join(","))),
         ];
         let switches =
             [("--skip-unchanged", self.skip_unchanged), ("--no-follow", !self.follow), ("--inbound", self.inbound)];
@@ -209,19 +209,20 @@ impl CaptureSpec {
             self.withheld.retain(|column| !contains(names, column));
         }
         if let Some(names) = &options.columns {
-            let former = self.only.take().unwrap_or_default();
+            let former = self.allow_list.take().unwrap_or_default();
             if !names.is_empty() {
-                let mut only = self.resolve(&options.table, names, &former, "for --columns")?;
-                only.extend(former.into_iter().filter(|name| contains(names, name) && !contains(&self.columns, name)));
-                self.only = Some(only);
+                let mut allow_list = self.resolve(&options.table, names, &former, "for --columns")?;
+                allow_list
+                    .extend(former.into_iter().filter(|name| contains(names, name) && !contains(&self.columns, name)));
+                self.allow_list = Some(allow_list);
                 self.withheld.retain(|column| !contains(names, column));
             }
         }
         for column in self.resolve(&options.table, options.include.as_deref().unwrap_or_default(), &[], "to include")? {
             self.exclude.retain(|name| *name != column);
             self.withheld.retain(|name| *name != column);
-            if let Some(only) = self.only.as_mut().filter(|only| !only.contains(&column)) {
-                only.push(column);
+            if let Some(allow_list) = self.allow_list.as_mut().filter(|allow_list| !allow_list.contains(&column)) {
+                allow_list.push(column);
             }
         }
         let excluded = options.exclude.as_deref().unwrap_or_default();
@@ -252,7 +253,8 @@ impl CaptureSpec {
     /// migration.
     pub(crate) fn has_same_options(&self, other: &Self) -> bool {
         self.has_same_events(other)
-            && (self.follow, self.by_name, self.only.is_some()) == (other.follow, other.by_name, other.only.is_some())
+            && (self.follow, self.by_name, self.allow_list.is_some())
+                == (other.follow, other.by_name, other.allow_list.is_some())
             && (&self.exclude, &self.withheld) == (&other.exclude, &other.withheld)
     }
 

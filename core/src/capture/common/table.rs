@@ -57,7 +57,7 @@ pub(crate) fn resolve(
     uniques.extend(indexes.iter().map(|(_, unique)| unique.clone()));
     let has_rowid_alias = table_info::rowid_alias(&columns, &all_indexes).is_some();
     let finder = KeyFinder { info: &info, columns: &columns, uniques: &uniques, has_rowid_alias };
-    let key = finder.key(&spec.key, spec.is_logged)?;
+    let key = finder.key(&spec.key, spec.is_external)?;
     let key_names = Vec::from_iter(key.iter().map(|column| column.name.clone()));
     let rowid_key = key_names.first().filter(|name| !names.contains(name)).cloned();
     let is_primary = columns.iter().all(|column| (column.pk > 0) == key_names.contains(&column.name));
@@ -78,7 +78,7 @@ pub(crate) fn resolve(
         labels: spec.labels.clone(),
         generator_inputs: names.iter().filter(|name| uses_generated && !is_generated(name)).cloned().collect(),
         generated_reals: columns.iter().filter(is_real).map(|column| column.name.clone()).collect(),
-        virtual_columns: if spec.is_logged { virtual_columns(conn, table, &columns)? } else { Vec::new() },
+        virtual_columns: if spec.is_external { virtual_columns(conn, table, &columns)? } else { Vec::new() },
         all_columns: names,
         uniques,
         omitted_indexes: Vec::new(),
@@ -88,7 +88,7 @@ pub(crate) fn resolve(
         skip_unchanged: spec.skip_unchanged,
         by_name: spec.by_name,
         has_metadata: true,
-        is_logged: spec.is_logged,
+        is_external: spec.is_external,
         record: spec.to_json(),
     };
     sqlite_limits::omit_deep_indexes(&mut plan, &indexes, generate)?;
@@ -100,8 +100,8 @@ pub(crate) fn resolve(
 pub(crate) fn plan_for_key(conn: &Connection, table: &str, generate: TriggerGenerator) -> Result<TriggerPlan> {
     let mut spec = CaptureSpec {
         columns: column_names(conn, table)?,
-        only: Some(Vec::new()),
-        is_logged: true,
+        allow_list: Some(Vec::new()),
+        is_external: true,
         ..CaptureSpec::default()
     };
     if default_key(conn, table)?.is_empty() {
@@ -348,7 +348,7 @@ fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option
 /// Returns the integer ids of a table, such as `session_id INTEGER`. They are not treated as secrets, whatever their
 /// names suggest. This exception applies only to an external capture.
 pub(crate) fn integer_ids(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
-    if !spec.is_logged {
+    if !spec.is_external {
         return Ok(Vec::new());
     }
     let is_integer = |column: &ColumnInfo| column.declared.to_ascii_uppercase().contains("INT");

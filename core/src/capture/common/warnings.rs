@@ -68,7 +68,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
 
 /// Returns a warning for each unique index whose conflicts the triggers do not look for.
 pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
-    let outcome = if plan.is_logged { "no event until the table is verified" } else { "no event" };
+    let outcome = if plan.is_external { "no event until the table is verified" } else { "no event" };
     let warn = |index: &String| ColumnWarning {
         what: format!(
             "a row that OR REPLACE removes because of the unique index {index} gets {outcome}, because the index's \

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use super::store::Source;
+use super::store::CapturedFile;
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::gate::{self, Refusal, Request};
@@ -45,7 +45,7 @@ pub(super) fn needs_rollback(path: &Path) -> StoreError {
 /// connection to outboxd's file, if the application's file has an outbox there.
 pub(crate) fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
     let Some(own) = own else { return open_writer(path, false) };
-    if Source::read(own)?.is_some_and(|source| source.is_read_only()) {
+    if CapturedFile::read(own)?.is_some_and(|file| file.is_read_only()) {
         let why = format!("the capture is read-only, so the application has to change {} itself", path.display());
         return Err(StoreError::Refused(why));
     }
@@ -75,8 +75,8 @@ pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     if !uses_lock_directory(tx)? {
         return Ok(());
     }
-    let Some(source) = Source::read(tx)?.filter(|source| !source.is_read_only()) else { return Ok(()) };
-    if matches!(gate::check(&source.path, Request::explicit(true)), Ok(Some(Refusal::LockDirectory))) {
+    let Some(file) = CapturedFile::read(tx)?.filter(|file| !file.is_read_only()) else { return Ok(()) };
+    if matches!(gate::check(&file.path, Request::explicit(true)), Ok(Some(Refusal::LockDirectory))) {
         return Ok(());
     }
     schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, None::<&bool>)

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::common::backfill::BackfillKind;
-use crate::capture::common::declared::{Declarations, Setting, SkippedTable, Survey};
+use crate::capture::common::declared::{CaptureSetup, Declarations, SkippedTable, Survey};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::report::{CaptureResult, CaptureState};
 use crate::capture::common::secrets::rows;
@@ -134,7 +134,7 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
         name,
         &options,
         existing.as_ref().map(|drift| &drift.spec),
-        Setting::Inline,
+        CaptureSetup::Inline,
         TriggerPlan::triggers,
     )?;
     table::check_rows(conn, &plan)?;

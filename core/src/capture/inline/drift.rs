@@ -49,8 +49,8 @@ impl Drift {
         let current = schema::columns(conn, &installed.table).step("read what is captured")?;
         let is_operator = initiator == Initiator::Operator;
         let policy = ColumnPolicy {
-            accepts: recorded.follow || is_operator || installed.is_empty(),
-            screens: recorded.follow || !is_operator,
+            publishes_changes: recorded.follow || is_operator || installed.is_empty(),
+            withholds_secrets: recorded.follow || !is_operator,
             integer_ids: &[],
             suspects: &related::after_migration(conn, &installed.table, &recorded, &current)?,
         };

@@ -87,7 +87,7 @@ fn take_all(tx: &Transaction<'_>, replaced: &Connection) -> Result<Merged> {
         send_again(tx, event)?;
     }
     if has_counters {
-        try_part(tx, || restored::take_marks(tx, replaced))?;
+        try_part(tx, || restored::take_unsettled(tx, replaced))?;
     }
     if has_all_events && has_counters && has_leases {
         try_part(tx, || reconcile::take_progress(tx, replaced))?;

@@ -70,7 +70,7 @@ impl CaptureStats {
             }
             external = Some(Box::new(summary));
             records.extend(report.records_as_json());
-            missed.extend(report.missed());
+            missed.extend(report.tables_needing_backfill());
         }
         let parse =
             |(table, spec): (String, String)| Some(WithheldTable { table, ..serde_json::from_str(&spec).ok()? });

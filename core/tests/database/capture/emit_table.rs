@@ -1,4 +1,4 @@
-//! Custom events from the table `outboxd_emit` of a file that is captured from outside.
+//! Custom events from the table `outboxd_emit` in the external setup.
 
 use std::time::{Duration, SystemTime};
 
@@ -307,7 +307,7 @@ fn command_prunes_beside_the_reader() {
     let file = shop("wal");
     file.run(&emit("a/1", "one"));
     file.deliver();
-    assert_eq!(prune::finished_events(file.outbox()).unwrap(), Some(1));
+    assert_eq!(prune::prune_emit_table(file.outbox()).unwrap(), Some(1));
     file.run(&emit("a/1", "two"));
     assert_eq!(file.history(), ["one 1 1", "two 1 2"]);
 }

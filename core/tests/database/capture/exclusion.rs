@@ -209,5 +209,5 @@ fn table_that_takes_the_name_of_a_renamed_one_is_reported() {
         file.settle();
     }
     let skipped = outboxd_core::capture::declared::Survey::read(file.outbox()).unwrap().unwrap().skipped;
-    assert!(matches!(&skipped[..], [only] if only.table == "t" && only.is_named), "{skipped:?}");
+    assert!(matches!(&skipped[..], [only] if only.table == "t" && only.is_problem), "{skipped:?}");
 }

@@ -1,4 +1,4 @@
-//! A capture from another file repairs itself: after a gap, exactly the rows that differ get events.
+//! An external capture repairs itself: after a gap, exactly the rows that differ get events.
 
 use outboxd_core::capture::external::Notice;
 use outboxd_core::capture::{CaptureOptions, Image};

@@ -260,9 +260,9 @@ fn command_prunes_what_was_read_except_for_a_statement_that_is_half_read() {
         file.run("UPDATE t SET a = 'new' WHERE id = 1");
         // This reads the old values, to which the next row refers.
         file.daemon().step(true).unwrap();
-        assert_eq!(prune::read_rows(&file.daemon().conn).unwrap(), Some(2));
+        assert_eq!(prune::prune_change_log(&file.daemon().conn).unwrap(), Some(2));
         assert_eq!(file.data(), [json!({"before": {"id": 1, "a": "old"}, "after": {"id": 1, "a": "new"}})]);
-        assert_eq!(prune::read_rows(&file.daemon().conn).unwrap(), Some(2));
+        assert_eq!(prune::prune_change_log(&file.daemon().conn).unwrap(), Some(2));
         assert_eq!(file.log_length(), 0);
         assert!(!file.daemon().notices().contains(&Notice::Gap));
     }

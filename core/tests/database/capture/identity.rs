@@ -33,7 +33,7 @@ impl TestDb {
     /// Returns the reason of a skipped table, and whether it counts as a problem.
     fn why_skipped(&self, table: &str) -> (String, bool) {
         let skipped = self.skipped().into_iter().find(|skipped| skipped.table == table).unwrap();
-        (skipped.reason, skipped.is_named)
+        (skipped.reason, skipped.is_problem)
     }
 }
 
@@ -76,7 +76,8 @@ fn table_that_may_be_a_vanished_one_is_held_until_the_operator_decides() {
         assert_eq!(file.daemon().report().tables(), ["unrelated"]);
 
         let same = CaptureOptions { aggregate_type: Some("people".into()), ..of("customers") };
-        file.capture(&CaptureOptions { columns: names(&["name"]).filter(|_| is_restricted), ..same });
+        let columns = if is_restricted { names(&["name"]) } else { None };
+        file.capture(&CaptureOptions { columns, ..same });
         assert_eq!(file.history(), ["people.updated 1 2"]);
     }
 }

@@ -1,4 +1,4 @@
-//! A capture from another file finds a key for every ordinary table.
+//! An external capture finds a key for every ordinary table.
 
 use outboxd_core::capture::CaptureOptions;
 use serde_json::json;

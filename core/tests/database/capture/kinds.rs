@@ -1,4 +1,4 @@
-//! Runs a test with either kind of capture. For a capture from another file, the test drives the log reader, with a
+//! Runs a test with either kind of capture. For an external capture, the test drives the log reader, with a
 //! virtual clock.
 
 use std::cell::{Cell, RefCell};
@@ -210,7 +210,7 @@ impl Kind {
         self.file_in("wal", tables)
     }
 
-    /// Like [`Self::file`]. The journal mode applies to a capture from another file.
+    /// Like [`Self::file`]. The journal mode applies to an external capture.
     pub(super) fn file_in(self, journal_mode: &'static str, tables: &str) -> TestDb {
         if self == Self::Inline {
             return file(tables);

@@ -136,12 +136,12 @@ fn lost_outbox_asks_for_a_backfill_and_its_backup_can_still_be_restored() {
     file.restore_outbox(None);
     file.daemon().settle();
     assert!(file.daemon().notices().contains(&Notice::TakenOver));
-    assert_eq!(file.daemon().report().missed(), ["t"]);
+    assert_eq!(file.daemon().report().tables_needing_backfill(), ["t"]);
 
     file.restore_outbox(Some(&earlier));
     file.settle();
     assert_eq!(file.history(), ["t.created 1 1", "t.updated 1 2"]);
-    assert_eq!(file.daemon().report().missed(), [""; 0]);
+    assert_eq!(file.daemon().report().tables_needing_backfill(), [""; 0]);
 }
 
 #[test]

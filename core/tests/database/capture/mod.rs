@@ -38,11 +38,11 @@ use rusqlite::{Connection, TransactionBehavior};
 use serde_json::{Value, json};
 
 pub(crate) struct TestDb {
-    /// Only for a capture from another file.
+    /// Only for an external capture.
     daemon: Option<kinds::Daemon>,
     pub(crate) conn: Connection,
     path: PathBuf,
-    /// What the application sets on each connection, for a capture from another file.
+    /// What the application sets on each connection, for an external capture.
     journal_mode: Option<&'static str>,
     _dir: tempfile::TempDir,
 }

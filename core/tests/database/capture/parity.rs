@@ -46,14 +46,14 @@ fn is_created_late(events: &[Value]) -> bool {
     events.windows(2).any(|pair| is(&pair[0], ".updated") && is(&pair[1], ".created"))
 }
 
-/// With `skip_unchanged`, only a capture from another file skips a REPLACE that changes nothing. This removes such events,
+/// With `skip_unchanged`, only an external capture skips a REPLACE that changes nothing. This removes such events,
 /// and the versions that they have advanced. `known` is the row before them.
 fn remove_repeats(events: &mut Vec<Value>, known: &mut Option<Value>) {
     events.retain_mut(|event| {
         event["aggregate_version"].take();
         let is_deletion = event["event_type"].as_str().unwrap().ends_with(".deleted");
         let row = if event["capture"]["image"] == "both" { &event["data"]["after"] } else { &event["data"] };
-        let previous = std::mem::replace(known, Some(row.clone()).filter(|_| !is_deletion));
+        let previous = std::mem::replace(known, if is_deletion { None } else { Some(row.clone()) });
         is_deletion || previous != *known
     });
 }
@@ -104,7 +104,10 @@ fn check(seed: u64) -> usize {
         assert!(external.keys().eq(inline.keys()), "seed {seed}: {:?}, {:?}", external.keys(), inline.keys());
         for (row, expected) in &inline {
             assert_eq!(external[row].len(), expected.len(), "seed {seed}: {:#?}, {expected:#?}", external[row]);
-            for (external, inline) in external[row].iter().zip(expected).filter(|_| !late.contains(row)) {
+            if late.contains(row) {
+                continue;
+            }
+            for (external, inline) in external[row].iter().zip(expected) {
                 assert_eq!(external.to_string(), inline.to_string(), "seed {seed}");
             }
         }

@@ -56,7 +56,7 @@ impl TestDb {
 
     fn bad_documents(&self) -> String {
         let summary = self.daemon().report().summary(self.outbox()).unwrap();
-        summary.verified.iter().filter_map(|query| query.doubt()).collect()
+        summary.verified.iter().filter_map(|query| query.problem()).collect()
     }
 
     /// Runs statements, asserts the type and the id of the events that follow, and returns their data.

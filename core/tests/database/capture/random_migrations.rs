@@ -1,6 +1,6 @@
 //! Random migrations and statements, run with and without a capture. Whatever succeeds without it must succeed with it.
 //!
-//! A capture from another file also meets gaps, and must make up for whatever it has missed.
+//! An external capture also meets gaps, and must make up for whatever it has missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -96,7 +96,7 @@ proptest! {
     }
 }
 
-/// What happens to a table that is captured from another file.
+/// What happens to a table in the external setup.
 #[derive(Clone, Debug)]
 enum Step {
     /// Statements that follow each other so quickly that the log has one time for several of them.

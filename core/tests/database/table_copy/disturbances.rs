@@ -239,8 +239,10 @@ impl Scenario {
         if drawn.iter().all(|disturbance| *disturbance == Disturbance::Replay) {
             self.site.assert_equal();
         }
-        let difference = self.site.difference().filter(|_| is_shown);
-        if let Some(difference) = difference.as_ref().filter(|_| self.site.reports().is_empty()) {
+        let difference = if is_shown { self.site.difference() } else { None };
+        if let Some(difference) = &difference
+            && self.site.reports().is_empty()
+        {
             panic!("nothing is reported: {difference}");
         }
 

@@ -1,4 +1,4 @@
-//! Deterministic simulation of the reader that captures tables from another file.
+//! Deterministic simulation of the reader of an external capture.
 //!
 //! The real [`LogReader`](outboxd_core::capture::external::reader::LogReader) runs on two real files, with the real triggers and a
 //! simulated clock. A step of the plan happens while the reader waits, or just before or after one of its transactions.
@@ -68,7 +68,7 @@ mod tests {
     use super::super::runner;
     use super::*;
 
-    /// L1 to L10 of the capture from another file, E1 to E4 of its emit table and Q1 to Q4 of its queries, in every
+    /// L1 to L10 of the external capture, E1 to E4 of its emit table and Q1 to Q4 of its queries, in every
     /// journal mode.
     #[test]
     fn reader_invariants_hold_under_faults() {

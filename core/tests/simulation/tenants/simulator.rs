@@ -216,7 +216,9 @@ impl Simulator {
             Event::Notice(notice) => self.input(SchedulerInput::Notice(notice)),
             Event::Tick => self.input(SchedulerInput::Tick),
             Event::Read(tenant) => {
-                if let Some(file) = self.files[tenant].as_mut().filter(|_| !self.open.contains_key(&tenant)) {
+                if let Some(file) = self.files[tenant].as_mut()
+                    && !self.open.contains_key(&tenant)
+                {
                     file.checkpoint_if_idle(self.now);
                 }
                 let file = self.files[tenant].as_ref();

@@ -148,7 +148,7 @@ impl Simulator {
         let duration = rng.between(1, longest);
         // The operator names a webhook only if the database knows it.
         let named = self.oracle.stored(webhook).map(|_| webhook);
-        let named_or_all = named.filter(|_| !rng.one_in(3));
+        let named_or_all = if named.is_some() && rng.one_in(3) { None } else { named };
         match fault {
             Fault::Crash => self.exit(daemon),
             Fault::Stop => self.stop(daemon),

@@ -378,7 +378,10 @@ impl Oracle {
     fn check_sender(&self, webhook: usize, epoch: Epoch) -> Checked {
         let Webhook { stored, paused_since, sending_epoch, .. } = &self.webhooks[webhook];
         ensure(epoch >= *sending_epoch, Invariant::OneLeader, || "a later leader has started to send".into())?;
-        let Some(since) = paused_since.filter(|_| self.is_paused(webhook)) else { return Ok(()) };
+        let Some(since) = *paused_since else { return Ok(()) };
+        if !self.is_paused(webhook) {
+            return Ok(());
+        }
         ensure(self.now - since <= CONFIRMATION, Invariant::Paused, || format!("it was paused at {since}"))?;
         let is_idle = stored.as_ref().is_some_and(|stored| stored.is_idle);
         ensure(!is_idle, Invariant::Paused, || "its pause has taken effect".into())
@@ -547,8 +550,9 @@ impl Oracle {
     pub(crate) fn before_pause_command(&mut self) {
         self.pause_commands += 1;
         for webhook in 0..3 {
-            self.webhooks[webhook].paused_since =
-                self.webhooks[webhook].paused_since.filter(|_| self.is_paused(webhook));
+            if self.webhooks[webhook].paused_since.is_some() && !self.is_paused(webhook) {
+                self.webhooks[webhook].paused_since = None;
+            }
         }
     }
 

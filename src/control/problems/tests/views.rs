@@ -108,7 +108,7 @@ impl Scene {
             }
             EmitIgnored => database.capture_log = Some(CaptureLog { has_ignored_events: true, ..Default::default() }),
             CaptureBehind => database.capture_log = Some(CaptureLog { unread: 1 << 20, ..Default::default() }),
-            TablesSkipped => stats.captures.skipped = [SkippedTable { is_named: true, ..Default::default() }].into(),
+            TablesSkipped => stats.captures.skipped = [SkippedTable { is_problem: true, ..Default::default() }].into(),
             CaptureOutdated => database.problems.capture_drift = why(),
             InboxDisconnected => {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];

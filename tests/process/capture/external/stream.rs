@@ -1,4 +1,4 @@
-//! A table that is captured from outside, and its copy behind a stream.
+//! A table with an external capture, and its copy behind a stream.
 
 use std::collections::HashSet;
 

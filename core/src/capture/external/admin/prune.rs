@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 use super::report::Report;
 use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::log::{self, Continuity, Position};
-use crate::capture::external::store::{Source, State};
+use crate::capture::external::store::{CapturedFile, State};
 use crate::capture::external::{application, emit};
 use crate::sqlite::error::Result;
 use crate::sqlite::guest::writer::GuestWriter;
@@ -35,10 +35,10 @@ enum Progress {
 
 /// Deletes the log rows that the reader has read, and returns their number. Returns `None` unless the database has an
 /// external capture with triggers.
-pub fn read_rows(own: &Connection) -> Result<Option<u64>> {
-    let Some(state) = State::read(own, None)?.filter(|state| !state.source.is_read_only()) else { return Ok(None) };
+pub fn prune_change_log(own: &Connection) -> Result<Option<u64>> {
+    let Some(state) = State::read(own, None)?.filter(|state| !state.file.is_read_only()) else { return Ok(None) };
     let Some(position) = state.cursor.position else { return Ok(Some(0)) };
-    let path = &state.source.path;
+    let path = &state.file.path;
     let find_end = |snapshot: &Connection| log::last_finished_statement(snapshot, position);
     let Some(end) = read_log(own, path, find_end)? else { return Ok(Some(0)) };
     let pruned = up_to(own, path, position, end, Remains::Kept)?;
@@ -98,14 +98,14 @@ fn prune_part(tx: &Transaction<'_>, position: Position, end: i64, limit: usize, 
 
 /// Deletes the rows of the emit table whose events are finished, and returns their number. Returns `None` unless the
 /// application's file has an emit table and the capture uses triggers.
-pub fn finished_events(own: &Connection) -> Result<Option<u64>> {
-    let Some(source) = Source::read(own)?.filter(|source| source.has_emit_table && !source.is_read_only()) else {
+pub fn prune_emit_table(own: &Connection) -> Result<Option<u64>> {
+    let Some(file) = CapturedFile::read(own)?.filter(|file| file.has_emit_table && !file.is_read_only()) else {
         return Ok(None);
     };
     if !emit::store::exists(own)? {
         return Ok(Some(0));
     }
-    let Some(mut writer) = writer_if_owned(own, &source.path)? else { return Ok(Some(0)) };
+    let Some(mut writer) = writer_if_owned(own, &file.path)? else { return Ok(Some(0)) };
     delete_finished_events(own, &mut writer).map(Some)
 }
 

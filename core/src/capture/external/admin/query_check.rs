@@ -10,7 +10,7 @@ use crate::capture::external::application;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::query::{STEP, text};
-use crate::capture::external::store::{self, Source, State};
+use crate::capture::external::store::{self, CapturedFile, State};
 use crate::schema::ddl;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::Locking;
@@ -41,7 +41,7 @@ pub struct Refusal {
 pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &Declarations) -> Result<Vec<Refusal>> {
     let empty = empty_outbox(application)?;
     let own = match outbox {
-        Some(outbox) if Source::read(outbox)?.is_some() => outbox,
+        Some(outbox) if CapturedFile::read(outbox)?.is_some() => outbox,
         _ => &empty,
     };
     let Some(state) = State::read(own, None)? else { return Ok(Vec::new()) };
@@ -60,7 +60,7 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
     let mut refusals = Vec::new();
     for query in &declarations.queries {
         let Some(reason) = plan.skip_reason(&query.label()) else { continue };
-        let is_new = !state.source.declarations.queries.contains(query);
+        let is_new = !state.file.declarations.queries.contains(query);
         refusals.push(Refusal { aggregate_type: query.aggregate_type.clone(), reason: reason.into(), is_new });
     }
     Ok(refusals)
@@ -74,7 +74,7 @@ fn empty_outbox(application: &Path) -> Result<Connection> {
         tx.execute_batch(table.sql).step(STEP)?;
     }
     store::create_tables(&tx)?;
-    Source { path: application.into(), ..Source::default() }.write(&tx)?;
+    CapturedFile { path: application.into(), ..CapturedFile::default() }.write(&tx)?;
     tx.commit().step(STEP)?;
     Ok(conn)
 }

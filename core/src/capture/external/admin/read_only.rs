@@ -9,7 +9,7 @@ use super::{prune, report};
 use crate::capture::external::application;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::{self, Marker};
-use crate::capture::external::store::{Cursor, Source};
+use crate::capture::external::store::{CapturedFile, Cursor};
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::Result;
 use crate::suggest;
@@ -25,11 +25,11 @@ pub struct Unattended {
 
 impl Unattended {
     /// Finds nothing unless the capture is read-only.
-    pub(crate) fn read(application: &Connection, schema: &Schema, source: &Source) -> Result<Self> {
-        let Some(outbox) = &source.read_only_outbox else { return Ok(Self::default()) };
+    pub(crate) fn read(application: &Connection, schema: &Schema, file: &CapturedFile) -> Result<Self> {
+        let Some(outbox) = &file.read_only_outbox else { return Ok(Self::default()) };
         let has_objects = schema.definition(log::TABLE).is_some() || !schema.log_triggers().is_empty();
         let marker = if has_objects { log::marker(application)? } else { None };
-        if marker.is_some_and(|(marker, _)| is_of_other_outbox(&marker, source.owner, outbox)) {
+        if marker.is_some_and(|(marker, _)| is_of_other_outbox(&marker, file.owner, outbox)) {
             return Ok(Self::default());
         }
         let has_custom_events = !schema.has_outbox() && schema.emit_table.has_rows_from(application, i64::MIN)?;
@@ -54,16 +54,16 @@ pub fn removal_advice() -> String {
 
 /// Returns whether the outbox has an external capture that was last run with triggers.
 pub fn uses_triggers(own: &Connection) -> Result<bool> {
-    Ok(Source::read(own)?.is_some_and(|source| !source.is_read_only()))
+    Ok(CapturedFile::read(own)?.is_some_and(|file| !file.is_read_only()))
 }
 
 /// Makes an external capture read-only, as a daemon with that setting does when it starts.
 pub fn enable(tx: &Transaction<'_>) -> Result<()> {
-    let Some(source) = Source::read(tx)?.filter(|source| !source.is_read_only()) else { return Ok(()) };
-    Source { read_only_outbox: tx.path().map(Into::into), ..source }.write(tx)?;
+    let Some(file) = CapturedFile::read(tx)?.filter(|file| !file.is_read_only()) else { return Ok(()) };
+    CapturedFile { read_only_outbox: tx.path().map(Into::into), ..file }.write(tx)?;
     let mut cursor = Cursor::read(tx)?;
     cursor.revision += 1;
-    cursor.planned = cursor.revision;
+    cursor.invalidate_cached_captures();
     cursor.require_new_plan();
     cursor.write(tx)
 }

@@ -9,7 +9,7 @@ use super::prune::read_if_owned;
 use crate::capture::external::emit::report::RejectedRow;
 use crate::capture::external::emit::store::{self, Outcome, READ};
 use crate::capture::external::log::emit_table::{EmitRow, EmitTable, STEP};
-use crate::capture::external::store::Source;
+use crate::capture::external::store::CapturedFile;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -36,7 +36,7 @@ enum Cause {
 impl WaitingRow {
     /// Finds the waiting row with this event id. Returns `None` if there is no such row, or no external capture.
     pub fn find(own: &Connection, event_id: &str) -> Result<Option<Self>> {
-        let Some(Source { path, .. }) = Source::read(own)? else { return Ok(None) };
+        let Some(CapturedFile { path, .. }) = CapturedFile::read(own)? else { return Ok(None) };
         let row = read_if_owned(own, &path, |snapshot| find_row(snapshot, event_id))?;
         let Some(row) = row.flatten() else { return Ok(None) };
         let Some(cause) = find_cause(own, &row)? else { return Ok(None) };

@@ -203,7 +203,7 @@ impl Scanner {
         let Some(layout) = layout else {
             return Err(StoreError::Conflict("the capture of the table ended during its comparison".into()));
         };
-        let chunk = Chunk::new(capture, layout.clone(), state.source.is_read_only());
+        let chunk = Chunk::new(capture, layout.clone(), state.file.is_read_only());
         let scans_table = self.order.scans_table() && matches!(comparison.pass, Pass::Table(_));
         let limit = if scans_table { size.rows_of_table_scan } else { size.rows };
         let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
@@ -288,7 +288,7 @@ impl ChunkReader<'_> {
             if is_shadowed {
                 self.chunk.shadowed += 1;
             } else if is_nominated {
-                let needs_event = is_always_nominated || stored.is_some() || comparison.unknown.is_some();
+                let needs_event = is_always_nominated || stored.is_some() || comparison.kind_if_new.is_some();
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
                 self.chunk.unknown += u64::from(stored.is_none());
                 events += usize::from(needs_event);

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use rusqlite::Connection;
 
 use super::compare::{Chunk, ChunkEnd};
-use super::marks::Marks;
+use super::stale::StaleDocuments;
 use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
 use crate::capture::external::query::evaluate::{Evaluator, Outcome};
@@ -76,7 +76,7 @@ impl<'a> DocumentReader<'a> {
             application,
             own,
             state,
-            chunk: Chunk::new(capture, evaluator.layout.clone(), state.source.is_read_only()),
+            chunk: Chunk::new(capture, evaluator.layout.clone(), state.file.is_read_only()),
             rows_left: rows,
             bytes_left: BATCH_BYTES,
             events_left: BATCH_ROWS,
@@ -87,13 +87,13 @@ impl<'a> DocumentReader<'a> {
         })
     }
 
-    /// Evaluates the first documents of `marks`, and removes them from `marks`. Then evaluates the oldest part of the
+    /// Evaluates the first documents of `stale`, and removes them from `stale`. Then evaluates the oldest part of the
     /// backlog.
-    pub(crate) fn read_stale(mut self, marks: Option<&mut Marks>) -> Result<Chunk> {
+    pub(crate) fn read_stale(mut self, stale: Option<&mut StaleDocuments>) -> Result<Chunk> {
         let _snapshot = self.own.unchecked_transaction().step(READ)?;
         let for_backlog = self.rows_left.div_ceil(BACKLOG_DIVISOR);
         let mut done = 0;
-        for key in marks.iter().flat_map(|marks| &marks.documents) {
+        for key in stale.iter().flat_map(|stale| &stale.documents) {
             done += 1;
             if self.add(key)?.is_break() {
                 break;
@@ -101,8 +101,8 @@ impl<'a> DocumentReader<'a> {
         }
         self.rows_left = for_backlog;
         self.read_backlog()?;
-        if let Some(marks) = marks {
-            marks.documents.drain(..done);
+        if let Some(stale) = stale {
+            stale.documents.drain(..done);
         }
         Ok(self.finish(ChunkEnd::Finished))
     }
@@ -262,7 +262,7 @@ impl<'a> DocumentReader<'a> {
         if self.nominated.insert(document.id.clone(), document.hash).is_some() {
             return false;
         }
-        let is_silent = self.comparison.is_some_and(|comparison| comparison.unknown.is_none());
+        let is_silent = self.comparison.is_some_and(|comparison| comparison.kind_if_new.is_none());
         if is_always_sent || stored.is_some() || !is_silent {
             self.events_left = self.events_left.saturating_sub(1);
         }

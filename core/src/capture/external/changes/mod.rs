@@ -6,12 +6,12 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `compare` | Find the rows of a table that differ from their stored hashes |
-//! | `marks` | Find the documents of a query that logged changes have made stale |
+//! | `stale` | Find the documents of a query that logged changes have made stale |
 //! | `documents` | Compare the stale documents, or all documents, with their stored hashes |
 
 pub(crate) mod compare;
 pub(crate) mod documents;
-pub(crate) mod marks;
+pub(crate) mod stale;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -30,7 +30,7 @@ use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use compare::Chunk;
-use marks::Marks;
+use stale::StaleDocuments;
 
 const UNIX_EPOCH_DAY: f64 = 2_440_587.5;
 
@@ -78,7 +78,7 @@ pub(crate) struct Changes {
     /// The changes to rows whose key is NULL, by the id of the layout.
     pub(super) keyless: BTreeMap<i64, KeylessRows>,
     /// The stale documents that have not been evaluated.
-    pub(super) marks: Vec<Marks>,
+    pub(super) stale: Vec<StaleDocuments>,
     /// For each query, the stale documents that were evaluated in the same snapshot.
     pub(super) documents: Vec<Chunk>,
 }

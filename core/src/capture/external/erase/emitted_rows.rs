@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 use crate::capture::external::admin::prune::{read_if_owned, writer_if_owned};
 use crate::capture::external::emit::store::{self, Outcome, READ};
 use crate::capture::external::log::emit_table::{self, EmitTable, Mark, STEP};
-use crate::capture::external::store::Source;
+use crate::capture::external::store::CapturedFile;
 use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -33,7 +33,7 @@ pub struct EmittedRows {
 impl EmittedRows {
     /// Finds the rows of `aggregates`. The result is empty unless the database has an external capture.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Self> {
-        let Some(Source { path, .. }) = Source::read(own)? else { return Ok(Self::default()) };
+        let Some(CapturedFile { path, .. }) = CapturedFile::read(own)? else { return Ok(Self::default()) };
         let empty = Self { path: path.clone(), ..Self::default() };
         let found = read_if_owned(own, &path, |snapshot| empty.clone().search(own, snapshot, aggregates))?;
         Ok(found.unwrap_or(empty))
@@ -86,7 +86,7 @@ pub(crate) fn aggregates(
     is_wanted: impl Fn(&AggregateKey) -> bool,
 ) -> Result<BTreeSet<AggregateKey>> {
     const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outboxd_emit";
-    let Some(Source { path, .. }) = Source::read(own)? else { return Ok(BTreeSet::new()) };
+    let Some(CapturedFile { path, .. }) = CapturedFile::read(own)? else { return Ok(BTreeSet::new()) };
     let search = |snapshot: &Connection| {
         let mut found = BTreeSet::new();
         if !EmitTable::read(snapshot)?.is_usable() {

@@ -55,7 +55,7 @@ impl LoggedRows {
     /// Returns `None` unless the database has an external capture.
     pub fn read(own: &Connection, aggregates: &BTreeSet<AggregateKey>) -> Result<Option<Self>> {
         let Some(state) = State::read(own, None)? else { return Ok(None) };
-        let mut found = Self { path: state.source.path.clone(), ..Self::default() };
+        let mut found = Self { path: state.file.path.clone(), ..Self::default() };
         for aggregate in aggregates {
             if stored_hash(own, aggregate)?.is_some() {
                 found.hashed.push(aggregate.clone());
@@ -68,11 +68,10 @@ impl LoggedRows {
                 found.renumbered.insert(record.spec.aggregate_type.clone());
             }
         }
-        found.may_lack_locks = may_lack_locks(own, &state.source.path)?;
-        let searched =
-            read_log(own, &state.source.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
+        found.may_lack_locks = may_lack_locks(own, &state.file.path)?;
+        let searched = read_log(own, &state.file.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
         let mut found = searched.unwrap_or(found);
-        if state.source.is_read_only() {
+        if state.file.is_read_only() {
             if found.rows > 0 {
                 let advice = read_only::removal_advice();
                 return Err(StoreError::Refused(format!(

@@ -37,7 +37,7 @@ impl Planner<'_> {
     ) {
         let table = &plan.table;
         let objects = self.schema.of(&plan.table);
-        let is_read_only = self.state.source.is_read_only();
+        let is_read_only = self.state.file.is_read_only();
         let layout = Layout::of(plan, is_read_only);
         let (id, former) = previous.unzip();
         let keeps_triggers =
@@ -73,7 +73,7 @@ impl Planner<'_> {
     /// Adds the table's triggers to the installation unless they are already in place. Returns whether they were added.
     pub(super) fn plan_triggers(&mut self, plan: &TriggerPlan, layout: &Layout) -> bool {
         let objects = self.schema.of(&plan.table);
-        let triggers = triggers::generate(plan, layout, objects.has_other_triggers(), self.state.source.has_long_names);
+        let triggers = triggers::generate(plan, layout, objects.has_other_triggers(), self.state.file.has_long_names);
         if objects.has_exactly(&triggers) {
             return false;
         }
@@ -90,7 +90,7 @@ impl Planner<'_> {
         plan: &TriggerPlan,
         layout: &Layout,
     ) -> bool {
-        let is_upgrade = self.state.source.rules < RULES;
+        let is_upgrade = self.state.file.rules < RULES;
         let is_unchanged = former.is_current(self.schema) && former.spec == *spec && former.layout == layout.id;
         // The earlier release did not check the depth of its triggers, so its triggers are replaced if this release
         // omits an index from them.
@@ -129,14 +129,14 @@ impl Planner<'_> {
         changes_key: bool,
     ) -> Option<Comparison> {
         let unfinished = self.state.comparison(id);
-        let is_read_only = self.state.source.is_read_only();
+        let is_read_only = self.state.file.is_read_only();
         let lacks_triggers = !is_read_only && !self.schema.of(&record.table).is_captured();
         let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none() || former.needs_new_key;
         let is_untouched = !has_gap
             && former.definition == self.schema.definition(&record.table)
             && unfinished.is_none_or(|unfinished| unfinished.priority == Priority::Background);
         let has_same_columns = self.state.layouts.get(&former.layout).is_some_and(|old| old.has_columns_of(layout));
-        let has_former_hashes = self.state.source.rules == 0 && layout.has_virtual_columns();
+        let has_former_hashes = self.state.file.rules == 0 && layout.has_virtual_columns();
         let purpose = if has_former_hashes && is_untouched && has_same_columns && !changes_key {
             Purpose::Conversion
         } else if has_gap || former.definition != record.definition || former.layout != record.layout {

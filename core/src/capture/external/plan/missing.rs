@@ -59,7 +59,7 @@ impl Planner<'_> {
                 self.skipped.push(SkippedTable {
                     table: record.table.clone(),
                     reason: IS_VIEW.into(),
-                    is_named: true,
+                    is_problem: true,
                     is_query: false,
                 });
             }

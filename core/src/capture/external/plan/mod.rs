@@ -8,14 +8,14 @@
 //! | `captures` | Decide the new record, the triggers and the comparison of one table |
 //! | `missing` | Report the declared tables that do not exist, and retire the records that no table has claimed |
 //! | `queries` | Plan the declared queries, and the triggers of the tables that only queries read |
-//! | `revision` | Write the planned state to outboxd's file |
+//! | `planned_state` | Write the planned state to outboxd's file |
 
 mod captures;
 mod missing;
 mod newcomers;
+mod planned_state;
 mod queries;
 mod renames;
-mod revision;
 mod tables;
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use super::log::emit_table::{self, EmitTable};
 use super::log::install::{Installation, Schema};
 use super::notice::Notice;
 use super::restore::restored;
-use super::store::{RULES, Source, State};
+use super::store::{CapturedFile, RULES, State};
 use crate::capture::common::declared::{Declarations, SkippedTable, Survey};
 use crate::capture::common::identity::Hold;
 use crate::capture::common::spec::contains;
@@ -36,9 +36,9 @@ use crate::outbox::versions;
 use crate::schema::emit_table::NAME as EMIT_TABLE;
 use crate::sqlite::error::Result;
 use newcomers::{Newcomers, Unmatched};
+use planned_state::Capture;
+pub(crate) use planned_state::PlannedState;
 use queries::QueryTables;
-use revision::Capture;
-pub(crate) use revision::Revision;
 
 /// The inputs of a plan, besides the two files.
 pub(crate) struct Circumstances<'a> {
@@ -60,7 +60,7 @@ pub(crate) struct Circumstances<'a> {
 #[derive(Debug)]
 pub(crate) struct Plan {
     /// The state that must be on disk in outboxd's file before the triggers are changed.
-    pub(crate) revision: Revision,
+    pub(crate) state: PlannedState,
     pub(crate) installation: Installation,
     pub(crate) notices: Vec<Notice>,
     /// The tables that are left to a later plan, because they may be in the middle of a migration.
@@ -94,7 +94,7 @@ impl Plan {
             installation: Installation::new(schema.version),
             notices: Vec::new(),
         };
-        if !state.source.is_read_only() {
+        if !state.file.is_read_only() {
             planner.add_emit_table();
         }
         let declared = tables.iter().filter_map(|name| Some((name, given.declarations.options_of(name)?)));
@@ -118,21 +118,21 @@ impl Plan {
 
     /// Returns why a table or a query is not captured.
     pub(super) fn skip_reason(&self, label: &str) -> Option<&str> {
-        let skipped = self.revision.survey.skipped.iter().find(|skipped| skipped.table == label)?;
+        let skipped = self.state.survey.skipped.iter().find(|skipped| skipped.table == label)?;
         Some(&skipped.reason)
     }
 
     /// Returns the aggregate types that are captured for the first time.
     pub(crate) fn new_types(&self) -> impl Iterator<Item = &str> {
-        let new = self.revision.captures.iter().filter(|capture| capture.id.is_none());
+        let new = self.state.captures.iter().filter(|capture| capture.id.is_none());
         new.map(|capture| capture.record.spec.aggregate_type.as_str())
     }
 
     /// Returns the state to store after the triggers were installed, and the notices to log. `schema` is the
     /// application's schema after the installation. `refused` lists the tables whose triggers could not be created,
     /// each with the reason.
-    pub(crate) fn complete(mut self, schema: &Schema, refused: Vec<(String, String)>) -> (Revision, Vec<Notice>) {
-        let Revision { captures, survey, source, .. } = &mut self.revision;
+    pub(crate) fn complete(mut self, schema: &Schema, refused: Vec<(String, String)>) -> (PlannedState, Vec<Notice>) {
+        let PlannedState { captures, survey, file, .. } = &mut self.state;
         for Capture { record, .. } in captures.iter_mut().filter(|capture| capture.layout.is_some()) {
             let refusal = refused.iter().find(|(table, _)| record.tables().contains(&table));
             record.definition = if refusal.is_some() { None } else { record.definition_in(schema) };
@@ -143,16 +143,17 @@ impl Plan {
             }
         }
         for (table, reason) in refused {
-            let mut skipped = source.declarations.skip(&table, reason);
-            skipped.is_named |= captures.iter().any(|Capture { record, .. }| record.table == table && record.has_begun);
+            let mut skipped = file.declarations.skip(&table, reason);
+            skipped.is_problem |=
+                captures.iter().any(|Capture { record, .. }| record.table == table && record.has_begun);
             self.notices.push(Notice::Skipped(skipped.clone()));
             survey.skipped.push(skipped);
         }
         let schema = self.deferred.is_empty().then_some(schema.fingerprint);
-        // If triggers were installed, the revision has been written once already, and new captures may have reused the
-        // removed ids.
-        let removed = if self.installation.is_empty() { self.revision.removed } else { Vec::new() };
-        (Revision { schema, removed, ..self.revision }, self.notices)
+        // If triggers were installed, the planned state has been written once already, and new captures may have
+        // reused the removed ids.
+        let removed = if self.installation.is_empty() { self.state.removed } else { Vec::new() };
+        (PlannedState { schema, removed, ..self.state }, self.notices)
     }
 }
 
@@ -186,7 +187,7 @@ impl Planner<'_> {
                 self.skipped.push(SkippedTable {
                     table: EMIT_TABLE.into(),
                     reason: reason.clone(),
-                    is_named: true,
+                    is_problem: true,
                     is_query: false,
                 });
             }
@@ -195,7 +196,7 @@ impl Planner<'_> {
                 if !self.schema.of(EMIT_TABLE).has_exactly(&triggers) {
                     self.installation.replace(EMIT_TABLE, triggers);
                 }
-                if !self.state.source.has_emit_table {
+                if !self.state.file.has_emit_table {
                     self.notices.push(Notice::EmitTable);
                 }
                 self.installation.has_emit_table = true;
@@ -211,7 +212,7 @@ impl Planner<'_> {
             return Ok(tables);
         }
         for Capture { record, .. } in self.captures.iter().filter(|capture| capture.id.is_none()) {
-            let may_have_events = self.state.source.is_read_only() || record.has_triggers(self.schema);
+            let may_have_events = self.state.file.is_read_only() || record.has_triggers(self.schema);
             if may_have_events || versions::exist(own, &record.spec.aggregate_type)? {
                 tables.push(record.table.clone());
             }
@@ -232,7 +233,7 @@ impl Planner<'_> {
                 || captures.iter().any(is_captured)
                 || has_emit_table && table == EMIT_TABLE
         };
-        if !state.source.is_read_only() {
+        if !state.file.is_read_only() {
             installation.drop_others(self.schema, is_kept);
             let triggers = self.schema.triggers_on_log();
             if !triggers.is_empty() {
@@ -252,16 +253,20 @@ impl Planner<'_> {
             notices.push(Notice::Gap);
         }
         let was_read_only = state.cursor.position.is_some() && !state.cursor.follows_log();
-        if was_read_only && !state.source.is_read_only() {
+        if was_read_only && !state.file.is_read_only() {
             notices.push(Notice::LeftReadOnly);
         }
         if given.is_takeover {
             notices.push(Notice::TakenOver);
         }
-        let source =
-            Source { declarations: given.declarations.clone(), rules: RULES, has_emit_table, ..state.source.clone() };
-        let revision = Revision {
-            source,
+        let file = CapturedFile {
+            declarations: given.declarations.clone(),
+            rules: RULES,
+            has_emit_table,
+            ..state.file.clone()
+        };
+        let planned = PlannedState {
+            file,
             survey,
             captures,
             removed: self.removed,
@@ -270,6 +275,6 @@ impl Planner<'_> {
             position: given.position,
             schema: None,
         };
-        Ok(Plan { revision, installation, notices, deferred })
+        Ok(Plan { state: planned, installation, notices, deferred })
     }
 }

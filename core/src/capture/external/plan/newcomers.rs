@@ -169,7 +169,7 @@ impl<'a> Newcomers<'a> {
     fn after_upgrade(&self, name: &str) -> Option<Hold> {
         let skipped = &self.state.survey.as_ref()?.skipped;
         let was_skipped = skipped.iter().any(|skipped| skipped.table.eq_ignore_ascii_case(name));
-        if was_skipped && self.state.source.rules == 0 { Some(Hold::Upgrade) } else { None }
+        if was_skipped && self.state.file.rules == 0 { Some(Hold::Upgrade) } else { None }
     }
 
     /// Holds back a new table that may be a vanished table under another name.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Capture, Planner};
-use crate::capture::common::declared::{QueryDeclaration, Setting, Survey};
+use crate::capture::common::declared::{CaptureSetup, QueryDeclaration, Survey};
 use crate::capture::common::identity;
 use crate::capture::common::plan::Image;
 use crate::capture::common::spec::{CaptureSpec, contains};
@@ -167,7 +167,7 @@ impl<'a> Planner<'a> {
         let known = former.and_then(|query| query.input(name));
         let followed = known.map(|input| self.follow(name, &input.spec)).transpose()?;
         let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
-        let spec = self.given.declarations.for_query(self.conn, name, followed, Setting::External(&others))?;
+        let spec = self.given.declarations.for_query(self.conn, name, followed, CaptureSetup::External(&others))?;
         let plan = table::plan_for_key(self.conn, name, sample_triggers)?;
         Ok(LoggedTable { layout: Layout::of(&plan, false).id, plan, spec })
     }
@@ -180,7 +180,7 @@ impl<'a> Planner<'a> {
     /// Plans the triggers that log a table's keys for queries, unless the table needs no further triggers.
     fn plan_key_triggers(&mut self, LoggedTable { plan, layout, .. }: &LoggedTable) {
         let is_planned = self.for_queries.layouts.iter().any(|known| known.id == *layout);
-        if is_planned || self.state.source.is_read_only() || self.captured_table(&plan.table).is_some() {
+        if is_planned || self.state.file.is_read_only() || self.captured_table(&plan.table).is_some() {
             return;
         }
         let layout = Layout::of(plan, false);
@@ -229,7 +229,7 @@ impl<'a> Planner<'a> {
 
     fn next_query_comparison(&self, id: i64, former: &Record, record: &Record) -> Option<Comparison> {
         let unfinished = self.state.comparison(id);
-        let is_read_only = self.state.source.is_read_only();
+        let is_read_only = self.state.file.is_read_only();
         let lacks_triggers = !is_read_only && !record.has_triggers(self.schema);
         let has_gap = self.given.has_gap || lacks_triggers || former.definition.is_none();
         let continues = record.query.as_ref().zip(former.query.as_ref()).is_some_and(|(new, old)| new.continues(old));

@@ -2,7 +2,7 @@
 
 use super::{Planner, renames};
 use crate::capture::common::columns::{self, ColumnPolicy};
-use crate::capture::common::declared::{Setting, SkippedTable};
+use crate::capture::common::declared::{CaptureSetup, SkippedTable};
 use crate::capture::common::identity::{self, Hold};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::secrets::{related, rows};
@@ -150,10 +150,10 @@ impl<'a> Planner<'a> {
             Ok(resolved) => return Ok(Some(resolved)),
             Err(reason) => {
                 let mut skipped = self.given.declarations.skip(name, reason);
-                skipped.is_named |= has_begun;
+                skipped.is_problem |= has_begun;
                 // If a renamed table still uses this name as its aggregate type, consumers mistake its events for
                 // events of the skipped table.
-                skipped.is_named |=
+                skipped.is_problem |=
                     self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
                 self.skipped.push(skipped);
             }
@@ -181,8 +181,12 @@ impl<'a> Planner<'a> {
                 suspects.extend(identity::hidden_by(&gone.spec, &current));
             }
         }
-        let policy =
-            ColumnPolicy { accepts: spec.follow || is_rebuilt, screens: true, integer_ids, suspects: &suspects };
+        let policy = ColumnPolicy {
+            publishes_changes: spec.follow || is_rebuilt,
+            withholds_secrets: true,
+            integer_ids,
+            suspects: &suspects,
+        };
         let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
         if !self.state.cursor.follows_log() {
             for column in renames::possibly_hidden(spec, &current) {
@@ -191,7 +195,7 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let is_upgrade = self.state.source.rules < RULES;
+        let is_upgrade = self.state.file.rules < RULES;
         if is_upgrade || followed.partly_withheld().next().is_some() {
             rows::withhold_columns(self.conn, name, &mut followed);
         }
@@ -209,13 +213,13 @@ impl<'a> Planner<'a> {
             return Err(StoreError::Refused(format!(
                 "it already has an inline capture; to switch to the external setup, stop the application, let the \
                  outbox in the application's file drain, and run `{}`",
-                suggest!(CaptureRemove, "--database", self.state.source.path.display(), name)
+                suggest!(CaptureRemove, "--database", self.state.file.path.display(), name)
             )));
         }
         let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
-        let setting = Setting::External(&others);
+        let setup = CaptureSetup::External(&others);
         let (spec, plan) =
-            self.given.declarations.resolve(self.conn, name, options, previous, setting, sample_triggers)?;
+            self.given.declarations.resolve(self.conn, name, options, previous, setup, sample_triggers)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
         if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
             return Err(StoreError::Refused(format!(
@@ -230,8 +234,8 @@ impl<'a> Planner<'a> {
                 "the type {aggregate_type} is already used by a query; set another type in a [[capture.table]] with name = {name:?}"
             )));
         }
-        if !self.state.source.is_read_only() {
-            triggers::check_width(&plan, self.state.source.has_long_names)?;
+        if !self.state.file.is_read_only() {
+            triggers::check_width(&plan, self.state.file.has_long_names)?;
         }
         Scanner::new(self.conn, plan.clone())?;
         Ok((spec, plan))
@@ -241,11 +245,11 @@ impl<'a> Planner<'a> {
     /// nothing else would show that their values are not sent.
     fn report_lost_columns(&mut self, name: &str, spec: &CaptureSpec) {
         let lost =
-            Vec::from_iter(spec.only.iter().flatten().filter(|listed| !contains(&spec.columns, listed)).cloned());
+            Vec::from_iter(spec.allow_list.iter().flatten().filter(|listed| !contains(&spec.columns, listed)).cloned());
         let has_unlisted = spec.columns.iter().any(|column| !spec.publishes(column));
         if !lost.is_empty() && has_unlisted {
             let reason = format!("it no longer has {}; correct `columns` in its [[capture.table]]", lost.join(", "));
-            self.skipped.push(SkippedTable { table: name.into(), reason, is_named: true, is_query: false });
+            self.skipped.push(SkippedTable { table: name.into(), reason, is_problem: true, is_query: false });
         }
     }
 }

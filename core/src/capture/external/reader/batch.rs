@@ -6,7 +6,7 @@ use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
 use crate::capture::external::changes::Changes;
 use crate::capture::external::changes::compare::Chunk;
-use crate::capture::external::changes::marks::Marks;
+use crate::capture::external::changes::stale::StaleDocuments;
 use crate::capture::external::emit::scan::Scan;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::write::job::Work;
@@ -32,13 +32,13 @@ pub(super) fn read_changes(
     let hidden = state.hidden_by(&settings.declarations);
     if !context.reads_log() {
         let mut empty = Changes { position, is_complete: true, hidden, ..Changes::default() };
-        empty.emitted.mark = state.cursor.emitted;
+        empty.emitted.mark = state.cursor.emit_mark;
         return Ok(empty);
     }
-    let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emitted, limit)?;
+    let emitted = Scan::new(snapshot, &schema.emit_table, state.cursor.emit_mark, limit)?;
     let mut changes = Changes::read(snapshot, &state.layouts, position, limit, emitted)?;
     changes.hidden = hidden;
-    changes.marks = Marks::find_all(snapshot, own, state, schema, &changes)?;
+    changes.stale = StaleDocuments::find_all(snapshot, own, state, schema, &changes)?;
     changes.remove_valueless(|layout| {
         let mut records = state.records.iter();
         records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
@@ -72,7 +72,7 @@ impl Batch {
         // L2: The application's commits must be on disk before the batch commits. This applies even to a batch without
         // events: if a power failure removed log rows below the stored position, the log would have a gap.
         let has_moved = changes.position != cursor.position.unwrap_or_default();
-        let has_emitted = changes.emitted.has_news(cursor.emitted);
+        let has_emitted = changes.emitted.has_news(cursor.emit_mark);
         let has_findings = chunk.iter().chain(&changes.documents).any(|chunk| !chunk.is_empty());
         let depends_on_snapshot = has_moved || has_emitted || has_findings;
         if context.settings.barrier && depends_on_snapshot {
@@ -88,7 +88,7 @@ impl Batch {
 /// Sets a table aside, which means recording that the table cannot be compared and why. The batch is not committed, so
 /// the next step reads the batch's changes again.
 pub(super) fn set_aside(outbox: &mut Outbox<'_>, capture: i64, error: StoreError) -> Result<()> {
-    outbox.commit(Work::Fail(capture, describe_table_error(&error)))?;
+    outbox.commit(Work::SetAside(capture, describe_table_error(&error)))?;
     if error.is_corruption() { Err(error) } else { Ok(()) }
 }
 

@@ -46,8 +46,8 @@ pub(super) struct Comparer {
 /// clone of the cache, which replaces the cache only if the snapshot is kept (L9).
 #[derive(Clone, Debug, Default)]
 struct SourceCache {
-    /// The revision of the plan for which the statements were made.
-    planned: i64,
+    /// The revision of the captures for which the statements were made.
+    captures_revision: i64,
     by_capture: HashMap<i64, Arc<ChunkSource>>,
 }
 
@@ -58,8 +58,8 @@ impl SourceCache {
         Context { state, .. }: Context<'_>,
         capture: i64,
     ) -> Result<&ChunkSource> {
-        if self.planned != state.cursor.planned {
-            *self = Self { planned: state.cursor.planned, by_capture: HashMap::new() };
+        if self.captures_revision != state.cursor.captures_revision {
+            *self = Self { captures_revision: state.cursor.captures_revision, by_capture: HashMap::new() };
         }
         if !self.by_capture.contains_key(&capture) {
             self.by_capture.retain(|_, source| matches!(**source, ChunkSource::Query(_)));
@@ -106,8 +106,8 @@ impl SourceCache {
     ) -> Result<()> {
         let ChunkSource::Query(evaluator) = self.get(snapshot, context, capture)? else { return Ok(()) };
         let reader = DocumentReader::new(evaluator, snapshot, context.own, context.state, capture, size.rows)?;
-        let marks = changes.marks.iter_mut().find(|marks| marks.capture == capture);
-        changes.documents.push(reader.read_stale(marks)?);
+        let stale = changes.stale.iter_mut().find(|stale| stale.capture == capture);
+        changes.documents.push(reader.read_stale(stale)?);
         Ok(())
     }
 }
@@ -120,9 +120,9 @@ fn stale_queries(context: Context<'_>, schema: &Schema, changes: Option<&Changes
         if is_set_aside || !context.can_compare(record, schema) {
             continue;
         }
-        let mut marks = changes.iter().flat_map(|changes| &changes.marks);
-        let is_marked = marks.any(|marks| marks.capture == capture && marks.has_stale_documents());
-        if is_marked || read_sets::has_backlog(context.own, capture)? {
+        let mut pending = changes.iter().flat_map(|changes| &changes.stale);
+        let has_stale = pending.any(|stale| stale.capture == capture && stale.has_stale_documents());
+        if has_stale || read_sets::has_backlog(context.own, capture)? {
             stale.push(capture);
         }
     }

@@ -50,7 +50,7 @@ use super::changes::compare::CHUNK_ROWS;
 use super::emit::report::EmitBacklog;
 use super::log::BATCH_ROWS;
 use super::notice::Notice;
-use super::store::{Cursor, Source, State};
+use super::store::{CapturedFile, Cursor, State};
 use super::write::job::{Job, Work};
 use crate::capture::common::declared::Declarations;
 use crate::event::Millis;
@@ -105,10 +105,10 @@ impl ReaderSettings {
     /// capture. `verify` is off, because routine verification is left to the daemon.
     pub fn stored(own: &Connection, outbox: &Path) -> Result<Option<Self>> {
         let outbox = outbox.canonicalize().unwrap_or_else(|_| outbox.into());
-        Ok(Source::read(own)?.map(|source| Self {
+        Ok(CapturedFile::read(own)?.map(|file| Self {
             verify: false,
-            read_only: source.is_read_only(),
-            ..Self::new(source.path, outbox, source.declarations)
+            read_only: file.is_read_only(),
+            ..Self::new(file.path, outbox, file.declarations)
         }))
     }
 }
@@ -239,10 +239,15 @@ impl LogReader {
         let read_only_outbox =
             self.settings.read_only.then(|| self.settings.outbox.to_string_lossy().into_owned().into());
         let work = match State::read(&self.own, self.state.take())? {
-            None => Work::Begin(Source { path: path.clone(), owner: random(), read_only_outbox, ..Source::default() }),
-            Some(state) if state.source.path != *path || state.source.read_only_outbox != read_only_outbox => {
-                owner::check_move(&self.settings, &state.source)?;
-                Work::Begin(Source { path: path.clone(), read_only_outbox, ..state.source })
+            None => Work::Begin(CapturedFile {
+                path: path.clone(),
+                owner: random(),
+                read_only_outbox,
+                ..CapturedFile::default()
+            }),
+            Some(state) if state.file.path != *path || state.file.read_only_outbox != read_only_outbox => {
+                owner::check_move(&self.settings, &state.file)?;
+                Work::Begin(CapturedFile { path: path.clone(), read_only_outbox, ..state.file })
             }
             Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(_) if self.has_seen_lock_directory => Work::RememberLockDirectory,

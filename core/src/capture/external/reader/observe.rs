@@ -160,8 +160,8 @@ impl History {
         };
         let mut corrections = self.corrections.clone();
         let has_correction =
-            reads_log && corrections.check(context.own, snapshot, &schema.emit_table, cursor.emitted, context.now)?;
-        let has_unread_emitted = reads_log && scan::is_due(snapshot, &schema.emit_table, cursor.emitted)?;
+            reads_log && corrections.check(context.own, snapshot, &schema.emit_table, cursor.emit_mark, context.now)?;
+        let has_unread_emitted = reads_log && scan::is_due(snapshot, &schema.emit_table, cursor.emit_mark)?;
         let mut read_bytes = None;
         let mut changes = None;
         if let (&Continuity::Intact { first, last, .. }, Some(position)) = (&continuity, cursor.position) {
@@ -177,7 +177,7 @@ impl History {
         let view = View {
             emit_backlog,
             has_pending_outbox: schema.has_outbox() && report::has_pending_events(snapshot),
-            unattended: Unattended::read(snapshot, &schema, &context.state.source)?,
+            unattended: Unattended::read(snapshot, &schema, &context.state.file)?,
             schema,
             schema_id: snapshot.schema,
             continuity,

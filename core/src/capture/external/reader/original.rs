@@ -12,7 +12,7 @@ use super::owner::is_same_file;
 use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::restore::restored;
-use crate::capture::external::store::Source;
+use crate::capture::external::store::CapturedFile;
 use crate::outbox::origin::{self, SOURCE_KEY};
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
@@ -38,7 +38,7 @@ impl Original {
     /// application's file of `settings`, because that file then has a log of its own.
     pub fn find(own: &Connection, settings: &ReaderSettings) -> Result<Option<Self>> {
         let (former_path, read_only_outbox) =
-            Source::read(own)?.map(|source| (source.path, source.read_only_outbox)).unzip();
+            CapturedFile::read(own)?.map(|file| (file.path, file.read_only_outbox)).unzip();
         let is_other_existing_file =
             |path: &PathBuf| !is_same_file(path, &settings.application) && !is_missing_or_empty(path);
         if former_path.as_ref().is_some_and(|path| !is_other_existing_file(path)) {

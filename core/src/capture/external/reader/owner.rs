@@ -6,7 +6,7 @@ use super::ReaderSettings;
 use super::context::Context;
 use crate::capture::external::application;
 use crate::capture::external::log::{self, Marker};
-use crate::capture::external::store::Source;
+use crate::capture::external::store::CapturedFile;
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
@@ -16,15 +16,15 @@ pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 /// Returns the marker to write into the log with the id `log`. `former` is the log's current marker.
-pub(super) fn marker(settings: &ReaderSettings, log: i64, former: Option<&Marker>, source: &Source) -> Marker {
+pub(super) fn marker(settings: &ReaderSettings, log: i64, former: Option<&Marker>, file: &CapturedFile) -> Marker {
     let predecessor =
-        |former: &Marker| if former.owner == source.owner { former.predecessor } else { Some(former.owner) };
+        |former: &Marker| if former.owner == file.owner { former.predecessor } else { Some(former.owner) };
     Marker {
         log,
-        owner: source.owner,
+        owner: file.owner,
         predecessor: former.and_then(predecessor),
         outbox: settings.outbox.to_string_lossy().into_owned().into(),
-        application: source.path.clone(),
+        application: file.path.clone(),
     }
 }
 
@@ -47,24 +47,24 @@ pub(super) fn has_moved(settings: &ReaderSettings, marker: &Marker) -> bool {
 /// A predecessor that starts at the path of its successor is a backup that was restored over the successor. It takes
 /// the log back.
 pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marker, has_owned_log: bool) -> Result<()> {
-    let source = &state.source;
+    let file = &state.file;
     let is_elsewhere = !is_named_by(settings, marker);
-    let is_in_use = is_elsewhere && marker.outbox.exists() && is_same_file(&marker.application, &source.path);
-    let is_superseded = marker.predecessor == Some(source.owner) && (is_elsewhere || has_owned_log);
+    let is_in_use = is_elsewhere && marker.outbox.exists() && is_same_file(&marker.application, &file.path);
+    let is_superseded = marker.predecessor == Some(file.owner) && (is_elsewhere || has_owned_log);
     if !is_in_use && !is_superseded {
         return Ok(());
     }
-    let remedy = if marker.owner == source.owner {
+    let remedy = if marker.owner == file.owner {
         "delete that outbox if it is an old copy of this outbox".into()
     } else {
         format!(
             "end its capture with `{}`, or with `{}` if that outbox is gone",
             suggest!(DbUninstall, "--database", marker.outbox.display()),
-            suggest!(DbUninstall, "--database", source.path.display())
+            suggest!(DbUninstall, "--database", file.path.display())
         )
     };
     Err(StoreError::Unsuitable {
-        path: source.path.clone(),
+        path: file.path.clone(),
         why: format!(
             "it is captured by another outbox, {}, and there can be only one; run the daemon on that database, or \
                  {remedy}",
@@ -75,7 +75,7 @@ pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marke
 
 /// Refuses a new path for the application's file while the `former` file is still captured into this outbox. The new
 /// file would be mistaken for a restore, and all rows of the former file would be reported as deleted.
-pub(super) fn check_move(settings: &ReaderSettings, former: &Source) -> Result<()> {
+pub(super) fn check_move(settings: &ReaderSettings, former: &CapturedFile) -> Result<()> {
     if is_same_file(&former.path, &settings.application) {
         return Ok(());
     }

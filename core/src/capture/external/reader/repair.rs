@@ -53,8 +53,7 @@ impl Repair {
             Continuity::Pruned { start, .. } => Some(start),
             Continuity::Missing | Continuity::Broken(_) => None,
         };
-        let is_foreign =
-            |marker: &Marker| marker.owner != state.source.owner && marker.application == state.source.path;
+        let is_foreign = |marker: &Marker| marker.owner != state.file.owner && marker.application == state.file.path;
         let circumstances = Circumstances {
             declarations: &settings.declarations,
             position: resume_position.unwrap_or_else(|| Position::start(random())),
@@ -67,7 +66,7 @@ impl Repair {
         if needs_log && !view.schema.is_blank() {
             if resume_position.is_none() || former.is_some_and(|marker| owner::has_moved(settings, marker)) {
                 plan.installation.marker =
-                    Some(owner::marker(settings, circumstances.position.log, former, &state.source));
+                    Some(owner::marker(settings, circumstances.position.log, former, &state.file));
             }
             if continuity == Continuity::Missing {
                 let tools = migration_tools::find_for_log(snapshot)?;
@@ -96,13 +95,13 @@ impl Repair {
         let mut refused = Vec::new();
         if let Some(writer) = writer {
             // L4: The comparisons that make up for the gap are on disk before the triggers are replaced.
-            outbox.commit(Work::Revise(Box::new(self.plan.revision.clone())))?;
+            outbox.commit(Work::SavePlan(Box::new(self.plan.state.clone())))?;
             refused = self.install(file, writer)?;
         }
-        // The revision that is committed next describes this schema, so the schema must survive a power failure.
+        // The planned state that is committed next describes this schema, so the schema must survive a power failure.
         file.reader.sync()?;
-        let (revision, notices) = self.plan.complete(&self.schema, refused);
-        outbox.commit(Work::Revise(Box::new(revision)))?;
+        let (planned, notices) = self.plan.complete(&self.schema, refused);
+        outbox.commit(Work::SavePlan(Box::new(planned)))?;
         outbox.notices.extend(notices);
         Ok(())
     }

@@ -56,9 +56,9 @@ struct Round {
 struct TableVersion {
     layout: i64,
     definition: Option<i64>,
-    /// For a query, the revision of its plan. The layout is not enough, because a query's SQL can change while its
+    /// For a query, the revision of the captures. The layout is not enough, because a query's SQL can change while its
     /// layout stays the same.
-    planned: Option<i64>,
+    captures_revision: Option<i64>,
 }
 
 #[derive(Clone, Debug)]
@@ -179,8 +179,8 @@ impl Round {
         record: &Record,
         rows: usize,
     ) -> Result<Chunk> {
-        let planned = record.query.is_some().then_some(context.state.cursor.planned);
-        let version = TableVersion { layout: record.layout, definition: record.definition, planned };
+        let captures_revision = record.query.is_some().then_some(context.state.cursor.captures_revision);
+        let version = TableVersion { layout: record.layout, definition: record.definition, captures_revision };
         let mut position = match self.current.take() {
             Some(position) if position.version == version => position,
             _ => TablePosition { version, comparison: Comparison::begin(Purpose::Verification, None), hashed_rows: 0 },

@@ -128,7 +128,7 @@ impl Steps {
             return Mode::LeavingLog;
         }
         // No round runs until changed declarations have been applied, because they may exclude a column.
-        let is_applied = state.source.declarations == settings.declarations;
+        let is_applied = state.file.declarations == settings.declarations;
         Mode::ReadOnly { scan_at: if is_applied { self.scan.timer.due_at() } else { None } }
     }
 
@@ -149,7 +149,7 @@ impl Steps {
         {
             self.comparer.rounds.record_write(now);
         }
-        let has_deliveries = context.reads_log() && self.deliveries.update(own, state.cursor.emitted, now)?;
+        let has_deliveries = context.reads_log() && self.deliveries.update(own, state.cursor.emit_mark, now)?;
         Ok(is_written || has_deliveries)
     }
 
@@ -243,7 +243,7 @@ impl Steps {
         let mut comparisons = state.active_comparisons();
         let needs_baseline = |capture: &i64| settings.read_only || state.records[capture].query.is_some();
         self.status.lacks_baseline =
-            comparisons.any(|(capture, comparison)| needs_baseline(capture) && comparison.unknown.is_none());
+            comparisons.any(|(capture, comparison)| needs_baseline(capture) && comparison.kind_if_new.is_none());
         self.status.unattended = view.unattended;
         self.status.unread = seen.log.map_or(0, |log| log.last.abs_diff(log.position));
         self.status.emit_backlog = view.emit_backlog;

@@ -185,7 +185,7 @@ impl Upkeep {
             return Ok(Outcome::Refused);
         };
         let cursor = context.state.cursor;
-        let finished = match cursor.emitted {
+        let finished = match cursor.emit_mark {
             Some(_) => FinishedRows::first(context.own)?,
             None => FinishedRows::default(),
         };

@@ -12,7 +12,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::log::row;
 use crate::capture::external::store::comparison::{Purpose, Repair};
-use crate::capture::external::store::{self, READ, Record, Source, State, WRITE};
+use crate::capture::external::store::{self, CapturedFile, READ, Record, State, WRITE};
 use crate::event::AggregateKey;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -81,7 +81,7 @@ pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Takes the list of unsettled tables from the `replaced` database, all of whose events were carried over.
-pub(crate) fn take_marks(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub(crate) fn take_unsettled(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     schema::meta_take(tx, replaced, AHEAD_KEY)
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn unsettled<'a>(conn: &Connection, captured: impl Iterator<Item = &'
 /// hash describes.
 pub fn doubt_published(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     const SAMPLE: &str = "SELECT id, key FROM outboxd_log_rows WHERE capture = ?1 LIMIT 1";
-    if Source::read(tx)?.is_none() {
+    if CapturedFile::read(tx)?.is_none() {
         return Ok(());
     }
     let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
@@ -156,7 +156,7 @@ impl<'a> Restored<'a> {
     /// Returns whether the replaced database is a later state of the same outbox as the backup, and was not created
     /// anew.
     pub(crate) fn is_continued(&self) -> Result<bool> {
-        Ok(Source::read(self.replaced)?.is_some_and(|source| source.owner == self.state.source.owner))
+        Ok(CapturedFile::read(self.replaced)?.is_some_and(|file| file.owner == self.state.file.owner))
     }
 
     /// Gives a row the hash [`DOUBTED`], so that the next comparison sends the row's state or its deletion.

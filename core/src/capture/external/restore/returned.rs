@@ -13,7 +13,7 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::store::{self, READ, Source, WRITE};
+use crate::capture::external::store::{self, CapturedFile, READ, WRITE};
 use crate::event::AggregateKey;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -57,7 +57,7 @@ pub(crate) fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Re
     let tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
     let may_be_renumbered = store::record(tx, capture)?.spec.rowid_key().is_some();
     // A read-only capture logs no insert, and a complete tombstone recognizes the erased row by its values.
-    let is_new_row = tombstone.is_complete && Source::read(tx)?.is_some_and(|source| source.is_read_only());
+    let is_new_row = tombstone.is_complete && CapturedFile::read(tx)?.is_some_and(|file| file.is_read_only());
     let is_reassigned = matches!(tombstone.status, RowStatus::Reassigned { .. });
     if may_be_renumbered || is_new_row || is_reassigned {
         return Ok(());

@@ -6,7 +6,7 @@ use super::restored;
 use super::returned::tombstone;
 use crate::capture::common::exclusion;
 use crate::capture::external::store::comparison::{Purpose, Repair};
-use crate::capture::external::store::{self, Cursor, READ, Source, State, read_sets};
+use crate::capture::external::store::{self, CapturedFile, Cursor, READ, State, read_sets};
 use crate::event::AggregateKey;
 use crate::outbox::rows;
 use crate::schema::{self, ddl};
@@ -29,7 +29,9 @@ pub(crate) enum Kinship {
 impl Kinship {
     /// Returns `None` unless both databases capture the same application's file.
     pub(crate) fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
-        let (Some(older), Some(newer)) = (Source::read(backup)?, Source::read(replaced)?) else { return Ok(None) };
+        let (Some(older), Some(newer)) = (CapturedFile::read(backup)?, CapturedFile::read(replaced)?) else {
+            return Ok(None);
+        };
         if older.owner == newer.owner {
             return Ok(Some(Self::SameOutbox));
         }
@@ -68,7 +70,7 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
             exclusion::begin(tx, &old.spec, &new.spec)?;
         }
     }
-    cursor.emitted = former.cursor.emitted;
+    cursor.emit_mark = former.cursor.emit_mark;
     cursor.rescan_emit_table();
     cursor.write(tx)?;
     for row in doubted {

@@ -61,9 +61,11 @@ pub(crate) struct Comparison {
     pub(crate) pass: Pass,
     /// The kind of event for a row that has no stored hash. `None` in a baseline without a backfill, which sends
     /// nothing for such rows.
-    pub(crate) unknown: Option<EventKind>,
+    #[serde(rename = "unknown")]
+    pub(crate) kind_if_new: Option<EventKind>,
     /// The kind of event for a row that differs from its stored hash.
-    pub(crate) differing: EventKind,
+    #[serde(rename = "differing")]
+    pub(crate) kind_if_changed: EventKind,
     /// In a backfill, the kind of event that every row gets.
     pub(crate) backfill: Option<EventKind>,
     /// Every row also gets an event of this resync.
@@ -143,13 +145,13 @@ impl Comparison {
         if let Pass::FormerKeys(_) = unfinished.pass {
             comparison.pass = Pass::FormerKeys(Vec::new());
         }
-        comparison.unknown = match unfinished.unknown {
+        comparison.kind_if_new = match unfinished.kind_if_new {
             // A row that was created during the gap cannot be distinguished from a row that existed before.
             None if has_gap => Some(EventKind::Snapshot),
             kind => kind,
         };
-        if unfinished.differing == EventKind::Snapshot {
-            comparison.differing = EventKind::Snapshot;
+        if unfinished.kind_if_changed == EventKind::Snapshot {
+            comparison.kind_if_changed = EventKind::Snapshot;
         }
         comparison.backfill = comparison.backfill.or(unfinished.backfill);
         comparison.resync = comparison.resync.or_else(|| unfinished.resync.clone());
@@ -160,8 +162,8 @@ impl Comparison {
     fn new(purpose: Purpose) -> Self {
         let plain = Self {
             pass: Pass::Table(Vec::new()),
-            unknown: Some(EventKind::Created),
-            differing: EventKind::Updated,
+            kind_if_new: Some(EventKind::Created),
+            kind_if_changed: EventKind::Updated,
             backfill: None,
             resync: None,
             priority: Priority::Urgent,
@@ -172,13 +174,13 @@ impl Comparison {
             failure: None,
         };
         match purpose {
-            Purpose::Baseline { backfill: false } => Self { unknown: None, ..plain },
+            Purpose::Baseline { backfill: false } => Self { kind_if_new: None, ..plain },
             Purpose::Baseline { backfill: true } => {
-                Self { unknown: Some(EventKind::Snapshot), backfill: Some(EventKind::Snapshot), ..plain }
+                Self { kind_if_new: Some(EventKind::Snapshot), backfill: Some(EventKind::Snapshot), ..plain }
             }
             Purpose::Repair(repair) => Self {
                 pass: if repair.has_new_key { Pass::FormerKeys(Vec::new()) } else { plain.pass },
-                differing: if repair.has_new_columns { EventKind::Snapshot } else { EventKind::Updated },
+                kind_if_changed: if repair.has_new_columns { EventKind::Snapshot } else { EventKind::Updated },
                 ..plain
             },
             Purpose::Verification => Self { priority: Priority::Background, ..plain },
@@ -200,7 +202,7 @@ impl Comparison {
 
     /// Returns whether a row without a hash may have existed when the table was first captured.
     pub(crate) fn is_baseline(&self) -> bool {
-        self.unknown != Some(EventKind::Created)
+        self.kind_if_new != Some(EventKind::Created)
     }
 
     /// Returns whether a row gets an event even if it matches its stored hash.
@@ -231,7 +233,7 @@ mod tests {
         let baseline = Comparison::new(Purpose::Baseline { backfill: false });
         let after =
             |has_gap| Comparison::begin(Purpose::Repair(Repair { has_gap, ..Repair::default() }), Some(&baseline));
-        assert_eq!(after(false).unknown, None);
-        assert_eq!(after(true).unknown, Some(EventKind::Snapshot));
+        assert_eq!(after(false).kind_if_new, None);
+        assert_eq!(after(true).kind_if_new, Some(EventKind::Snapshot));
     }
 }

@@ -39,7 +39,7 @@ pub(super) const READ: &str = "read the state of the captures";
 pub(super) const WRITE: &str = "record the state of the captures";
 
 /// The keys in `outboxd_meta`.
-const SOURCE_KEY: &str = "capture source";
+const FILE_KEY: &str = "capture source";
 pub(super) const CURSOR_KEY: &str = "capture cursor";
 
 /// The version of the rules for keys, hashes and secrets.
@@ -50,7 +50,7 @@ pub(crate) const RULES: u32 = 2;
 
 /// The file that is captured, and the settings that apply to the whole file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Source {
+pub(crate) struct CapturedFile {
     /// The application's file.
     pub(crate) path: PathBuf,
     /// A random number that identifies this outbox in the log.
@@ -77,17 +77,18 @@ pub(crate) struct Source {
 pub(crate) struct Cursor {
     /// A counter that each transaction increments. A transaction that was prepared for an earlier revision fails.
     pub(crate) revision: i64,
-    /// The last revision that changed the [`Source`], a [`Record`] or a [`Layout`]. Cached copies of these values are
-    /// valid as long as this number stays the same.
-    pub(crate) planned: i64,
+    /// The last revision that changed the [`CapturedFile`], a [`Record`] or a [`Layout`]. Cached copies of these values
+    /// are valid as long as this number stays the same.
+    #[serde(rename = "planned")]
+    pub(crate) captures_revision: i64,
     /// The last log row that has been read. `None` before the log was first created.
     pub(crate) position: Option<Position>,
     /// The fingerprint of the application's schema for which all triggers are in place. `None` if a new plan is
     /// required.
     pub(crate) schema: Option<i64>,
     /// The last row of the emit table that has been read. `None` while no row of the emit table is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) emitted: Option<Mark>,
+    #[serde(rename = "emitted", default, skip_serializing_if = "Option::is_none")]
+    pub(crate) emit_mark: Option<Mark>,
 }
 
 /// The stored description of one captured table or query.
@@ -158,7 +159,7 @@ pub(crate) type HiddenColumns = HashMap<String, Vec<String>>;
 /// The stored state of all captures, without the hashes of the rows.
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(crate) source: Source,
+    pub(crate) file: CapturedFile,
     pub(crate) cursor: Cursor,
     /// By the id of the capture.
     pub(crate) records: HashMap<i64, Record>,
@@ -183,7 +184,7 @@ fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("the state has only strings as keys")
 }
 
-impl Source {
+impl CapturedFile {
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only_outbox.is_some()
     }
@@ -194,11 +195,11 @@ impl Source {
 
     /// Returns `None` unless the database has an external capture.
     pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
-        schema::meta_get(conn, SOURCE_KEY)?.as_deref().map(parse).transpose()
+        schema::meta_get(conn, FILE_KEY)?.as_deref().map(parse).transpose()
     }
 
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        schema::meta_set_json(tx, SOURCE_KEY, Some(self))
+        schema::meta_set_json(tx, FILE_KEY, Some(self))
     }
 }
 
@@ -217,9 +218,10 @@ impl Cursor {
         schema::meta_set_json(tx, CURSOR_KEY, Some(self))
     }
 
-    /// Records that this transaction changes the source, a record or a layout, so that cached copies are read again.
+    /// Records that this transaction changes the [`CapturedFile`], a record or a layout, so that cached copies are read
+    /// again.
     pub(super) fn invalidate_cached_captures(&mut self) {
-        self.planned = self.revision;
+        self.captures_revision = self.revision;
     }
 
     /// Makes the reader plan the captures again, although the schema may be unchanged.
@@ -229,8 +231,8 @@ impl Cursor {
 
     /// Makes the reader read the emit table from its start again.
     pub(super) fn rescan_emit_table(&mut self) {
-        if self.emitted.is_some() {
-            self.emitted = Some(Mark::LOST);
+        if self.emit_mark.is_some() {
+            self.emit_mark = Some(Mark::LOST);
         }
     }
 }
@@ -243,18 +245,21 @@ impl State {
         let cursor = Cursor::read(conn)?;
         match known {
             Some(known) if known.cursor == cursor => return Ok(Some(known)),
-            Some(known) if known.cursor.planned == cursor.planned && known.cursor.revision < cursor.revision => {
+            Some(known)
+                if known.cursor.captures_revision == cursor.captures_revision
+                    && known.cursor.revision < cursor.revision =>
+            {
                 return Ok(Some(Self { cursor, comparisons: comparisons(conn)?, ..known }));
             }
             _ => {}
         }
-        let Some(source) = Source::read(conn)? else { return Ok(None) };
+        let Some(file) = CapturedFile::read(conn)? else { return Ok(None) };
         let rows = |sql| conn.fetch_all(sql, [], |row| <(i64, String)>::try_from(row)).step(READ);
         let records =
             rows("SELECT id, record FROM outboxd_log_captures")?.into_iter().map(|(id, json)| Ok((id, parse(&json)?)));
         let layout = |(id, json): (i64, String)| Ok((id, Arc::new(Layout::from_json(id, &json).map_err(unreadable)?)));
         Ok(Some(Self {
-            source,
+            file,
             cursor,
             records: records.collect::<Result<_>>()?,
             layouts: rows("SELECT id, layout FROM outboxd_log_layouts")?
@@ -280,7 +285,7 @@ impl State {
     /// Returns the columns that must not reach an event. The log can contain such columns for two reasons: the log is
     /// read before new declarations are applied, and it can still have rows from earlier triggers afterwards.
     pub(crate) fn hidden_by(&self, declarations: &Declarations) -> HiddenColumns {
-        let is_applied = self.source.declarations == *declarations;
+        let is_applied = self.file.declarations == *declarations;
         let hidden = |Record { table, spec, .. }: &Record| {
             let mut names = exclusion::hidden(spec);
             if !is_applied {
@@ -308,7 +313,7 @@ impl State {
     /// Returns whether the last plan was made for these declarations, and by this version of the rules.
     pub(super) fn is_planned_for(&self, declarations: &Declarations) -> bool {
         let has_current_queries = self.queries().iter().all(|(.., query)| query.is_planned_by_this_version());
-        self.source.declarations == *declarations && self.source.rules == RULES && has_current_queries
+        self.file.declarations == *declarations && self.file.rules == RULES && has_current_queries
     }
 
     /// Like [`Self::sorted`], without the queries.

@@ -144,7 +144,7 @@ impl<'a> Batch<'a> {
         cursor: &mut Cursor,
         now: Millis,
     ) -> Result<Option<Notice>> {
-        if !changes.emitted.has_news(cursor.emitted) {
+        if !changes.emitted.has_news(cursor.emit_mark) {
             changes.changes.iter().try_for_each(|change| self.apply(change))?;
             self.events.flush().step(CHANGE_STEP)?;
             return Ok(None);
@@ -159,7 +159,7 @@ impl<'a> Batch<'a> {
         }
         self.events.flush().step(CHANGE_STEP)?;
         let rejected = intake.finish()?;
-        cursor.emitted = changes.emitted.mark;
+        cursor.emit_mark = changes.emitted.mark;
         Ok(rejected.first().map(|first| Notice::Rejected { rows: rejected.len(), first: first.clone() }))
     }
 
@@ -312,14 +312,14 @@ impl<'a> Batch<'a> {
                 appeared.push(lossy(&row.id).into_owned());
             }
             let differing = match stored {
-                None => comparison.unknown,
+                None => comparison.kind_if_new,
                 Some(stored) if stored.differs_from(row, layout, comparison.is_conversion) => {
-                    Some(comparison.differing)
+                    Some(comparison.kind_if_changed)
                 }
                 Some(_) => None,
             };
             let hash = stored.map(|stored| stored.hash);
-            let has_new_columns = comparison.differing == EventKind::Snapshot;
+            let has_new_columns = comparison.kind_if_changed == EventKind::Snapshot;
             let treatment = if layout.is_query() {
                 self.erasure_guard.check_document(chunk, row, hash, Some(comparison))?
             } else {

@@ -10,10 +10,10 @@ use crate::capture::external::changes::Changes;
 use crate::capture::external::changes::compare::{Chunk, ChunkEnd};
 use crate::capture::external::emit::removal::{Deletion, FinishedRows};
 use crate::capture::external::notice::Notice;
-use crate::capture::external::plan::Revision;
+use crate::capture::external::plan::PlannedState;
 use crate::capture::external::store::comparison::{Comparison, Findings, Purpose, Repair};
 use crate::capture::external::store::verified::Verified;
-use crate::capture::external::store::{self, Cursor, HiddenColumns, Source, WRITE};
+use crate::capture::external::store::{self, CapturedFile, Cursor, HiddenColumns, WRITE};
 use crate::event::Millis;
 use crate::outbox::versions::VersionCounters;
 use crate::outbox::{reconcile, stored_ids};
@@ -35,7 +35,7 @@ pub struct Job {
 #[derive(Debug)]
 pub(crate) enum Work {
     /// Creates the tables, and records the application's file.
-    Begin(Source),
+    Begin(CapturedFile),
     /// Records that the application's file does not exist yet, so that all its tables will be new.
     ExpectFile,
     /// Turns logged changes, and optionally a chunk of a comparison, into events. The time is when the chunk was read.
@@ -48,12 +48,12 @@ pub(crate) enum Work {
     /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
     Versions(String, VersionCounters),
     /// Stores the state that a plan has decided on.
-    Revise(Box<Revision>),
+    SavePlan(Box<PlannedState>),
     /// Begins the verification of these captures. The stamp describes the application's file. It is present only if any
     /// later write is certain to change the stamp.
     Verify(Vec<i64>, Option<FileStamp>),
     /// Suspends the comparison of a capture, because its table cannot be read for this reason.
-    Fail(i64, String),
+    SetAside(i64, String),
     /// Records that rows of the emit table were deleted at this time.
     Forget(FinishedRows, Deletion, Millis),
     /// Makes the reader read the emit table from its start again.
@@ -74,7 +74,7 @@ impl Job {
     pub fn must_sync(&self) -> bool {
         matches!(
             self.work,
-            Work::Begin(_) | Work::ExpectFile | Work::Revise(_) | Work::RememberLockDirectory | Work::Sync
+            Work::Begin(_) | Work::ExpectFile | Work::SavePlan(_) | Work::RememberLockDirectory | Work::Sync
         )
     }
 
@@ -87,10 +87,10 @@ impl Job {
         let mut cursor = Cursor { revision: self.cursor.revision + 1, ..self.cursor };
         let mut notices = Vec::new();
         match &self.work {
-            Work::Begin(source) => {
+            Work::Begin(file) => {
                 store::create_tables(tx)?;
-                let has_same_path = Source::read(tx)?.is_some_and(|former| former.path == source.path);
-                source.write(tx)?;
+                let has_same_path = CapturedFile::read(tx)?.is_some_and(|former| former.path == file.path);
+                file.write(tx)?;
                 // The survey of a path that was never captured does not apply to a different path.
                 if cursor.position.is_none() && !has_same_path {
                     Survey::write(tx, None)?;
@@ -109,11 +109,11 @@ impl Job {
                 counters.write(tx, aggregate_type)?;
                 reconcile::record_adoption(tx, aggregate_type, counters.total())?;
             }
-            Work::Revise(revision) => {
-                revision.write(tx)?;
+            Work::SavePlan(planned) => {
+                planned.write(tx)?;
                 cursor.invalidate_cached_captures();
-                cursor.position = Some(revision.position);
-                cursor.schema = revision.schema;
+                cursor.position = Some(planned.position);
+                cursor.schema = planned.schema;
                 cursor.rescan_emit_table();
             }
             Work::Verify(captures, stamp) => {
@@ -123,14 +123,16 @@ impl Job {
                 schema::meta_set_json(tx, STAMP_KEY, stamp.as_ref())?;
                 cursor.rescan_emit_table();
             }
-            Work::Fail(capture, why) => {
+            Work::SetAside(capture, why) => {
                 let stored = store::comparison(tx, *capture)?;
                 let mut comparison = stored.unwrap_or_else(|| Comparison::begin(Purpose::Verification, None));
                 comparison.failure = Some(why.clone());
                 store::save_comparison(tx, *capture, Some(&comparison))?;
                 notices.push(Notice::Unreadable { table: store::record(tx, *capture)?.label(), why: why.clone() });
             }
-            Work::Forget(rows, deletion, now) => cursor.emitted = rows.forget(tx, *deletion, cursor.emitted, *now)?,
+            Work::Forget(rows, deletion, now) => {
+                cursor.emit_mark = rows.forget(tx, *deletion, cursor.emit_mark, *now)?
+            }
             Work::Rescan => cursor.rescan_emit_table(),
             Work::RememberLockDirectory => application::remember_lock_directory(tx)?,
             Work::Sync => {}
@@ -159,8 +161,8 @@ fn write_batch(
         notices.extend(batch.compare(chunk, now, cursor)?);
     }
     notices.extend(batch.finish(cursor)?);
-    for marks in &changes.marks {
-        marks.write(tx)?;
+    for stale in &changes.stale {
+        stale.write(tx)?;
     }
     if !changes.valueless.is_empty() {
         repair_valueless(tx, changes, cursor)?;
@@ -208,8 +210,8 @@ fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor
     for capture in &changes.valueless {
         store::begin_comparison(tx, *capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))?;
     }
-    if let Some(source) = Source::read(tx)?.filter(|source| !source.has_long_names) {
-        Source { has_long_names: true, ..source }.write(tx)?;
+    if let Some(file) = CapturedFile::read(tx)?.filter(|file| !file.has_long_names) {
+        CapturedFile { has_long_names: true, ..file }.write(tx)?;
         cursor.invalidate_cached_captures();
         cursor.require_new_plan();
     }

@@ -26,7 +26,7 @@ impl Report {
             let fault = missing.clone().or(self.fault(record));
             let mut info = CaptureInfo::new(record.table.clone(), record.spec.clone(), fault);
             if info.detail.is_empty() {
-                info.detail = verification.doubt().unwrap_or_default();
+                info.detail = verification.problem().unwrap_or_default();
             }
             if let Some(query) = &record.query {
                 info.query = Some(query.info());
@@ -52,7 +52,7 @@ impl Report {
             let Record { table, spec, has_missed, .. } = record;
             let mut fault = self.fault(record);
             if fault.is_none() && record.query.is_some() {
-                fault = self.verification(own, id, record)?.doubt();
+                fault = self.verification(own, id, record)?.problem();
             }
             Ok(CaptureOverview {
                 table: table.clone(),

@@ -53,20 +53,20 @@ impl Report {
     }
 
     pub fn application_path(&self) -> &Path {
-        &self.state.source.path
+        &self.state.file.path
     }
 
     pub fn is_read_only(&self) -> bool {
-        self.state.source.is_read_only()
+        self.state.file.is_read_only()
     }
 
     /// Returns the path at which the outbox of a read-only capture was last used.
     pub fn read_only_outbox(&self) -> Option<&Path> {
-        self.state.source.read_only_outbox.as_deref()
+        self.state.file.read_only_outbox.as_deref()
     }
 
     pub fn locking(&self) -> Locking {
-        self.state.source.locking()
+        self.state.file.locking()
     }
 
     /// See [`application::read`].
@@ -75,7 +75,7 @@ impl Report {
     }
 
     pub fn unattended(&self, application: &Connection) -> Result<Unattended> {
-        Unattended::read(application, &Schema::read(application)?, &self.state.source)
+        Unattended::read(application, &Schema::read(application)?, &self.state.file)
     }
 
     pub(crate) fn has_unattended_triggers(&self) -> Result<bool> {
@@ -105,7 +105,7 @@ impl Report {
     }
 
     /// Returns the tables that need a backfill.
-    pub fn missed(&self) -> Vec<String> {
+    pub fn tables_needing_backfill(&self) -> Vec<String> {
         self.captured().filter(|record| record.has_missed).map(|record| record.table.clone()).collect()
     }
 
@@ -156,7 +156,10 @@ impl Report {
         let found = named.min_by_key(|(_, record)| record.table != table);
         let (id, record) = found.ok_or_else(|| {
             let similar = did_you_mean(table, self.records().map(|record| &record.table));
-            StoreError::NotFound(format!("{table} is not captured; `{}` shows what is{similar}", suggest!(CaptureList)))
+            StoreError::NotFound(format!(
+                "{table} is not captured; `{}` lists the captured tables{similar}",
+                suggest!(CaptureList)
+            ))
         })?;
         if record.definition.is_none()
             && let Some(reason) = self.fault(record)
@@ -183,7 +186,7 @@ impl Report {
     /// may get one.
     pub(crate) fn upcoming_events(&self, application: &Connection, table: &str) -> Result<Option<u64>> {
         let sends_rows = |comparison: &Comparison| {
-            comparison.priority == Priority::Urgent && comparison.unknown.or(comparison.backfill).is_some()
+            comparison.priority == Priority::Urgent && comparison.kind_if_new.or(comparison.backfill).is_some()
         };
         let (id, record) = self.find(table)?;
         if self.state.comparison(id).is_some_and(sends_rows) {
@@ -205,7 +208,7 @@ impl Report {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
         let marker = log::marker(application)?;
-        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.source.owner && !is_elsewhere(&marker.outbox)))
+        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.file.owner && !is_elsewhere(&marker.outbox)))
     }
 
     /// Returns the captured tables whose schema has changed since the daemon last updated their triggers.

@@ -83,8 +83,8 @@ pub struct TableVerification {
 }
 
 impl TableVerification {
-    /// Returns why the events may not reflect the table, and what to do. Returns `None` if there is no such doubt.
-    pub fn doubt(&self) -> Option<String> {
+    /// Returns why the events may not reflect the table, and what to do. Returns `None` if there is no problem.
+    pub fn problem(&self) -> Option<String> {
         if !self.is_doubtful() {
             return None;
         }
@@ -164,7 +164,7 @@ impl Report {
             verified,
             receivers_ahead: Vec::new(),
             erased_rows_returned: returned::list(own)?,
-            emit_table: self.state.source.has_emit_table.then(|| EmitTableStatus::read(own)).transpose()?,
+            emit_table: self.state.file.has_emit_table.then(|| EmitTableStatus::read(own)).transpose()?,
         })
     }
 }

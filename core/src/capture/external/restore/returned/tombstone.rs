@@ -11,7 +11,7 @@ use super::meta_key;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row};
 use crate::capture::external::restore::restored;
-use crate::capture::external::store::{self, READ, Source};
+use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::{AggregateKey, Millis};
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
@@ -128,7 +128,7 @@ impl Tombstone {
 }
 
 fn is_captured(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
-    Ok(Source::read(conn)?.is_some() && store::find(conn, &aggregate.kind)?.is_some())
+    Ok(CapturedFile::read(conn)?.is_some() && store::find(conn, &aggregate.kind)?.is_some())
 }
 
 fn published_columns(conn: &Connection, aggregate: &AggregateKey) -> Result<Vec<String>> {

@@ -9,13 +9,13 @@ use crate::capture::external::log::Position;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::Comparison;
-use crate::capture::external::store::{self, Record, Source, read_sets};
+use crate::capture::external::store::{self, CapturedFile, Record, read_sets};
 use crate::sqlite::error::Result;
 
 /// The state of all captures that a plan has decided on.
 #[derive(Clone, Debug)]
-pub(crate) struct Revision {
-    pub(super) source: Source,
+pub(crate) struct PlannedState {
+    pub(super) file: CapturedFile,
     pub(super) survey: Survey,
     pub(super) captures: Vec<Capture>,
     pub(super) removed: Vec<i64>,
@@ -39,9 +39,9 @@ pub(super) struct Capture {
     pub(super) comparison: Option<Comparison>,
 }
 
-impl Revision {
+impl PlannedState {
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        self.source.write(tx)?;
+        self.file.write(tx)?;
         Survey::write(tx, Some(&self.survey))?;
         for id in &self.removed {
             store::delete(tx, *id)?;

@@ -29,7 +29,7 @@ const MAX_DOCUMENTS: usize = 2_000;
 
 /// The documents of one query that one batch of changes has made stale.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct StaleDocuments {
     pub(crate) capture: i64,
     /// The stale documents, in the order of the changes that made them stale.
     pub(crate) documents: Vec<DocumentKey>,
@@ -41,8 +41,8 @@ pub(crate) struct Marks {
     needs_comparison: bool,
 }
 
-impl Marks {
-    /// Returns the marks of each query that reads one of the changed tables.
+impl StaleDocuments {
+    /// Returns the stale documents of each query that reads one of the changed tables.
     pub(crate) fn find_all(
         application: &Connection,
         own: &Connection,
@@ -57,15 +57,15 @@ impl Marks {
             if !has_keyless_row && !changes.changes.iter().any(|change| has_input(change.layout.id)) {
                 continue;
             }
-            let marks = Self { capture, needs_comparison: has_keyless_row, ..Self::default() };
+            let stale = Self { capture, needs_comparison: has_keyless_row, ..Self::default() };
             let mut finder =
-                StaleFinder { application, own, query, marks, listed: HashSet::new(), followed: HashSet::new() };
+                StaleFinder { application, own, query, stale, listed: HashSet::new(), followed: HashSet::new() };
             if record.is_current(schema) {
                 finder.mark_all(changes)?;
             } else {
-                finder.marks.needs_comparison = true;
+                finder.stale.needs_comparison = true;
             }
-            all.push(finder.marks);
+            all.push(finder.stale);
         }
         Ok(all)
     }
@@ -92,13 +92,13 @@ impl Marks {
     }
 }
 
-/// Fills the [`Marks`] of one query.
+/// Fills the [`StaleDocuments`] of one query.
 struct StaleFinder<'a> {
     application: &'a Connection,
     own: &'a Connection,
     query: &'a QueryRecord,
-    marks: Marks,
-    /// The identities of `marks.documents`.
+    stale: StaleDocuments,
+    /// The identities of `stale.documents`.
     listed: HashSet<(Vec<u8>, Vec<u8>)>,
     /// The entries of read sets whose documents have been marked already.
     followed: HashSet<Read>,
@@ -122,7 +122,7 @@ impl StaleFinder<'_> {
         let by_key = Read::new(input.by_key, key.iter().map(OwnedValue::as_value));
         let row = self.current_row(input, key)?;
         let hash = row.as_ref().map(|row| row::hash_in_order(key.iter().chain(row).map(OwnedValue::as_value)));
-        let stored = read_sets::row_hash(self.own, self.marks.capture, by_key)?;
+        let stored = read_sets::row_hash(self.own, self.stale.capture, by_key)?;
         if hash.is_some() && hash == stored {
             // Only columns that the query does not read have changed.
             return Ok(());
@@ -144,7 +144,7 @@ impl StaleFinder<'_> {
             self.list(key);
         }
         if stored.is_some() || most_readers > 1 {
-            self.marks.row_hashes.push((by_key, hash));
+            self.stale.row_hashes.push((by_key, hash));
         }
         Ok(())
     }
@@ -154,7 +154,7 @@ impl StaleFinder<'_> {
         match self.application.fetch_optional(&input.select, params_from_iter(key), read).step(STEP) {
             // A generated column that fails, or a damaged table, must not stop the log.
             Err(StoreError::Sqlite(_) | StoreError::Corrupt(_)) => {
-                self.marks.needs_comparison = true;
+                self.stale.needs_comparison = true;
                 Ok(None)
             }
             row => row,
@@ -167,10 +167,10 @@ impl StaleFinder<'_> {
         if !self.followed.insert(read) {
             return Ok(0);
         }
-        let readers = read_sets::readers(self.own, self.marks.capture, read, None, WIDE + 1)?;
+        let readers = read_sets::readers(self.own, self.stale.capture, read, None, WIDE + 1)?;
         let count = readers.len();
-        if count > WIDE || count > 1 && self.marks.documents.len() >= MAX_DOCUMENTS {
-            self.marks.wide.push(read);
+        if count > WIDE || count > 1 && self.stale.documents.len() >= MAX_DOCUMENTS {
+            self.stale.wide.push(read);
         } else {
             readers.into_iter().for_each(|key| self.list(key));
         }
@@ -179,7 +179,7 @@ impl StaleFinder<'_> {
 
     fn list(&mut self, key: DocumentKey) {
         if self.listed.insert(key.identity()) {
-            self.marks.documents.push(key);
+            self.stale.documents.push(key);
         }
     }
 }
