@@ -46,7 +46,7 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS outboxd_emit (
 pub fn script() -> String {
     let statements = [&CHECKS[..], &[CREATE]].concat();
     format!(
-        "-- the table for custom events in a file that outboxd captures from outside\n{};\n",
+        "-- the table for custom events in the external setup of outboxd\n{};\n",
         statements.join(&format!(";\n{STATEMENT_SEPARATOR}\n\n"))
     )
 }

@@ -239,7 +239,6 @@ function facts(status, pause) {
           relay.role !== "off" &&
             (status.state === "paused" ? "paused" : ["on", !status.tenants && button("Pause…", pause, { "data-key": "pause" })]),
         ],
-        ["Mode", relay.path],
         ["Source", status.source],
         ["Running since", time(status.started_at)],
       ),

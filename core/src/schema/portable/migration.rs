@@ -29,7 +29,7 @@ pub fn migration_script() -> String {
     statements.push(insert_meta());
     format!(
         "-- the tables of outboxd {program} (schema version {version}), for a migration; SQLite 3.35 or newer\n\
-         -- a file that is captured from outside needs the table of `outboxd db schema --emit-table` instead\n{};\n",
+         -- the external setup needs the table of `outboxd db schema --emit-table` instead\n{};\n",
         statements.join(&format!(";\n{STATEMENT_SEPARATOR}\n\n")),
         program = env!("CARGO_PKG_VERSION"),
         version = ddl::VERSION,
