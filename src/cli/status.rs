@@ -27,7 +27,6 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
-use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
@@ -203,7 +202,7 @@ pub(crate) fn text(status: &Status) -> String {
     }
     let leased = if status.nats.enabled { format!("{} leased", relay.leased) } else { String::new() };
     let rate = format!("{:.1} events/s", status.rates.published_per_second);
-    line("relay", &join(&[&relay.role.to_string(), &leased, &rate, &rate_limit(&relay.path)]));
+    line("relay", &join(&[&relay.role.to_string(), &leased, &rate, relay.rate_limit.as_deref().unwrap_or_default()]));
     if !relay.twin.is_empty() {
         let twin = &relay.twin;
         line(
@@ -360,15 +359,6 @@ fn nats(status: &Status) -> String {
     join(&[&state, &nats.reason, &nats.server, &count(nats.reconnects, "reconnect")])
 }
 
-/// Returns the rate limit in `relay.path`, without the publishing mode, on which an operator cannot act.
-///
-/// The daemon's reply has no separate field for the limit.
-fn rate_limit(path: &str) -> String {
-    let modes = [PublishMode::Pipelined, PublishMode::BatchPerAggregate, PublishMode::SharedBatches];
-    let is_mode = |part: &str| modes.iter().any(|mode| mode.as_str() == part);
-    join(&Vec::from_iter(path.split(", ").filter(|part| !is_mode(part))))
-}
-
 fn describe_listener(listener: &ListenerStatus) -> &str {
     match (listener.listen.as_str(), listener.problem.as_str()) {
         ("", "") => "off",
@@ -393,6 +383,7 @@ mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
+    use outboxd_core::publisher::batch_tuner::PublishMode;
     use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
 
     #[test]

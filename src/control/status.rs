@@ -157,8 +157,8 @@ pub(crate) struct RelayStatus {
     pub leased: u64,
     /// A description of the publish mode and the rate limit.
     pub path: String,
-    /// The rate limit alone. Known only inside the daemon.
-    #[serde(skip)]
+    /// A description of the rate limit alone, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<String>,
     /// The host of another relay that publishes under the same source, which indicates a copied database. Empty if none
     /// was detected.

@@ -26,6 +26,8 @@ fn rate_limit_is_enforced_and_reported_until_a_reload_removes_it() {
         })
     };
     await_relay_path(", at most 20 events per second");
+    let text = node.cli(&["status"]).expect("status runs").stdout;
+    assert!(text.contains("at most 20 events per second") && !text.contains("pipelined"), "{text}");
 
     let unlimited = node.config_text().replace("events = 20", "events = 0");
     node.write_config_text(&unlimited).expect("written");

@@ -239,6 +239,7 @@ function facts(status, pause) {
           relay.role !== "off" &&
             (status.state === "paused" ? "paused" : ["on", !status.tenants && button("Pause…", pause, { "data-key": "pause" })]),
         ],
+        ["Rate limit", relay.rate_limit],
         ["Source", status.source],
         ["Running since", time(status.started_at)],
       ),
