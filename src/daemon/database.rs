@@ -107,8 +107,9 @@ impl Database {
             relay_slot: relay.clone(),
             consumers,
         };
-        let actors =
-            ActorTree::start(args).await.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))?;
+        let actors = ActorTree::start(args)
+            .await
+            .map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))?;
         let pause_changed = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate {

@@ -256,7 +256,8 @@ impl Daemon {
         let commits = commit_source(&self.signals);
         let started =
             self.work.spawn(Database::start(context, config, handlers, destinations, reload, Some(commits))).await;
-        let mut database = started.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))??;
+        let mut database =
+            started.map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))??;
         if database.source != self.database.source {
             database.close(true).await;
             return Err(fail(

@@ -268,7 +268,9 @@ impl Daemon {
                     return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
                 }
                 () = self.database.actors.stopped() => {
-                    tracing::error!("actors crashed too often; exiting so that the service manager can restart the daemon");
+                    tracing::error!(
+                        "internal tasks crashed too often; exiting so that the service manager can restart the daemon"
+                    );
                     return Exit::Internal;
                 }
                 Some(control) = self.control.recv() => {

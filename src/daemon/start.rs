@@ -187,7 +187,8 @@ impl Daemon {
             Some(commit_source(signals)),
         );
         let started = work.spawn(start).await;
-        let database = started.map_err(|error| fail(Exit::Internal, "cannot start the actors", &error))??;
+        let database =
+            started.map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))??;
         let current = CurrentStore::from(store.clone());
         let ingest = Ingest::new(current.clone(), context.writer.clone());
         let services = database_services(&context, &database, current.clone(), config, ingest);

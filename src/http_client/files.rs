@@ -81,7 +81,7 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     // Opening a pipe would block, and it could not be read a second time.
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
-        return Err(io::Error::other("this is not a regular file; save the value in one"));
+        return Err(io::Error::other("this is not a regular file; save the value in a regular file"));
     }
     let mut bytes = Vec::with_capacity(metadata.len().min(MAX_BYTES) as usize + 1);
     if File::open(path)?.take(MAX_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_BYTES {

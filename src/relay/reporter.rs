@@ -71,7 +71,8 @@ impl TelemetryReporter {
                 tracing::warn!(tenant, seq, event_id, crashes, "{text}");
             }
             TelemetryEvent::AcksStopped { reason } => {
-                tracing::warn!(tenant, publisher, reason, "publishes are not being acknowledged; probing until one is");
+                let text = "publishes are not being acknowledged; probing until NATS acknowledges a publish";
+                tracing::warn!(tenant, publisher, reason, "{text}");
             }
             TelemetryEvent::AcksResumed => tracing::info!(tenant, publisher, "publishes are being acknowledged again"),
             TelemetryEvent::PublishModeChanged { mode } => {

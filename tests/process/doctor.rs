@@ -531,7 +531,7 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
         DoctorReport::run(&node).check_finding(
             "parked aggregates",
             "warn",
-            "1 waiting to retry a rejected or unanswered subject: asset/1",
+            "1 waiting to retry an event that NATS rejected or did not answer: asset/1",
         )
     });
     let report = DoctorReport::run(&node);

@@ -54,7 +54,7 @@ impl fmt::Display for Omission {
         const NAMED_SOURCES: usize = 10;
         match self {
             Self::UnselectedTables { tables } => {
-                write!(f, "tables that the copy was not made for: {}", tables.join(", "))
+                write!(f, "tables that were not selected with --table for this copy: {}", tables.join(", "))
             }
             Self::UncapturedTables { tables } => write!(f, "tables that are not captured: {}", tables.join(", ")),
             Self::CopyTables { tables } => write!(f, "tables that only the copy has: {}", tables.join(", ")),

@@ -268,8 +268,8 @@ impl SetupResult {
             self.add(tx, ddl)?;
         }
         self.note(format!(
-            "{table}: its sources define it in {} ways, so the table was not compared with them; run this command \
-             again when all sources are migrated",
+            "{table}: the source databases have {} different definitions of this table, so the table was not compared \
+             with them; run this command again when all sources are migrated",
             definitions.len()
         ));
         Ok(())

@@ -171,7 +171,10 @@ fn analyze_columns(conn: &Connection, plan: &mut ConversionPlan) -> Result<()> {
     }
     let checks = count_keyword(&sql, "check");
     if checks > 3 {
-        plan.warnings.push(format!("{} CHECK constraints beyond the classic three are not carried over", checks - 3));
+        plan.warnings.push(format!(
+            "{} CHECK constraints beyond the three that a classic outbox normally has are not carried over",
+            checks - 3
+        ));
     }
     for (word, clause) in [("collate", "COLLATE"), ("conflict", "ON CONFLICT")] {
         if count_keyword(&sql, word) > 0 {

@@ -158,7 +158,8 @@ fn plan_captured_file(conn: &Connection, plan: &mut UninstallPlan) -> Result<Opt
     };
     let Some((objects, emit_table, unread)) = report.read_application(describe)? else {
         plan.keeps.push(format!(
-            "the triggers in {}: they belong to another outbox; for a copy of that file, run `{elsewhere}`",
+            "the triggers in {}: they belong to another outbox; to remove the triggers from a copy of that file, run \
+             `{elsewhere}`",
             path.display()
         ));
         return Ok(None);
@@ -198,7 +199,7 @@ fn uninstall_log(plan: UninstallPlan, path: &Path, execute: bool) -> Result<Unin
 fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<String>> {
     let describe = || {
         format!(
-            "{} in {}: it is the application's, and a new outbox would send its rows",
+            "{} in {}: the table belongs to the application, and a new outbox would send the table's rows",
             emit_table::NAME,
             path.display()
         )

@@ -52,7 +52,9 @@ impl Submission {
             let schema_version = event.schema_version;
             let fields = SubjectFields { aggregate_type, aggregate_id, event_type, event_id, schema_version, source };
             if let Err(error) = template.render(&fields) {
-                return Some(format!("the event cannot be published: {error} (an escaped byte counts as three)"));
+                return Some(format!(
+                    "the event cannot be published: {error} (a byte that is escaped as %XX counts as three bytes)"
+                ));
             }
         }
         let size = message::max_message_size(event, self.extras.headers_json.as_deref());

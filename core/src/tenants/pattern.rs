@@ -103,7 +103,7 @@ impl TenantPattern {
         } else if self.components.iter().any(|component| component.expand(name).len() > NAME_MAX) {
             Some("it is too long for a file name")
         } else if file.is_sidecar(&file.expand(name)) {
-            Some("its file would be one that SQLite or outboxd keeps beside another database")
+            Some("its file name would be that of another database's auxiliary file, such as a -wal file")
         } else {
             None
         }

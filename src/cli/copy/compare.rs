@@ -169,8 +169,8 @@ impl CompareReport {
         let remedies = [
             (
                 self.source_name.is_some() && any(|t| t.missing > 0) && !any(|t| t.missing < t.rows),
-                "the copy has no rows of this source; if the source column has another name for it, pass that name \
-                 with --source-name"
+                "the copy has no rows of this source; if the copy's source column stores this source under another \
+                 name, pass that name with --source-name"
                     .into(),
             ),
             (

@@ -64,7 +64,9 @@ impl Erasure {
         let listed = self.obstacles[..self.obstacles.len().min(LISTED)].join("; ");
         let others = self.obstacles.len().saturating_sub(LISTED);
         let others = if others > 0 { format!("; and {others} more") } else { String::new() };
-        format!("nothing was erased, because erasing now could keep a deletion from arriving: {listed}{others}")
+        format!(
+            "nothing was erased, because erasing now could keep a deletion from reaching a receiver: {listed}{others}"
+        )
     }
 
     pub(super) fn add_removed(&mut self, place: &'static str, rows: u64) {
@@ -243,7 +245,7 @@ impl fmt::Display for Remainder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::MissingStream(stream) => {
-                write!(f, "stream {stream}, unless it was deleted: this server does not have it")
+                write!(f, "stream {stream}, if it still exists elsewhere: this NATS server does not have that stream")
             }
             Self::UnsearchedStream { stream, why } => {
                 write!(
@@ -357,7 +359,8 @@ impl fmt::Display for Remainder {
             ),
             Self::StaleCopy(aggregate) => write!(
                 f,
-                "the copied row of {aggregate}, which loses its waiting changes; run `{}` at the source",
+                "the copied row of {aggregate}, which is out of date because the erasure removes changes that \
+                 were waiting to be applied to it; run `{}` at the source",
                 suggest!(CopyResync).render(&Target::default())
             ),
             Self::FreeSpace { application } => {

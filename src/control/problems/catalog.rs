@@ -722,7 +722,7 @@ impl Problem<'_> {
                     .in_list(format!("{headline} ({})", named.first().map_or("", String::as_str)))
                     .with_items(named, "The events are kept and retried. Other aggregates are not affected.")
                     .in_doctor(
-                        format!("{aggregates} waiting to retry a rejected or unanswered subject{example}"),
+                        format!("{aggregates} waiting to retry an event that NATS rejected or did not answer{example}"),
                         "allow the NATS user to publish to the subject and make sure that a stream covers it; retries \
                          are automatic",
                     )

@@ -208,7 +208,9 @@ impl Opening {
             let command = tokio::select! {
                 biased;
                 error = database.store.fatal_error() => return Err(error),
-                () = database.actors.stopped() => return Err(StoreError::Crashed("actors crashed too often".into())),
+                () = database.actors.stopped() => {
+                    return Err(StoreError::Crashed("internal tasks crashed too often".into()));
+                }
                 command = commands.recv() => command.unwrap_or(Command::Close),
             };
             match command {

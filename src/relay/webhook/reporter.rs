@@ -58,7 +58,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                     tenant,
                     webhook,
                     reason,
-                    "the webhook takes no events; the events are kept, and no attempt is counted"
+                    "the webhook is unavailable; its events are kept, and the failed requests do not count as attempts"
                 );
             }
         }

@@ -274,7 +274,7 @@ fn copy_advises_a_resync_if_an_erasure_takes_changes_that_it_has_not_applied() {
     sql(&copy, "ALTER TABLE t RENAME v TO w");
     sql(&source, "UPDATE t SET v = 'anonymous' WHERE id = 1");
     await_comparison(&copy, SOURCE, "1 event waiting");
-    assert!(erase(&copy, "t/1").contains("the copied row of t/1, which loses its waiting changes"));
+    assert!(erase(&copy, "t/1").contains("the copied row of t/1, which is out of date"));
     await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
 }
 

@@ -107,7 +107,7 @@ fn rate_holds_for_all_tenants_and_waiting_is_no_failure() {
     let requests = scenario.receiver.requests();
     let elapsed = seconds_between(&requests[0], &requests[59]);
     assert!(requests.len() == 60 && elapsed >= 2.0, "{} requests at 20 per second in {elapsed:.2} s", requests.len());
-    assert!(!scenario.node.log().contains("takes no events"), "{}", scenario.node.log());
+    assert!(!scenario.node.log().contains("the webhook is unavailable"), "{}", scenario.node.log());
 }
 
 #[test]

@@ -94,7 +94,9 @@ impl fmt::Display for Divergence {
             Self::ReplacedTable => {
                 f.write_str("the source has replaced the table with a different table of the same name")
             }
-            Self::SourceGap => f.write_str("the source has missed changes, and its backfill brings no deletions"),
+            Self::SourceGap => f.write_str(
+                "the source's capture has missed changes, and the backfill that followed does not send deletions",
+            ),
             Self::Altered => f.write_str("the table was recreated or altered, or a source was moved or removed"),
             Self::ResyncWithoutStart => f.write_str(
                 "a resync arrived without its start event; inbox.filter_subjects must include the aggregate type \

@@ -71,7 +71,7 @@ impl LeaderElection {
         let settings = self.settings.webhooks.iter().find(|settings| settings.name == webhook).cloned();
         let crashes = self.count_crash(now);
         let message =
-            format!("the relay's actors crashed {crashes} times within a minute, most recently with: {reason}");
+            format!("the relay's tasks crashed {crashes} times within a minute, most recently with: {reason}");
         self.push(LeaderEffect::Webhooks(WebhookCommand::ReportCrash { webhook, reason, crashes }));
         if crashes > limits::RESTARTS {
             self.push(LeaderEffect::GiveUp(message));

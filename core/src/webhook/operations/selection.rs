@@ -71,7 +71,9 @@ fn describe(webhook: &str, state: &EventState) -> String {
     match state {
         EventState::Unread | EventState::Pending(_) | EventState::Scheduled(_) => format!("it is pending at {webhook}"),
         EventState::Failed(_) => format!("it has failed at {webhook}"),
-        EventState::Discarded => format!("it is discarded at {webhook}, which has not reached it yet"),
+        EventState::Discarded => {
+            format!("it was discarded at {webhook}, and delivery to that webhook has not reached it yet")
+        }
         EventState::Done => format!("{webhook} is done with it"),
         EventState::Unmatched => format!("its type is not among the event_types of {webhook}"),
     }

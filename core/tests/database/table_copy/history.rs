@@ -234,7 +234,7 @@ fn backfill_after_missed_changes_asks_for_a_resync() {
     site.migrate(&format!("DROP TABLE t; {TABLE}; INSERT INTO t VALUES (1, 1, 'a')"));
     site.in_outbox(|tx| missed::mark(tx, "t", None)).unwrap();
     backfill(&mut site);
-    site.copy.assert_divergence("its backfill brings no deletions");
+    site.copy.assert_divergence("the backfill that followed does not send deletions");
     site.resync();
     site.assert_confirmed();
 }

@@ -39,7 +39,9 @@ fn delay_is_reported_only_without_another_explanation() {
     live.database.problems.unwritable.clear();
     let outage = LiveWebhookStatus { outage: Some((0, "HTTP 503".into())), ..Default::default() };
     live.database.webhooks.insert("crm".into(), outage);
-    assert_problem(&live, &stats, "Webhook crm is unavailable", "`outboxd webhook test crm`. (HTTP 503)");
+    let advice =
+        "`outboxd webhook test crm`. That command sends a sample event, which the endpoint may store. (HTTP 503)";
+    assert_problem(&live, &stats, "Webhook crm is unavailable", advice);
     assert_eq!(live.summary(), "running; waiting for webhook crm");
     stats.counts.webhooks[0].paused_until = Some(Millis::MAX);
     assert_problem(&live, &stats, "Webhook crm is paused", "`outboxd resume --webhook crm`");

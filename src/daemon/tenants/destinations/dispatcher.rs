@@ -179,7 +179,7 @@ impl Dispatcher {
         });
         match (was_outage, is_outage) {
             (Some(false), true) => {
-                tracing::warn!(webhook, reason, "the webhook takes no events from any tenant; the events are kept");
+                tracing::warn!(webhook, reason, "the webhook is unavailable for all tenants; the events are kept");
             }
             (Some(true), false) => tracing::info!(webhook, "the webhook is available again"),
             _ => {}

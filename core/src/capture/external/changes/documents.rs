@@ -239,7 +239,9 @@ impl<'a> DocumentReader<'a> {
         let other =
             if let Outcome::Document(other) = &owner { Some(&other.hash) } else { self.nominated.get(&document.id) };
         if other.is_some_and(|hash| *hash != document.hash) {
-            return Ok(Outcome::Failed("two keys of different types have this id; store them with one type".into()));
+            return Ok(Outcome::Failed(
+                "two keys of different types, such as 1 and '1', give this id; store all keys with one type".into(),
+            ));
         }
         Ok(Outcome::Document(document))
     }

@@ -124,7 +124,10 @@ impl EmitTable {
             return unusable(format!("it has no column {}; compare it with `{definition}`", missing.join(" or ")));
         }
         if info.is_without_rowid {
-            return unusable(format!("a WITHOUT ROWID table keeps no order; compare it with `{definition}`"));
+            return unusable(format!(
+                "it is a WITHOUT ROWID table, which does not keep rows in the order of insertion; compare it with \
+                 `{definition}`"
+            ));
         }
         if let Some(table) = referring_table(conn)? {
             return unusable(format!(

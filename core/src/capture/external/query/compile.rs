@@ -120,7 +120,10 @@ impl CompiledQuery {
 fn result_columns(sandbox: &Sandbox, select: &str) -> Result<Vec<ResultColumn>> {
     let statement = sandbox.conn.prepare(select).map_err(|error| sandbox.explain(&error))?;
     if statement.parameter_count() > 0 {
-        return refused("it has a parameter; select all documents, because outboxd adds the condition for each key");
+        return refused(
+            "it has a parameter; remove the parameter so that the query selects all documents, because outboxd itself \
+             adds the condition that selects one key",
+        );
     }
     let tables = &sandbox.catalog.tables;
     let mut columns = Vec::new();

@@ -38,7 +38,7 @@ pub(crate) fn instability(sql: &str) -> Option<String> {
             ));
         }
         if arguments.is_some() && UNSTABLE_FUNCTIONS.contains(&name.as_str()) {
-            return Some(format!("{name}() changes its result although no row changes; remove it"));
+            return Some(format!("the result of {name}() can change even if no row changes; remove the call"));
         }
         let is_table = previous.is_some_and(|it| it.is_any_of(&["from", "join"]));
         if is_table && (INTERNAL_TABLES.contains(&name.as_str()) || name.starts_with("pragma_")) {
