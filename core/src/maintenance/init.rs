@@ -112,14 +112,16 @@ pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
 }
 
 /// A database that an operator creates inherits nothing from an earlier file of that name.
+///
+/// Each suggested command has the options of the earlier capture, so that running it publishes no excluded column.
 fn forget_earlier_captures(conn: &Connection) -> Vec<String> {
-    let describe = |table: String| {
-        format!(
-            "{table} was captured in an earlier database at this path; run `{}` to capture it again",
-            suggest!(CaptureAdd, table)
-        )
-    };
-    sidecar::discard(conn).into_iter().map(describe).collect()
+    let mut notes = Vec::new();
+    for (table, spec) in sidecar::discard(conn) {
+        let add = suggest!(CaptureAdd, table).args(spec.flags(&table));
+        notes
+            .push(format!("{table} was captured in an earlier database at this path; run `{add}` to capture it again"));
+    }
+    notes
 }
 
 /// The records of another schema version may not be readable, which is no reason to fail.

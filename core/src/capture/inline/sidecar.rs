@@ -44,12 +44,12 @@ pub fn save(conn: &Connection) {
     }
 }
 
-/// Deletes the sidecar file, and returns the tables that it named.
-pub(crate) fn discard(conn: &Connection) -> Vec<String> {
+/// Deletes the sidecar file, and returns the captures that it named.
+pub(crate) fn discard(conn: &Connection) -> Vec<Record> {
     let Some(database) = database_path(conn) else { return Vec::new() };
-    let tables = read(database).into_keys().collect();
+    let captures = read(database).into_iter().collect();
     let _ = std::fs::remove_file(path(database));
-    tables
+    captures
 }
 
 /// Returns the entries that are not among the `recorded` captures, although nobody has removed them.

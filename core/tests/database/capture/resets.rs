@@ -215,7 +215,7 @@ fn database_that_db_init_creates_inherits_no_captures() {
     drop(conn);
     std::fs::remove_file(&path).unwrap();
     let report = maintenance::init(&path, "", false).unwrap();
-    assert!(report.notes[0].contains("`outboxd capture add users`"), "{report:?}");
+    assert!(report.notes[0].contains("`outboxd capture add users --type user --exclude pin`"), "{report:?}");
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch(USERS).unwrap();
     assert_eq!(capture::list(&conn).unwrap(), []);
