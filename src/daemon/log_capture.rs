@@ -27,7 +27,9 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::external::admin::report;
-use outboxd_core::capture::external::reader::{LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind};
+use outboxd_core::capture::external::reader::{
+    self, LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind,
+};
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::SharedLock;
@@ -105,6 +107,20 @@ pub(super) async fn keep_apart_from_original(config: &Config, store: &Store) -> 
     let separate = tokio::task::spawn_blocking(move || direct::write(&path, |tx| original.separate(tx, &source)));
     match separate.await.unwrap_or_else(|error| Err(StoreError::Crashed(error.to_string()))) {
         Err(StoreError::Refused(why)) => Err(fail(Exit::Config, "cannot start", &why)),
+        other => other.map_err(store_failure),
+    }
+}
+
+/// Refuses to stand by for a daemon that captures another file into the same outbox.
+///
+/// This happens when two applications are captured from one directory, so that both daemons use the default outbox.
+pub(super) async fn refuse_shared_outbox(config: &Config, store: &Store) -> Result<(), StartError> {
+    let Some(settings) = settings(config, store.path()) else { return Ok(()) };
+    if !lock_file::has_relay(store.path()) {
+        return Ok(());
+    }
+    match store.read(move |conn| reader::check_standby(conn, &settings)).await {
+        Err(error @ StoreError::Unsuitable { .. }) => Err(fail(Exit::Config, "cannot start", &error)),
         other => other.map_err(store_failure),
     }
 }

@@ -166,6 +166,7 @@ impl Daemon {
                 other => store_failure(other),
             })?;
         }
+        log_capture::refuse_shared_outbox(config, &store).await?;
         log_capture::keep_apart_from_original(config, &store).await?;
         let broker = BrokerLink::start(config, &shared_status.process, clock)?;
         let context = DatabaseContext {

@@ -87,6 +87,21 @@ fn second_outbox_is_refused() {
 }
 
 #[test]
+fn daemon_for_another_file_does_not_stand_by_on_the_same_outbox() {
+    let shop = Shop::start();
+    let other = Shop::new();
+    let mut standby = shop.site.standby(&shop.node);
+    standby.set("database.path", shop.outbox().display().to_string());
+    standby.set("capture.database", other.node.database().display().to_string()).write_config().expect("write config");
+    let output = standby.cli(&["run"]).expect("the daemon exits");
+    assert_eq!(output.code, Some(78), "{output:?}");
+    assert!(output.stderr.contains("can capture only one file; choose another outbox with --database"), "{output:?}");
+    assert_eq!(other.count("SELECT count(*) FROM sqlite_master"), 1);
+    shop.execute("UPDATE notes SET body = 'second'");
+    shop.assert_events(1, &["notes.updated 1"]);
+}
+
+#[test]
 fn daemon_that_was_not_told_about_the_file_reports_the_growing_log() {
     let mut shop = Shop::start();
     shop.node.stop(TIMEOUT).expect("stop");

@@ -59,6 +59,7 @@ use crate::sqlite::guest::{self, Locking};
 use context::{Context, Outbox};
 pub use copying::FileUse;
 pub use original::Original;
+pub use owner::check_standby;
 use steps::Steps;
 pub use upkeep::{OverdueWrite, WriteKind};
 

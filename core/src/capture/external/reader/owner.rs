@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use rusqlite::Connection;
+
 use super::ReaderSettings;
 use super::context::Context;
 use crate::capture::external::application;
@@ -71,6 +73,16 @@ pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marke
             marker.outbox.display()
         ),
     })
+}
+
+/// Refuses `settings` if the outbox `own` captures another file.
+///
+/// The reader makes this check itself. A standby has no reader, and would otherwise wait without capturing anything.
+pub fn check_standby(own: &Connection, settings: &ReaderSettings) -> Result<()> {
+    match CapturedFile::read(own)? {
+        Some(captured) => check_move(settings, &captured),
+        None => Ok(()),
+    }
 }
 
 /// Refuses a new path for the application's file while the `former` file is still captured into this outbox. The new
