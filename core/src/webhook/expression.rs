@@ -231,8 +231,8 @@ impl BatchTemplate {
 fn to_body(value: ValueRef<'_>) -> Result<(&'static str, Bytes), String> {
     match value {
         // Sending nothing would lose the event without a trace, and is almost always the result of a missing member.
-        ValueRef::Null => Err("the result is NULL, as is any text joined to a missing value with ||; use coalesce() \
-             or concat(), or leave the event out with filter"
+        ValueRef::Null => Err("the result is NULL. Note that || returns NULL if either side is missing; use \
+             coalesce() or concat(), or leave the event out with filter"
             .into()),
         ValueRef::Integer(number) => Ok((JSON, number.to_string().into())),
         ValueRef::Real(number) => match serde_json::Number::from_f64(number) {

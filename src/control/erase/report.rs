@@ -171,7 +171,7 @@ impl fmt::Display for Failure {
             }
             Self::EmitTable(why) => write!(f, "rows in outboxd_emit: {why}"),
             Self::Wal => {
-                f.write_str("old pages in the WAL, which another program keeps in use; end that program's transaction")
+                f.write_str("old data in the WAL, because another program has a transaction open; end that transaction")
             }
         }
     }
@@ -337,7 +337,7 @@ impl fmt::Display for Remainder {
                 write!(f, "the messages of {} that another program has published", count(*events, "event"))
             }
             Self::ReplicatedWal => {
-                f.write_str("old pages in the WAL, until the replicator restarts the WAL (database.checkpoint is off)")
+                f.write_str("old data in the WAL, until the replicator restarts the WAL (database.checkpoint is off)")
             }
             Self::OrphanedWal(path) => write!(
                 f,

@@ -807,7 +807,7 @@ impl Problem<'_> {
             }
             Self::CopyDiverged { copy } => describe_divergence(copy),
             Self::CopySourcesMixed { conflicts } => {
-                const ADVICE: &str = "No rows are removed until you follow this advice.";
+                const ADVICE: &str = "outboxd does not remove these rows by itself.";
                 let items = shortlist(conflicts.iter().map(ToString::to_string));
                 Description::new("The copy mixes rows from different sources", items.join(". "))
                     .in_doctor("rows from different sources are not kept apart", items.join(". "))

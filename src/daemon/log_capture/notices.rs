@@ -67,9 +67,8 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::TakenOver => tracing::warn!(
                 %database,
-                "the change log belonged to an outbox that is gone, so rows that were deleted since that outbox last \
-                 read the log have no event; unless capture.backfill is set, run `{}` to send the rows that still \
-                 exist",
+                "the previous outbox of this file is gone. Rows that were deleted since it last ran get no event. To \
+                 send the existing rows, run `{}`; this is not needed if capture.backfill is set",
                 suggest!(CaptureBackfill, "--missed")
             ),
             Notice::LeftReadOnly => tracing::warn!(

@@ -103,7 +103,7 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
 const DATABASE_GAUGES: MetricTable<fn(&DatabaseStats) -> f64> = &[
     (
         "oldest_pending_age_seconds",
-        "Age of the oldest event that is due and not behind another event of its aggregate, 0 if there is none",
+        "Age of the oldest pending event that could be sent now, or 0 if there is none",
         |stats| stats.counts.outbox.oldest_pending_age_seconds,
     ),
     ("pending_bytes", "Approximate total payload size of the pending events", |stats| {

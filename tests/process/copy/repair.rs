@@ -46,7 +46,7 @@ fn compare_names_the_tables_that_it_leaves_out() {
     pair.succeeds("init", &["--table", "a"]);
     sql(&pair.copy, "CREATE TABLE own (id)");
     let output = pair.succeeds("compare", &[]);
-    for line in ["with --table for this copy: b", "are not captured: c", "only the copy has: own"] {
+    for line in ["were not selected with --table for this copy: b", "are not captured: c", "only the copy has: own"] {
         assert!(output.contains(&format!("not compared: tables that {line}\n")), "{output}");
     }
 }

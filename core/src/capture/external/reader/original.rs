@@ -74,9 +74,9 @@ impl Original {
     pub fn separate(&self, tx: &Transaction<'_>, source: &str) -> Result<()> {
         if self.source == source {
             return Err(StoreError::Refused(format!(
-                "this is a copy of the capture of {} into {}, and would publish under the same source, {source}; set \
-                 another `source` and other destinations for the copy, or, if the copy replaces the original, delete \
-                 or rename the original's files",
+                "these files were copied from {} and its outbox {}, and would publish under the same source, \
+                 {source}; set another `source` and other destinations for the copy, or, if the copy replaces the \
+                 original, delete or rename the original's files",
                 self.application.display(),
                 self.outbox.display()
             )));
