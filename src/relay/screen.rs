@@ -1,15 +1,11 @@
-//! Keeps a read from its state machine if a trigger has written a secret into one of its events.
-//!
-//! The secret is removed from the stored event. The read then counts as fenced, like any read before a change of the
-//! schema, and the relay starts over.
+//! Removes the secrets that triggers have written into events, before a read reaches its state machine.
 
 use rusqlite::{Connection, Transaction};
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use outboxd_core::capture::inline::screen::SecretColumns;
-use outboxd_core::erase::secrets;
-use outboxd_core::event::Seq;
+use outboxd_core::erase::secrets::FlaggedEvents;
 use outboxd_core::outbox::lease::Fenced;
 use outboxd_core::outbox::rows::HasEvents;
 use outboxd_core::sqlite::error::Result;
@@ -21,15 +17,16 @@ pub(super) async fn read<T: HasEvents + Send + 'static>(
     job: impl FnOnce(&Connection) -> Result<Fenced<T>> + Send + 'static,
 ) -> Result<Fenced<T>> {
     let screened = move |conn: &Connection| {
-        let output = job(conn)?;
-        let first = find_secret(conn, &output)?;
-        Ok((output, first))
+        let mut output = job(conn)?;
+        let flagged = FlaggedEvents::find(conn, &mut output)?;
+        Ok((output, flagged))
     };
-    let (output, first) = context.store.read(screened).await?;
-    let Some(first) = first else { return Ok(output) };
-    let found = context.writer.write(JobKind::Operate, move |tx| secrets::remove(tx, first)).await?;
-    log(context, found);
-    Ok(Fenced::Lost)
+    let (output, flagged) = context.store.read(screened).await?;
+    let Some(flagged) = flagged else { return Ok(output) };
+    let removal = context.writer.write(JobKind::Operate, move |tx| flagged.remove_secrets(tx)).await?;
+    let output = removal.apply_to(output);
+    log(context, removal.found);
+    Ok(output)
 }
 
 /// Runs a job that reads and leases events. If a secret cannot be removed, the lease is rolled back.
@@ -38,22 +35,14 @@ pub(super) async fn read_and_lease<T: HasEvents + Send + 'static>(
     mut job: impl FnMut(&Transaction<'_>) -> Result<Fenced<T>> + Send + 'static,
 ) -> Result<Fenced<T>> {
     let screened = move |tx: &Transaction<'_>| {
-        let output = job(tx)?;
-        match find_secret(tx, &output)? {
-            Some(first) => Ok((Fenced::Lost, secrets::remove(tx, first)?)),
-            None => Ok((output, Vec::new())),
-        }
+        let mut output = job(tx)?;
+        let Some(flagged) = FlaggedEvents::find(tx, &mut output)? else { return Ok((output, Vec::new())) };
+        let removal = flagged.remove_secrets(tx)?;
+        Ok((removal.apply_to(output), removal.found))
     };
     let (output, found) = context.writer.write(JobKind::Lease, screened).await?;
     log(context, found);
     Ok(output)
-}
-
-fn find_secret(conn: &Connection, output: &Fenced<impl HasEvents>) -> Result<Option<Seq>> {
-    match output {
-        Fenced::Applied(output) => secrets::find_first(conn, output.events()),
-        Fenced::Lost => Ok(None),
-    }
 }
 
 fn log(context: &DatabaseContext, found: Vec<SecretColumns>) {
@@ -64,7 +53,7 @@ fn log(context: &DatabaseContext, found: Vec<SecretColumns>) {
             tenant,
             table,
             columns,
-            "a row has a secret, so the columns that hold it are withheld from events; see `{}`",
+            "a row may have a secret, so its event omits that value; other rows are not affected; see `{}`",
             suggest!(CaptureList)
         );
     }

@@ -1,85 +1,119 @@
 //! Removes secrets from the events of declared inline captures, between the relay's read and its first attempt.
 //!
-//! Every publisher and every webhook passes the events that it reads through [`find_first`], so no destination has an
-//! event that is changed here, even if a lease covers the event.
+//! Every publisher and every webhook passes the events that it reads through [`FlaggedEvents::find`], and sends only the
+//! payloads that result. No destination therefore has an event that is changed here, even if a lease covers the event.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
+use serde_json::Value;
 
 use super::columns;
 use crate::capture::inline::screen::{self, Screen, SecretColumns};
-use crate::capture::secrets::rows::Secret;
+use crate::capture::secrets::rows::Omitted;
 use crate::event::{PendingEvent, Seq};
-use crate::outbox::rows;
-use crate::schema::ddl;
+use crate::outbox::lease::Fenced;
+use crate::outbox::rows::{self, HasEvents};
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::{secure_delete, triggers};
 
 const STEP: &str = "remove secrets from captured events";
 
-/// The most events, and the most bytes, that one transaction examines.
-const BATCH_EVENTS: usize = 1_000;
-const BATCH_BYTES: usize = 4 << 20;
+/// The `seq` and the id of each event that must not be sent as it was read.
+#[derive(Debug)]
+pub struct FlaggedEvents(Vec<(Seq, String)>);
 
-/// Returns the first event that must not be sent as it was read.
-pub fn find_first<'a>(conn: &Connection, events: impl Iterator<Item = &'a PendingEvent>) -> Result<Option<Seq>> {
-    let mut screen = Screen::new(conn);
-    for event in events {
-        if !screen.judge(event)?.is_empty() && !is_published(conn, event)? {
-            return Ok(Some(event.seq));
-        }
-    }
-    Ok(None)
+/// The result of [`FlaggedEvents::remove_secrets`].
+#[derive(Debug, Default)]
+pub struct Removal {
+    /// The payload to send for each flagged event. `None` if the event has been deleted since it was read.
+    payloads: BTreeMap<Seq, Option<Bytes>>,
+    pub found: Vec<SecretColumns>,
 }
 
-/// An event that was published while its column was included must stay equal to the stream's message.
-fn is_published(conn: &Connection, event: &PendingEvent) -> Result<bool> {
-    const SQL: &str = "SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'published' AND payload_json = ?2";
-    conn.exists(SQL, (event.seq, String::from_utf8_lossy(&event.payload))).step(STEP)
-}
-
-/// Removes the secrets from the event `first` and from those that closely follow it.
-///
-/// This changes the schema version, so the relay reads its events again.
-pub fn remove(tx: &Transaction<'_>, first: Seq) -> Result<Vec<SecretColumns>> {
-    let (events, _) = rows::read_after(tx, first - 1, BATCH_EVENTS, BATCH_BYTES)?;
-    let mut screen = Screen::new(tx);
-    let mut by_type = BTreeMap::<&str, Vec<Secret>>::new();
-    let mut edits = Vec::new();
-    for event in &events {
-        let secrets = screen.judge(event)?;
-        if !secrets.is_empty() && !is_published(tx, event)? {
-            edits.push((event.seq, secrets.clone()));
-            by_type.entry(event.key.kind.as_str()).or_default().extend(secrets);
-        }
-    }
-    if edits.is_empty() {
-        return Ok(Vec::new());
-    }
-    secure_delete::with(tx, || remove_columns(tx, &edits).step(STEP))?;
-    let mut found = Vec::new();
-    for (aggregate_type, secrets) in by_type {
-        found.extend(screen::record_secrets(tx, aggregate_type, &secrets)?);
-        // Other rows of a column that is now withheld may have secrets that no rule recognizes.
-        columns::advance(tx, aggregate_type)?;
-    }
-    Ok(found)
-}
-
-fn remove_columns(tx: &Transaction<'_>, edits: &[(Seq, Vec<Secret>)]) -> rusqlite::Result<()> {
-    const REMOVE_FORMER: &str = "UPDATE outbox_events SET payload_json = json_remove(payload_json, '$.data.before.' || json_quote(?2)) WHERE seq = ?1";
-    tx.execute_batch("DROP TRIGGER IF EXISTS outboxd_guard_update")?;
-    for (seq, secrets) in edits {
-        for Secret { label, is_former, .. } in secrets {
-            if *is_former {
-                tx.execute_cached(REMOVE_FORMER, (seq, label))?;
-                continue;
+impl FlaggedEvents {
+    /// Returns `None` if all events of a read may be sent as they are.
+    pub fn find(conn: &Connection, read: &mut Fenced<impl HasEvents>) -> Result<Option<Self>> {
+        let Fenced::Applied(output) = read else { return Ok(None) };
+        let mut screen = Screen::new(conn);
+        let mut flagged = Vec::new();
+        for event in output.events() {
+            if judge(conn, &mut screen, event)?.is_some() {
+                flagged.push((event.seq, event.event_id.clone()));
             }
-            let payload = columns::without_columns(std::slice::from_ref(label));
-            tx.execute_cached(&format!("UPDATE outbox_events SET payload_json = {payload} WHERE seq = ?1"), [seq])?;
         }
+        Ok((!flagged.is_empty()).then_some(Self(flagged)))
     }
-    tx.execute_batch(ddl::GUARD_UPDATE.sql)
+
+    /// Removes the secrets from the stored events, unless that has been done for another destination meanwhile.
+    pub fn remove_secrets(&self, tx: &Transaction<'_>) -> Result<Removal> {
+        let mut screen = Screen::new(tx);
+        let mut removal = Removal::default();
+        let mut edits = Vec::new();
+        let mut labels_by_type = BTreeMap::<_, Vec<String>>::new();
+        for (seq, event_id) in &self.0 {
+            let event = rows::read_event(tx, *seq)?.filter(|event| event.event_id == *event_id);
+            if let Some(event) = &event
+                && let Some(omitted) = judge(tx, &mut screen, event)?
+            {
+                labels_by_type.entry(event.key.kind.clone()).or_default().extend(omitted.labels());
+                edits.push((*seq, omitted));
+            }
+            removal.payloads.insert(*seq, event.map(|event| event.payload));
+        }
+        let edit_all = || {
+            for (seq, omitted) in &edits {
+                removal.payloads.insert(*seq, Some(omit(tx, *seq, omitted)?));
+            }
+            Ok(())
+        };
+        // A trigger protects pending events. Dropping it would change the schema, which restarts the relay.
+        secure_delete::with(tx, || triggers::without(tx, edit_all).step(STEP))?;
+        for (aggregate_type, labels) in labels_by_type {
+            removal.found.extend(screen::record_secrets(tx, &aggregate_type, labels)?);
+        }
+        Ok(removal)
+    }
+}
+
+impl Removal {
+    /// Gives the events of the read their new payloads. The read counts as fenced if a flagged event is gone.
+    pub fn apply_to<T: HasEvents>(&self, read: Fenced<T>) -> Fenced<T> {
+        let Fenced::Applied(mut output) = read else { return read };
+        for event in output.events() {
+            match self.payloads.get(&event.seq) {
+                Some(Some(payload)) => event.payload = payload.clone(),
+                Some(None) => return Fenced::Lost,
+                None => {}
+            }
+        }
+        Fenced::Applied(output)
+    }
+}
+
+fn judge(conn: &Connection, screen: &mut Screen<'_>, event: &PendingEvent) -> Result<Option<Omitted>> {
+    const IS_PUBLISHED: &str =
+        "SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'published' AND payload_json = ?2";
+    let Some(omitted) = screen.judge(event)? else { return Ok(None) };
+    // An event that was published while its column was included must stay equal to the stream's message.
+    let is_published = conn.exists(IS_PUBLISHED, (event.seq, String::from_utf8_lossy(&event.payload))).step(STEP)?;
+    Ok(if is_published { None } else { Some(omitted) })
+}
+
+/// Edits a stored event, and returns its new payload.
+fn omit(tx: &Transaction<'_>, seq: Seq, omitted: &Omitted) -> rusqlite::Result<Bytes> {
+    const REMOVE_FORMER: &str = "UPDATE outbox_events
+        SET payload_json = json_remove(payload_json, '$.data.before.' || json_quote(?2)) WHERE seq = ?1";
+    for label in &omitted.before {
+        tx.execute_cached(REMOVE_FORMER, (seq, label))?;
+    }
+    let sql = format!(
+        "UPDATE outbox_events SET payload_json = json_set({}, '$.capture.omitted', json(?2))
+         WHERE seq = ?1 RETURNING payload_json",
+        columns::without_columns(&omitted.everywhere)
+    );
+    let labels = Value::from(omitted.labels()).to_string();
+    tx.fetch_one(&sql, (seq, labels), |row| Ok(Bytes::copy_from_slice(row.get_ref(0)?.as_bytes()?)))
 }

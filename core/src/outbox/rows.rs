@@ -64,7 +64,7 @@ pub struct ReadAhead {
 
 /// The result of a job that reads events in order to send them.
 pub trait HasEvents {
-    fn events(&self) -> impl Iterator<Item = &PendingEvent>;
+    fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent>;
 }
 
 /// The pending rows of a reloaded aggregate.

@@ -43,13 +43,13 @@ pub struct ReadOutput {
 }
 
 impl HasEvents for ReadOutput {
-    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
-        let requested = self.requested.iter().filter_map(|lookup| match lookup {
+    fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent> {
+        let requested = self.requested.iter_mut().filter_map(|lookup| match lookup {
             RowLookup::Pending(row) => Some(row),
             RowLookup::Gone | RowLookup::Deferred => None,
         });
-        let ahead = self.ahead.iter().flat_map(|ahead| &ahead.rows);
-        requested.chain(ahead).map(|row| &*row.event)
+        let ahead = self.ahead.iter_mut().flat_map(|ahead| &mut ahead.rows);
+        requested.chain(ahead).map(|row| &mut *row.event)
     }
 }
 
@@ -94,8 +94,8 @@ pub struct ReadAndLeaseOutput {
 }
 
 impl HasEvents for ReadAndLeaseOutput {
-    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
-        self.ahead.rows.iter().map(|row| &*row.event)
+    fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent> {
+        self.ahead.rows.iter_mut().map(|row| &mut *row.event)
     }
 }
 

@@ -32,6 +32,8 @@ pub mod stamp;
 pub mod statements;
 pub(crate) mod table_info;
 pub(crate) mod transfer;
+#[cfg(feature = "daemon")]
+pub(crate) mod triggers;
 pub(crate) mod values;
 pub mod wal;
 pub mod writes;

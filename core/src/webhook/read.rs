@@ -123,8 +123,8 @@ pub enum Eligibility {
 }
 
 impl HasEvents for ReadOutput<Box<PendingEvent>> {
-    fn events(&self) -> impl Iterator<Item = &PendingEvent> {
-        self.due.iter().chain(&self.new).map(|event| &*event.content)
+    fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent> {
+        self.due.iter_mut().chain(&mut self.new).map(|event| &mut *event.content)
     }
 }
 

@@ -49,9 +49,17 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     Ok(found)
 }
 
-fn describe_skipped(captures: &Captures, SkippedTable { table, reason, .. }: &SkippedTable) -> Finding {
+fn describe_skipped(captures: &Captures, skipped: &SkippedTable) -> Finding {
     const NAME: &str = "skipped tables";
+    let SkippedTable { table, reason, .. } = skipped;
     let detail = format!("{table}: {reason}");
+    if skipped.is_held_since_upgrade {
+        let fix = format!(
+            "the current rules would capture the table, but an upgrade publishes nothing new; include the key, or add \
+             {table:?} to capture.skip_tables"
+        );
+        return Finding::warn(NAME, detail, fix);
+    }
     if matches!(captures, Captures::External(report) if report.is_held_as_temporary(table)) {
         let fix = format!(
             "if the table is permanent, wait until the daemon captures it, or add {table:?} to capture.tables; no row \

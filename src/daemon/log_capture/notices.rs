@@ -29,7 +29,7 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 tracing::warn!(
                     table,
                     columns,
-                    "a row has a secret, so the columns that hold it are withheld from events; see `{}`",
+                    "a row may have a secret, so its event omits that value; other rows are not affected; see `{}`",
                     suggest!(Status)
                 );
             }

@@ -18,8 +18,6 @@ FULL_TEXT_TABLES = [
     for index in ("keyword_list", "text")
     for shadow in ("", "_config", "_data", "_docsize", "_idx")
 ]
-# The key of tasks_v2 has a column `pass`, whose name suggests a secret.
-SKIPPED = [*FULL_TEXT_TABLES, "tasks_v2"]
 
 
 def check_network():
@@ -54,7 +52,7 @@ class Temporal:
 
 
 def read_only(program):
-    outboxd = ReadOnlyOutbox(DATABASE, SKIPPED)
+    outboxd = ReadOnlyOutbox(DATABASE, FULL_TEXT_TABLES)
 
     def check_received(names):
         outboxd.reader.catch_up()

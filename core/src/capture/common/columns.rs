@@ -13,8 +13,8 @@ pub(crate) struct ColumnPolicy<'a> {
     pub(crate) publishes_changes: bool,
     /// Whether an added or renamed column is withheld if its name suggests a secret.
     pub(crate) withholds_secrets: bool,
-    /// The integer ids, which are not withheld even if their names suggest a secret.
-    pub(crate) integer_ids: &'a [String],
+    /// The columns that are not withheld although their names suggest a secret.
+    pub(crate) harmless: &'a [String],
     /// The columns that are withheld if they are new, whatever their names.
     pub(crate) suspects: &'a [String],
 }
@@ -72,7 +72,7 @@ pub(crate) fn follow(
     let hidden_has_vanished = known.iter().any(|column| column.role.is_hidden() && has_vanished(column));
     let resembles_hidden = |column: &str| spec.exclude.iter().chain(&spec.retired).any(|name| extends(column, name));
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
-    let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.integer_ids, column);
+    let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.harmless, column);
     let is_secret = |column: &str| policy.withholds_secrets && (looks_secret(column) || resembles_hidden(column));
     let is_doubtful = |column: &str| is_secret(column) || policy.withholds_secrets && contains(policy.suspects, column);
 

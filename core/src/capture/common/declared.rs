@@ -3,35 +3,30 @@
 //! [`inline`](crate::capture::inline::declared) applies the declarations in the inline setup, and
 //! [`external`](crate::capture::external) applies them in the external setup.
 
-use std::collections::BTreeMap;
-
-use rusqlite::{Connection, Transaction};
-use schemars::JsonSchema;
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use super::identity::{self, Hold};
+use super::identity;
 use super::plan::{TriggerGenerator, TriggerPlan};
-use super::secrets::{may_be_secret, related, rows};
+use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
+pub use super::survey::{SkippedTable, Survey};
 use super::table;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 use crate::text::matches_pattern;
 
-/// The key in `outboxd_meta` of the [`Survey`].
-const SURVEY_KEY: &str = "declared";
-
 /// The reason for skipping a declared name that belongs to a view.
 pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select \
     from it in a [[capture.query]], as docs/capture/queries.md describes";
 
-/// The setup, inline or external, for which a declaration is resolved.
+/// The setup for which a declaration is resolved.
 #[derive(Clone, Copy)]
-pub(crate) enum CaptureSetup<'a> {
-    Inline,
-    /// Holds the records of the existing external captures.
-    External(&'a [&'a CaptureSpec]),
+pub(crate) struct CaptureSetup<'a> {
+    /// The records of the existing external captures. `None` in the inline setup.
+    pub(crate) external: Option<&'a [&'a CaptureSpec]>,
+    pub(crate) rules: SecretRules,
 }
 
 /// The desired state, from the `[capture]` table of the configuration.
@@ -68,7 +63,7 @@ impl QueryDeclaration {
     }
 
     pub(crate) fn skip(&self, reason: String) -> SkippedTable {
-        SkippedTable { table: self.label(), reason, is_problem: true, is_query: true }
+        SkippedTable { is_query: true, ..SkippedTable::problem(&self.label(), reason) }
     }
 
     pub(crate) fn includes(&self, table: &str, column: &str) -> bool {
@@ -145,7 +140,7 @@ impl Declarations {
     }
 
     pub(crate) fn skip(&self, table: &str, reason: String) -> SkippedTable {
-        SkippedTable { table: table.into(), reason, is_problem: self.is_named(table), is_query: false }
+        SkippedTable { table: table.into(), reason, is_problem: self.is_named(table), ..SkippedTable::default() }
     }
 
     /// Returns the tables that are declared by name but are not among the `existing` tables.
@@ -216,7 +211,7 @@ impl Declarations {
             Some(previous) if previous.declared.as_deref() == Some(options) => previous.clone(),
             _ => {
                 let mut spec = self.new_spec(conn, table, options, previous, setup)?;
-                rows::judge_new_record(conn, table, &mut spec, previous);
+                sample::judge_new_record(conn, table, &mut spec, previous, setup.rules);
                 spec
             }
         };
@@ -257,7 +252,7 @@ impl Declarations {
             Some(previous) if previous.declared.as_deref() == Some(&options) => Ok(previous),
             previous => {
                 let mut spec = self.new_spec(conn, table, &options, previous.as_ref(), setup)?;
-                rows::judge_new_record(conn, table, &mut spec, previous.as_ref());
+                sample::judge_new_record(conn, table, &mut spec, previous.as_ref(), setup.rules);
                 Ok(spec)
             }
         }
@@ -274,7 +269,7 @@ impl Declarations {
         setup: CaptureSetup<'_>,
     ) -> Result<CaptureSpec> {
         let mut spec = CaptureSpec::new(table, table::column_names(conn, table)?, table::is_pocketbase(conn)?);
-        spec.is_external = matches!(setup, CaptureSetup::External(_));
+        spec.is_external = setup.external.is_some();
         // Similar columns make a table a look-alike only until the table has a record or its own `[[capture.table]]`.
         let is_undecided = previous.is_none() && spec.is_external && !self.has_options(table);
         let empty_record = CaptureSpec::default();
@@ -283,7 +278,7 @@ impl Declarations {
         let formerly_excluded = former.and_then(|former| former.exclude.as_deref()).unwrap_or_default();
         let was_renamed = |column: &str| contains(&previous.exclude, column) && !contains(formerly_excluded, column);
         let mut hidden = self.withheld_as_look_alike(conn, table, &spec.columns, previous, is_undecided)?;
-        if let CaptureSetup::External(others) = setup
+        if let Some(others) = setup.external
             && is_undecided
         {
             // Unlike the declarations, the records also cover tables that were renamed, and excluded columns that were
@@ -292,10 +287,7 @@ impl Declarations {
             let inherited = others.iter().flat_map(|other| identity::hidden_by(other, &spec.columns));
             hidden.extend(inherited.filter(|name| !contains(&key, name)));
         }
-        let integer_ids = table::integer_ids(conn, table, &spec)?;
-        let related = related::secret_columns(conn, table)?;
-        let has_secret_name =
-            |column: &String| may_be_secret(table, column) && !integer_ids.contains(column) || related.contains(column);
+        let secret_names = secrets::by_schema(conn, table, &spec, setup.rules)?;
         // A column that was published without being named in the options has passed the rules for secret names of the
         // release that first published it. The rules of a later release do not withhold the column.
         let was_screened = |column: &str| {
@@ -306,7 +298,7 @@ impl Declarations {
             former.is_some_and(is_by_default) && previous.allow_list.is_none() && previous.publishes(column)
         };
         let is_doubtful = |column: &&String| {
-            has_secret_name(column) && !was_screened(column)
+            secret_names.contains(column) && !was_screened(column)
                 || contains(&hidden, column)
                 || contains(&previous.withheld, column)
                 || was_renamed(column)
@@ -354,75 +346,6 @@ fn automatic_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<V
         ));
     }
     Ok(key)
-}
-
-/// A declared table that is not captured, or not with its declared options.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct SkippedTable {
-    /// The name of the table, or `query` and the type of the query.
-    pub table: String,
-    /// Why the table is skipped, and what to do.
-    pub reason: String,
-    /// Whether the skipped table is reported as a problem. False if only a pattern declares the table, and no table
-    /// with this name has had events.
-    #[serde(rename = "named")]
-    pub is_problem: bool,
-    /// True for a query. Absent for a table.
-    #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
-    pub is_query: bool,
-}
-
-/// The result of the last time that the daemon applied the declarations: which tables existed, and which declared
-/// tables were skipped. The survey is stored in `outboxd_meta`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
-    /// The application's tables at the time of the survey. A table that is not listed here counts as new.
-    pub(crate) seen: Vec<String>,
-    pub skipped: Vec<SkippedTable>,
-    /// The skipped tables on which the triggers could not be installed.
-    pub(crate) refused: Vec<String>,
-    /// The tables that an external capture holds back, each with the reason.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) held: BTreeMap<String, Hold>,
-    /// Whether any tables are declared by a pattern.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_pattern: bool,
-}
-
-impl Survey {
-    /// Returns `None` if no declarations have been applied.
-    pub fn read(conn: &Connection) -> Result<Option<Self>> {
-        Ok(schema::meta_get(conn, SURVEY_KEY)?.and_then(|text| serde_json::from_str(&text).ok()))
-    }
-
-    /// Stores a survey, or deletes the stored survey if `survey` is `None`. After `Survey::default()` has been stored,
-    /// every table counts as new.
-    pub fn write(tx: &Transaction<'_>, survey: Option<&Self>) -> Result<()> {
-        schema::meta_set_json(tx, SURVEY_KEY, survey)
-    }
-
-    /// Returns whether a table has appeared after this survey, so that its existing rows need events.
-    pub(crate) fn is_new(survey: Option<&Self>, table: &str) -> bool {
-        survey.is_some_and(|survey| !contains(&survey.seen, table))
-    }
-
-    /// Returns the survey that follows `previous`. A new table stays new while it is skipped, or while `is_waiting`
-    /// says that its capture has not begun.
-    pub(crate) fn next(
-        previous: Option<&Self>,
-        tables: &[String],
-        mut skipped: Vec<SkippedTable>,
-        is_waiting: impl Fn(&str) -> bool,
-    ) -> Self {
-        let stays_new = |table: &str| {
-            Self::is_new(previous, table) && (is_waiting(table) || skipped.iter().any(|skipped| skipped.table == table))
-        };
-        let seen = tables.iter().filter(|table| !stays_new(table)).cloned().collect();
-        skipped.sort_by(|a, b| a.table.cmp(&b.table));
-        skipped.dedup();
-        Self { seen, skipped, ..Self::default() }
-    }
 }
 
 #[cfg(test)]

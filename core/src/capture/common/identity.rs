@@ -46,7 +46,7 @@ impl Hold {
 
     pub(crate) fn describe(&self, table: &str) -> SkippedTable {
         let is_problem = matches!(self, Self::Successor { .. } | Self::Undeclared { .. });
-        SkippedTable { table: table.into(), reason: self.reason(table), is_problem, is_query: false }
+        SkippedTable { table: table.into(), reason: self.reason(table), is_problem, ..SkippedTable::default() }
     }
 
     fn reason(&self, table: &str) -> String {

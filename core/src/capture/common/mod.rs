@@ -7,8 +7,10 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `spec`, `declared` | The options of a capture, and the captures that the configuration declares |
+//! | `survey` | Remember which tables were seen and skipped |
 //! | `table`, `key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
+//! | `json_value` | Read a value from an event |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
 //! | `columns` | Decide what to publish after a schema change |
 //! | `secrets` | Guess which columns hold secrets |
@@ -27,6 +29,7 @@ pub mod exclusion;
 pub(crate) mod fault;
 pub(crate) mod identity;
 mod index_sql;
+mod json_value;
 pub(crate) mod key;
 pub(crate) mod markers;
 pub(crate) mod metadata;
@@ -38,6 +41,7 @@ pub(crate) mod row_json;
 pub(crate) mod secrets;
 pub(crate) mod spec;
 pub(crate) mod sqlite_limits;
+mod survey;
 pub mod table;
 pub(crate) mod trigger_sql;
 pub mod warnings;

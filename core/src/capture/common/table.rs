@@ -6,7 +6,7 @@ use super::conflicts::UniqueConstraint;
 use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
-use super::{index_sql, secrets, sqlite_limits};
+use super::{index_sql, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::definition::TableDefinition;
@@ -343,17 +343,6 @@ fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option
     let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
     let Ok(mut with_null) = conn.prepare(&sql) else { return Ok(None) };
     with_null.exists([]).step(STEP).map(Some)
-}
-
-/// Returns the integer ids of a table, such as `session_id INTEGER`. They are not treated as secrets, whatever their
-/// names suggest. This exception applies only to an external capture.
-pub(crate) fn integer_ids(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
-    if !spec.is_external {
-        return Ok(Vec::new());
-    }
-    let is_integer = |column: &ColumnInfo| column.declared.to_ascii_uppercase().contains("INT");
-    let ids = columns(conn, table)?.into_iter().filter(|column| is_integer(column) && secrets::is_id(&column.name));
-    Ok(ids.map(|column| column.name).collect())
 }
 
 /// Returns whether a view has this name.

@@ -6,9 +6,8 @@ use rusqlite::Connection;
 
 use super::plan::{Image, TriggerPlan};
 use super::secrets::settings::SecretSettings;
-use super::secrets::{may_be_secret, related, values};
+use super::secrets::{self, SecretRules, rows, sample, values};
 use super::spec::{CaptureSpec, contains};
-use super::table;
 use crate::sqlite::sql_text::quote;
 use crate::suggest;
 use crate::suggestion::Suggestion;
@@ -93,23 +92,60 @@ fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion
 /// warning, because the operator has chosen to publish it.
 pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let table = &plan.table;
-    let integer_ids = table::integer_ids(conn, table, spec).unwrap_or_default();
-    let mut suspects = related::secret_columns(conn, table).unwrap_or_default();
-    let has_secret_name = |name: &&String| may_be_secret(table, name) && !contains(&integer_ids, name);
-    suspects.extend(plan.columns.iter().filter(has_secret_name).cloned());
-    suspects.extend(values::secret_columns(conn, table, &plan.columns));
-    let keys =
-        plan.key.iter().filter(|key| !key.is_rowid && suspects.contains(&key.name) && !spec.is_chosen(&key.name));
+    let by_schema = secrets::by_schema(conn, table, spec, SecretRules::Current).unwrap_or_default();
+    let settings = SecretSettings::find(conn, table, &plan.all_columns, SecretRules::Current);
+    let mut by_rows = values::secret_columns(conn, table, &plan.columns);
+    let is_suspect = |name: &String| by_schema.contains(name) || by_rows.contains(name);
+    let keys = plan.key.iter().filter(|key| !key.is_rowid && is_suspect(&key.name) && !spec.is_chosen(&key.name));
     let mut warnings = Vec::from_iter(keys.map(|key| about_secret_key(spec, table, &key.name)));
-    warnings.extend(about_secret_columns(conn, spec, plan, &suspects));
-    warnings.extend(spec.partly_withheld().map(|column| ColumnWarning {
-        what: format!("some values of {column} look like secrets, so outboxd leaves those values out of the events"),
-        remedy: Some(format!(
-            "in a [[capture.table]] with name = {table:?}, add the column to exclude to omit all its values, or to \
-             include to publish them all"
-        )),
-    }));
+    if !rows::has_judged_rows(spec) {
+        warnings.extend(about_secret_columns(spec, plan, &[by_schema, by_rows].concat(), settings));
+        return warnings;
+    }
+    warnings.extend(about_secret_columns(spec, plan, &by_schema, None));
+    by_rows.extend(settings.into_iter().flat_map(|settings| settings.columns));
+    for column in spec.columns.iter().filter(|column| rows::is_judged(spec, column)) {
+        if by_rows.contains(column) || spec.secrets.contains_key(column) {
+            warnings.push(about_secret_values(table, column));
+        }
+    }
+    warnings.extend(about_needless_withholding(conn, spec, table, &by_schema));
     warnings
+}
+
+fn about_secret_values(table: &str, column: &str) -> ColumnWarning {
+    ColumnWarning {
+        what: format!("some values of {column} may be secrets, so the events of their rows omit those values"),
+        remedy: Some(format!(
+            "review the column, which may have other secrets that outboxd does not recognize; in a [[capture.table]] \
+             with name = {table:?}, add the column to exclude to omit all its values, or to include to publish them all"
+        )),
+    }
+}
+
+/// Names the columns that were withheld as secrets, and that a new capture of the table would publish.
+fn about_needless_withholding(
+    conn: &Connection,
+    spec: &CaptureSpec,
+    table: &str,
+    by_schema: &[String],
+) -> Option<ColumnWarning> {
+    let mut columns = Vec::from_iter(spec.withheld.iter().filter(|column| !by_schema.contains(column)).cloned());
+    if columns.is_empty() {
+        return None;
+    }
+    // Any other column is withheld because it may have the values of an excluded column.
+    let by_former_rules = secrets::by_schema(conn, table, spec, SecretRules::Former).ok()?;
+    columns.retain(|column| by_former_rules.contains(column) || spec.secrets.contains_key(column));
+    let by_rows = sample::secret_columns(conn, table, spec, &columns, SecretRules::Current);
+    columns.retain(|column| by_rows.iter().all(|(secret, _)| secret != column));
+    (!columns.is_empty()).then(|| ColumnWarning {
+        what: format!("still withheld, although the current rules would publish them: {}", columns.join(", ")),
+        remedy: Some(format!(
+            "in a [[capture.table]] with name = {table:?}, add these columns to include to publish all their values, \
+             or to exclude to keep them out"
+        )),
+    })
 }
 
 fn about_secret_key(spec: &CaptureSpec, table: &str, key: &str) -> ColumnWarning {
@@ -125,12 +161,11 @@ fn about_secret_key(spec: &CaptureSpec, table: &str, key: &str) -> ColumnWarning
 }
 
 fn about_secret_columns(
-    conn: &Connection,
     spec: &CaptureSpec,
     plan: &TriggerPlan,
     suspects: &[String],
+    settings: Option<SecretSettings>,
 ) -> Option<ColumnWarning> {
-    let settings = SecretSettings::find(conn, &plan.table, &plan.all_columns);
     let is_setting = |column: &str| settings.as_ref().is_some_and(|settings| contains(&settings.columns, column));
     let mut secrets = Vec::from_iter(plan.droppable(plan.image_columns()).into_iter().map(String::as_str));
     secrets.retain(|name| contains(suspects, name) || is_setting(name));

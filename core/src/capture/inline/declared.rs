@@ -12,7 +12,7 @@ use crate::capture::common::backfill::BackfillKind;
 use crate::capture::common::declared::{CaptureSetup, Declarations, SkippedTable, Survey};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::report::{CaptureResult, CaptureState};
-use crate::capture::common::secrets::rows;
+use crate::capture::common::secrets::{SecretRules, rows};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table::{self, split_rejection};
 use crate::capture::common::{exclusion, identity};
@@ -35,6 +35,8 @@ const OWED: &str = "owed backfill ";
 pub struct Differences {
     /// The tables for which [`apply`] has to be called.
     pub tables: Vec<String>,
+    /// The tables that are captured as they are declared.
+    settled: Vec<String>,
     skipped: Vec<SkippedTable>,
     refused: Vec<String>,
 }
@@ -59,14 +61,27 @@ impl Differences {
         }
         for name in existing.iter().filter(|name| !contains(&settled, name) && declarations.options_of(name).is_some())
         {
-            match split_rejection(prepare(conn, declarations, name))? {
+            let rules = secret_rules(conn, name)?;
+            match split_rejection(prepare(conn, declarations, name, rules))? {
                 Ok(Some(_)) => differences.tables.push(name.clone()),
                 Ok(None) => {}
-                Err(reason) => differences.skipped.push(declarations.skip(name, reason)),
+                Err(reason) => {
+                    let mut skipped = declarations.skip(name, reason);
+                    if rules == SecretRules::Former && prepare(conn, declarations, name, SecretRules::Current).is_ok() {
+                        skipped.mark_as_held_since_upgrade();
+                    }
+                    differences.skipped.push(skipped);
+                }
             }
         }
         differences.skipped.extend(declarations.missing(conn, &existing)?);
-        Ok(differences)
+        Ok(Self { settled, ..differences })
+    }
+
+    /// Returns the tables that are neither skipped nor refused.
+    fn captured(&self) -> Vec<String> {
+        let applied = self.tables.iter().filter(|table| !self.refused.contains(table));
+        self.settled.iter().chain(applied).cloned().collect()
     }
 
     /// Adds a table that [`apply`] has refused.
@@ -86,8 +101,8 @@ impl Differences {
         let survey = if declarations.is_empty() {
             None
         } else {
-            let survey =
-                Survey::next(stored.as_ref(), &table::application_tables(conn)?, self.skipped.clone(), |_| false);
+            let tables = table::application_tables(conn)?;
+            let survey = Survey::next(stored.as_ref(), &tables, &self.captured(), self.skipped.clone(), |_| false);
             Some(Survey { refused: self.refused.clone(), has_pattern: declarations.has_pattern(), ..survey })
         };
         Ok((survey != stored).then_some(survey))
@@ -118,8 +133,17 @@ struct Replacement {
     plan: TriggerPlan,
 }
 
+fn secret_rules(conn: &Connection, name: &str) -> Result<SecretRules> {
+    Ok(Survey::secret_rules(Survey::read(conn)?.as_ref(), name))
+}
+
 /// Returns `None` if the table is not declared, or if its capture was made with `capture add`.
-fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
+fn prepare(
+    conn: &Connection,
+    declarations: &Declarations,
+    name: &str,
+    rules: SecretRules,
+) -> Result<Option<Replacement>> {
     let existing = capture_of(conn, name, false)?;
     let is_manual = existing.as_ref().is_some_and(|drift| drift.recorded.declared.is_none());
     if is_manual {
@@ -134,7 +158,7 @@ fn prepare(conn: &Connection, declarations: &Declarations, name: &str) -> Result
         name,
         &options,
         existing.as_ref().map(|drift| &drift.spec),
-        CaptureSetup::Inline,
+        CaptureSetup { external: None, rules },
         TriggerPlan::triggers,
     )?;
     table::check_rows(conn, &plan)?;
@@ -192,7 +216,10 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
 /// Like [`prepare`], but also returns `None` if the table does not exist. A record can outlive its table, and a missing
 /// table cannot be inspected.
 fn prepare_if_exists(conn: &Connection, declarations: &Declarations, name: &str) -> Result<Option<Replacement>> {
-    if schema::columns(conn, name).step(STEP)?.is_empty() { Ok(None) } else { prepare(conn, declarations, name) }
+    if schema::columns(conn, name).step(STEP)?.is_empty() {
+        return Ok(None);
+    }
+    prepare(conn, declarations, name, secret_rules(conn, name)?)
 }
 
 /// Returns a table whose existing rows have yet to get events.

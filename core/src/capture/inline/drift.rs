@@ -8,7 +8,7 @@ use super::{record, redefined, sidecar};
 use crate::capture::common::columns::{self, ColumnChanges, ColumnPolicy};
 use crate::capture::common::fault::{CaptureFault, Difference};
 use crate::capture::common::plan::{Image, TriggerPlan};
-use crate::capture::common::secrets::related;
+use crate::capture::common::secrets::{SecretRules, harmless, related};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table;
 use crate::schema;
@@ -48,11 +48,17 @@ impl Drift {
         let installed = InstalledTriggers::read(conn, &name)?;
         let current = schema::columns(conn, &installed.table).step("read what is captured")?;
         let is_operator = initiator == Initiator::Operator;
+        let rules = SecretRules::Current;
+        let has_new_columns = recorded.columns != current || !recorded.pending.is_empty();
+        let mut harmless = Vec::new();
+        if recorded.declared.is_some() && has_new_columns {
+            harmless = harmless::columns(conn, &installed.table, &recorded, rules)?;
+        }
         let policy = ColumnPolicy {
             publishes_changes: recorded.follow || is_operator || installed.is_empty(),
             withholds_secrets: recorded.follow || !is_operator,
-            integer_ids: &[],
-            suspects: &related::after_migration(conn, &installed.table, &recorded, &current)?,
+            harmless: &harmless,
+            suspects: &related::after_migration(conn, &installed.table, &recorded, &current, rules)?,
         };
         let last_names = installed.last_names(&recorded);
         let (spec, changes) = if current.is_empty() {

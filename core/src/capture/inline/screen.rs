@@ -14,17 +14,16 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
-use super::drift::{Drift, Initiator};
-use super::install;
 use super::record::{self, Record};
-use crate::capture::common::exclusion;
-use crate::capture::common::plan::{Image, TriggerPlan};
-use crate::capture::common::secrets::rows::{self, RowRules, Secret};
+use crate::capture::common::plan::Image;
+use crate::capture::common::secrets::SecretRules;
+use crate::capture::common::secrets::name_lookup::NameLookup;
+use crate::capture::common::secrets::rows::{self, Omitted, RowRules, UnsentName};
 use crate::capture::common::spec::CaptureSpec;
-use crate::capture::common::table::{self, split_rejection};
 use crate::event::PendingEvent;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_value::SqlValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::text::from_hex;
 
@@ -34,7 +33,12 @@ const STEP: &str = "look for secrets in captured events";
 pub(crate) struct Screen<'a> {
     conn: &'a Connection,
     /// The rules for each aggregate type. The value is `None` for a type whose events are not checked.
-    rules: HashMap<SmolStr, Option<RowRules>>,
+    rules: HashMap<SmolStr, Option<EventRules>>,
+}
+
+struct EventRules {
+    rows: RowRules,
+    lookup: Option<NameLookup>,
 }
 
 impl<'a> Screen<'a> {
@@ -42,19 +46,23 @@ impl<'a> Screen<'a> {
         Self { conn, rules: HashMap::default() }
     }
 
-    pub(crate) fn judge(&mut self, event: &PendingEvent) -> Result<Vec<Secret>> {
+    /// Returns the values to omit, or `None` if the event may be sent as it is.
+    ///
+    /// The result of a [`NameLookup`] changes with the table, but all destinations must get the same payload. Such an
+    /// event is therefore edited even if it omits nothing, and its empty `capture.omitted` prevents a second lookup.
+    pub(crate) fn judge(&mut self, event: &PendingEvent) -> Result<Option<Omitted>> {
         let aggregate_type = event.key.kind.as_str();
         let verb = event.event_type.strip_prefix(aggregate_type);
         if !matches!(verb, Some(".created" | ".updated" | ".deleted" | ".snapshot")) {
-            return Ok(Vec::new());
+            return Ok(None);
         }
         if !self.rules.contains_key(aggregate_type) {
-            let rules = find_record(self.conn, aggregate_type)?.and_then(|(table, spec)| RowRules::of(&table, &spec));
+            let rules = find_record(self.conn, aggregate_type)?.and_then(|(table, spec)| EventRules::of(&table, &spec));
             self.rules.insert(aggregate_type.into(), rules);
         }
-        let Some(rules) = &self.rules[aggregate_type] else { return Ok(Vec::new()) };
+        let Some(rules) = &self.rules[aggregate_type] else { return Ok(None) };
         // The application can write events of the same type, which have no `capture` member.
-        Ok(judge_payload(rules, &event.payload).unwrap_or_default())
+        Ok(rules.judge(self.conn, &event.payload).unwrap_or_default())
     }
 }
 
@@ -88,56 +96,79 @@ struct CapturedPayload<'a> {
 struct CaptureMember {
     #[serde(default)]
     image: Image,
+    #[serde(default)]
+    types: BTreeMap<String, String>,
+    omitted: Option<Vec<String>>,
 }
 
-/// The value of a column, as far as the rules distinguish values.
-enum ColumnValue<'a> {
-    Text(Cow<'a, str>),
-    Blob(Vec<u8>),
-    Real(f64),
-    Other,
-}
+/// The label and the value of each column in one image of a row.
+struct RowImage<'a>(Vec<(&'a str, SqlValue<'a>)>);
 
-impl<'a> ColumnValue<'a> {
-    /// An event does not say which values of the row before an update were blobs, so any hexadecimal string counts as a
-    /// blob.
-    fn parse(json: &'a str) -> serde_json::Result<Self> {
-        if json.starts_with('"') {
-            let JsonText(text) = serde_json::from_str(json)?;
-            return Ok(from_hex(&text).map_or(Self::Text(text), Self::Blob));
+impl<'a> RowImage<'a> {
+    fn decode(row: &'a JsonObject<'a>, types: &BTreeMap<String, String>) -> Self {
+        let column = |(JsonText(label), json): (&'a JsonText<'a>, &'a &RawValue)| {
+            let class = types.get(&**label).map(String::as_str);
+            Some((&**label, SqlValue::decode(json.get(), class)?))
+        };
+        Self(row.iter().filter_map(column).collect())
+    }
+
+    fn columns(&self) -> impl Iterator<Item = (&str, ValueRef<'_>)> + Clone {
+        self.0.iter().map(|(label, value)| (*label, value.as_value()))
+    }
+
+    /// An event does not say which values of a former row were blobs, so any hexadecimal string counts as a blob.
+    fn guess_blobs(&mut self) {
+        for (_, value) in &mut self.0 {
+            if let SqlValue::Text(text) = value
+                && let Some(bytes) = from_hex(text)
+            {
+                *value = SqlValue::Blob(bytes);
+            }
         }
-        Ok(if json.contains('.') { json.parse().map_or(Self::Other, Self::Real) } else { Self::Other })
+    }
+}
+
+impl EventRules {
+    fn of(table: &str, spec: &CaptureSpec) -> Option<Self> {
+        Some(Self { rows: RowRules::of(table, spec, SecretRules::Current)?, lookup: NameLookup::of(table, spec) })
     }
 
-    fn as_value(&self) -> ValueRef<'_> {
-        match self {
-            Self::Text(text) => ValueRef::Text(text.as_bytes()),
-            Self::Blob(bytes) => ValueRef::Blob(bytes),
-            Self::Real(number) => ValueRef::Real(*number),
-            Self::Other => ValueRef::Null,
+    fn judge(&self, conn: &Connection, payload: &[u8]) -> serde_json::Result<Option<Omitted>> {
+        let CapturedPayload { data, capture } = serde_json::from_slice(payload)?;
+        let (row, before) = split_images(data, capture.image)?;
+        let mut row = RowImage::decode(&row, &capture.types);
+        let mut before = RowImage::decode(&before, &BTreeMap::new());
+        let name = match &self.lookup {
+            Some(lookup) if capture.omitted.is_none() => lookup.find(conn, row.columns()),
+            _ => UnsentName::None,
+        };
+        row.guess_blobs();
+        before.guess_blobs();
+        let mut omitted = self.rows.judge_change(row.columns(), before.columns(), name);
+        if omitted.is_empty() && name == UnsentName::None {
+            return Ok(None);
         }
+        // These values were removed under earlier options, and stay listed.
+        omitted.before.extend(capture.omitted.unwrap_or_default());
+        Ok(Some(omitted))
     }
 }
 
-fn judge_payload(rules: &RowRules, payload: &[u8]) -> serde_json::Result<Vec<Secret>> {
-    let CapturedPayload { data, capture } = serde_json::from_slice(payload)?;
-    if capture.image != Image::Both {
-        return judge_row(rules, &data);
+/// Returns the row of an event, and the row before an update. The latter is empty if the event has only one row.
+fn split_images(data: JsonObject<'_>, image: Image) -> serde_json::Result<(JsonObject<'_>, JsonObject<'_>)> {
+    if image != Image::Both {
+        return Ok((data, JsonObject::new()));
     }
-    let mut secrets = Vec::new();
-    for member in ["before", "after"] {
-        let Some(json) = data.get(&JsonText(member.into())) else { continue };
-        let row: Option<JsonObject<'_>> = serde_json::from_str(json.get())?;
-        let found = judge_row(rules, &row.unwrap_or_default())?;
-        secrets.extend(found.into_iter().map(|secret| Secret { is_former: member == "before", ..secret }));
-    }
-    Ok(secrets)
-}
-
-fn judge_row(rules: &RowRules, row: &JsonObject<'_>) -> serde_json::Result<Vec<Secret>> {
-    let values: Vec<_> = row.values().map(|json| ColumnValue::parse(json.get())).collect::<Result<_, _>>()?;
-    let labels = row.keys().map(|JsonText(label)| &**label);
-    Ok(rules.judge(labels.zip(values.iter().map(ColumnValue::as_value))))
+    let member = |name: &'static str| {
+        let json = data.get(&JsonText(name.into())).map_or("null", |json| json.get());
+        serde_json::from_str::<Option<JsonObject<'_>>>(json)
+    };
+    let before = member("before")?.unwrap_or_default();
+    Ok(match member("after")? {
+        Some(after) => (after, before),
+        None => (before, JsonObject::new()),
+    })
 }
 
 /// The columns of a table in which the first secret has been found.
@@ -147,38 +178,17 @@ pub struct SecretColumns {
     pub columns: Vec<String>,
 }
 
-/// Notes secrets in the record of a capture, and withholds their columns if the rules say so.
+/// Notes in the record of a capture that events have omitted values of these columns.
 pub(crate) fn record_secrets(
     tx: &Transaction<'_>,
     aggregate_type: &str,
-    secrets: &[Secret],
+    mut columns: Vec<String>,
 ) -> Result<Option<SecretColumns>> {
-    let Some((table, recorded)) = find_record(tx, aggregate_type)? else { return Ok(None) };
-    let mut spec = recorded.clone();
-    let mut columns = Vec::new();
-    for secret in secrets {
-        if rows::note(&mut spec, secret) {
-            columns.push(secret.label.clone());
-        }
+    let Some((table, mut spec)) = find_record(tx, aggregate_type)? else { return Ok(None) };
+    columns.retain(|label| rows::note(&mut spec, label));
+    if columns.is_empty() {
+        return Ok(None);
     }
-    rows::withhold_columns(tx, &table, &mut spec);
-    if spec != recorded {
-        record::save(tx, Some(&table), &table, &spec)?;
-        exclusion::begin(tx, &recorded, &spec)?;
-        // A refusal is ignored here. The health check of the captures reports a table on which the triggers cannot be
-        // installed.
-        let _ = split_rejection(replace_triggers(tx, &table, recorded, &spec))?;
-    }
-    Ok((!columns.is_empty()).then_some(SecretColumns { table, columns }))
-}
-
-/// Installs the triggers for `spec`, unless a migration has changed the table. In that case, the daemon replaces the
-/// triggers when the migration has ended.
-fn replace_triggers(tx: &Transaction<'_>, name: &str, recorded: CaptureSpec, spec: &CaptureSpec) -> Result<()> {
-    let drift = Drift::detect(tx, name.into(), recorded, Initiator::Daemon)?;
-    let (followed, plan) = drift.plan(tx)?;
-    if drift.needs_update(&followed, &plan) {
-        return Ok(());
-    }
-    install::install(tx, Some(&drift), spec, &table::trigger_plan(tx, name, spec, TriggerPlan::triggers)?)
+    record::save(tx, Some(&table), &table, &spec)?;
+    Ok(Some(SecretColumns { table, columns }))
 }

@@ -3,7 +3,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `copier` | Connect the handlers to the inbox |
-//! | `change`, `value` | Read a row from an event |
+//! | `change` | Read a row from an event |
 //! | `target`, `plan`, `cache` | Read the receiver's table, and build and keep the statements for it |
 //! | `displaced` | Keep the rows that conflict with another row |
 //! | `arrival`, `session` | What is known about one event, and during one transaction |
@@ -55,7 +55,6 @@ mod state;
 pub mod status;
 mod sweep;
 mod target;
-mod value;
 mod versions;
 
 use std::sync::Arc;

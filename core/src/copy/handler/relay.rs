@@ -5,7 +5,6 @@
 //! updates would overwrite each other for ever.
 
 use rusqlite::Transaction;
-use rusqlite::config::DbConfig;
 use twox_hash::XxHash64;
 
 use super::arrival::header;
@@ -24,6 +23,7 @@ use crate::limits;
 use crate::outbox::generation::highest_seq;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::triggers;
 
 /// The events after one `seq` and up to another, which an inline capture has written, and the headers that they need.
 #[derive(Debug)]
@@ -105,16 +105,12 @@ pub(super) fn set_headers(tx: &Transaction<'_>, relayed: &[RelayedEvents]) -> Re
     const SQL: &str =
         "UPDATE outbox_events SET headers_json = ?3 WHERE seq > ?1 AND seq <= ?2 AND headers_json IS NULL";
     const STEP: &str = "mark the events of copied changes";
-    const TRIGGERS: DbConfig = DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER;
     if relayed.is_empty() {
         return Ok(());
     }
-    let were_enabled = tx.db_config(TRIGGERS).step(STEP)?;
-    tx.set_db_config(TRIGGERS, false).step(STEP)?;
     let update =
         |events: &RelayedEvents| tx.execute_cached(SQL, (events.after, events.last, &events.headers)).map(drop);
-    let updated = relayed.iter().try_for_each(update);
-    tx.set_db_config(TRIGGERS, were_enabled).and(updated).step(STEP)
+    triggers::without(tx, || relayed.iter().try_for_each(update)).step(STEP)
 }
 
 /// Notes an event of this database. If the application has changed a copied table, that table has two sources.

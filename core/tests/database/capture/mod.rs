@@ -22,6 +22,8 @@ mod random_queries;
 mod read_only;
 mod rejections;
 mod resets;
+mod secret_names;
+mod secret_rows;
 mod secrets;
 mod statements;
 mod verification;

@@ -213,6 +213,60 @@ fn bad_document_is_reported_and_the_others_continue() {
     }
 }
 
+/// Captures a query on a table of settings, and optionally the table too.
+fn settings_with(kind: Kind, sql: &str, captures_table: bool) -> TestDb {
+    let mut file = shop(kind);
+    file.run(
+        "CREATE TABLE settings (id INTEGER PRIMARY KEY, name, value); INSERT INTO settings VALUES (1, 'title', 'Shop')",
+    );
+    if captures_table {
+        file.capture(&of("settings"));
+    }
+    file.declare_query(query(sql));
+    file
+}
+
+#[test]
+fn secret_setting_holds_back_only_its_document_although_the_query_omits_the_name() {
+    for kind in KINDS {
+        for captures_table in [false, true] {
+            let file = settings_with(kind, "SELECT id, value FROM settings", captures_table);
+            for row in ["2, 'smtp_password', 'hidden'", "3, 'colour', 'red'"] {
+                file.run(&format!("INSERT INTO settings VALUES ({row})"));
+                file.daemon().settle();
+            }
+            let documents = Vec::from_iter(file.history().into_iter().filter(|event| event.starts_with("order")));
+            assert_eq!(documents, ["order.created 3 1"]);
+            assert!(!file.payloads().concat().contains("hidden"));
+            assert!(file.bad_documents().contains("settings.value looks like a secret"), "{}", file.bad_documents());
+        }
+    }
+}
+
+#[test]
+fn documents_continue_when_only_the_name_of_their_setting_changes() {
+    for kind in KINDS {
+        let file =
+            settings_with(kind, "SELECT id, (SELECT value FROM settings WHERE id = 1) AS v FROM customers", false);
+        file.expect_documents("UPDATE settings SET name = 'api_key', value = 'new'", &[]);
+        file.expect_documents("UPDATE settings SET name = 'motto'", &["order.updated 1", "order.updated 2"]);
+    }
+}
+
+#[test]
+fn secret_in_a_row_that_the_query_rejects_holds_back_nothing() {
+    const SQL: &str = "SELECT id, (SELECT max(value) FROM settings WHERE name LIKE 'tit%') AS title FROM customers";
+    for kind in KINDS {
+        let file = settings_with(kind, SQL, false);
+        file.expect_documents("INSERT INTO settings VALUES (2, 'smtp_password', 'hidden')", &[]);
+        file.expect_documents(
+            "UPDATE settings SET value = 'Store' WHERE id = 1",
+            &["order.updated 1", "order.updated 2"],
+        );
+        assert_eq!(file.bad_documents(), "");
+    }
+}
+
 #[test]
 fn endless_recursion_fails_only_its_document() {
     const DEPTH: &str =

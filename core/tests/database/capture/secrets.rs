@@ -1,9 +1,12 @@
 //! Secrets that only the table's name or its rows reveal: a declared capture withholds them, and `capture add` warns.
 
-use outboxd_core::capture::declared::Declarations;
+use outboxd_core::capture::declared::{Declarations, Survey};
 use outboxd_core::capture::inline::declared;
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::erase::secrets;
+use outboxd_core::erase::secrets::FlaggedEvents;
+use outboxd_core::event::PendingEvent;
+use outboxd_core::outbox::lease::Fenced;
+use outboxd_core::outbox::rows::{self, HasEvents, RowLookup};
 use serde_json::{Value, json};
 
 use super::kinds::Kind;
@@ -23,55 +26,91 @@ fn declared_capture_withholds_them() {
     assert_eq!(settings.list()[0].withheld, ["setting_value"]);
 }
 
-const ALL_KINDS: [Kind; 3] = [Kind::Inline, Kind::External, Kind::ReadOnly];
-const HASH: &str = "$2b$12$hiddenhiddenhiddenhiddenhiddenhiddenhiddenhiddenhidde";
+pub(super) const ALL_KINDS: [Kind; 3] = [Kind::Inline, Kind::External, Kind::ReadOnly];
+pub(super) const HASH: &str = "$2b$12$hiddenhiddenhiddenhiddenhiddenhiddenhiddenhiddenhidde";
 
 const COMMENTS: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, body);
         WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 100) INSERT INTO t SELECT i, 'hi' FROM n";
 
-fn declare(file: &mut TestDb, options: &CaptureOptions) {
+pub(super) fn declare(file: &mut TestDb, options: &CaptureOptions) {
     if file.daemon.is_some() {
         return file.capture(options);
     }
-    let declarations = Declarations { options: vec![options.clone()], ..Declarations::default() };
-    file.change(|tx| declared::apply(tx, "test", &declarations, &options.table)).unwrap();
+    apply(file, &Declarations { options: vec![options.clone()], ..Declarations::default() });
+}
+
+/// Applies declarations as the daemon does, in either setup.
+pub(super) fn apply(file: &mut TestDb, declarations: &Declarations) {
+    if file.daemon.is_some() {
+        file.reconfigure(|settings| settings.declarations = declarations.clone());
+        return file.daemon().settle();
+    }
+    let differences = declared::Differences::read(&file.conn, declarations).unwrap();
+    for table in &differences.tables {
+        file.change(|tx| declared::apply(tx, "test", declarations, table)).unwrap();
+    }
+    if let Some(survey) = differences.changed_survey(&file.conn, declarations).unwrap() {
+        file.change(|tx| Survey::write(tx, survey.as_ref())).unwrap();
+    }
     while let Some(table) = declared::owed_backfill(&file.conn).unwrap() {
         file.change(|tx| declared::continue_backfill(tx, "test", &table, std::time::Duration::from_secs(1))).unwrap();
     }
 }
 
-fn declared(kind: Kind, tables: &str, options: &CaptureOptions) -> TestDb {
+pub(super) fn declared(kind: Kind, tables: &str, options: &CaptureOptions) -> TestDb {
     let mut file = kind.file(tables);
     declare(&mut file, options);
     file
 }
 
-/// Returns the `data` of all events as the relay would send them.
-fn sent(file: &mut TestDb) -> Vec<Value> {
-    match &file.daemon {
-        Some(daemon) => daemon.settle(),
-        None => drop(file.change(|tx| secrets::remove(tx, 1)).unwrap()),
+struct Read(Vec<RowLookup>);
+
+impl HasEvents for Read {
+    fn events(&mut self) -> impl Iterator<Item = &mut PendingEvent> {
+        self.0.iter_mut().map(|lookup| match lookup {
+            RowLookup::Pending(row) => &mut *row.event,
+            other => panic!("{other:?}"),
+        })
     }
-    file.data()
 }
 
-fn has_secret(data: &[Value]) -> bool {
+/// Returns all events as the relay would send them.
+pub(super) fn sent_events(file: &mut TestDb) -> Vec<Value> {
+    file.daemon.iter().for_each(|daemon| daemon.settle());
+    let seqs = super::texts(file.outbox(), "SELECT seq || '' FROM outbox_events ORDER BY seq");
+    let seqs = Vec::from_iter(seqs.iter().map(|seq| seq.parse().unwrap()));
+    let mut read = Fenced::Applied(Read(rows::read_rows(file.outbox(), &seqs, usize::MAX).unwrap()));
+    if let Some(flagged) = FlaggedEvents::find(file.outbox(), &mut read).unwrap() {
+        read = file.change(|tx| flagged.remove_secrets(tx)).unwrap().apply_to(read);
+    }
+    let Fenced::Applied(mut read) = read else { panic!("the read is fenced") };
+    let payloads = Vec::from_iter(read.events().map(|event| String::from_utf8(event.payload.to_vec()).unwrap()));
+    assert_eq!(payloads, file.payloads(), "the outbox has what was sent");
+    payloads.iter().map(|payload| serde_json::from_str(payload).unwrap()).collect()
+}
+
+/// Returns the `data` of [`sent_events`].
+pub(super) fn sent(file: &mut TestDb) -> Vec<Value> {
+    sent_events(file).into_iter().map(|mut event| event["data"].take()).collect()
+}
+
+pub(super) fn has_secret(data: &[Value]) -> bool {
     const IN_HEX: &str = "68696464656e";
     data.iter().map(Value::to_string).any(|json| json.contains("hidden") || json.contains(IN_HEX))
 }
 
 #[test]
-fn secret_setting_that_appears_later_withholds_its_column_until_the_declaration_decides() {
+fn secret_setting_that_appears_later_is_omitted_until_the_declaration_decides() {
     for kind in ALL_KINDS {
         let mut file = declared(kind, SETTINGS, &of("settings"));
         file.run("UPDATE settings SET updated_at = 1");
         assert!(sent(&mut file).iter().all(|row| row.get("setting_value").is_some()));
-        file.run(&format!("{SECRET_SETTING} INSERT INTO settings VALUES ('unrecognized', 'hidden too', 0)"));
-        let data = sent(&mut file);
-        assert!(data.contains(&json!({"setting_key": "jwt.signing_key", "updated_at": 0})) && !has_secret(&data));
-        assert_eq!(file.list()[0].withheld, ["setting_value"]);
-        file.run("UPDATE settings SET setting_value = 'hidden again'");
-        assert!(!file.has_logged("hidden again") && !has_secret(&file.data()));
+        file.clear_events();
+        file.run(&format!("{SECRET_SETTING} INSERT INTO settings VALUES ('title', 'Shop', 0)"));
+        let title = json!({"setting_key": "title", "setting_value": "Shop", "updated_at": 0});
+        assert_eq!(sent(&mut file), [json!({"setting_key": "jwt.signing_key", "updated_at": 0}), title]);
+        assert!(file.list()[0].withheld.is_empty());
+        assert_eq!(file.list()[0].withheld_values, ["setting_value"]);
 
         declare(&mut file, &CaptureOptions { include: names(&["setting_value"]), ..of("settings") });
         assert!(has_secret(&sent(&mut file)), "the withheld values are sent");
@@ -96,17 +135,28 @@ fn secret_is_omitted_from_former_and_deleted_rows() {
 }
 
 #[test]
-fn column_of_hashes_is_withheld_at_once_or_with_its_first_row() {
-    let table = "CREATE TABLE t (id INTEGER PRIMARY KEY, h);";
-    let insert = format!("INSERT INTO t VALUES (1, '{HASH}')");
-    for kind in ALL_KINDS {
-        assert_eq!(declared(kind, &format!("{table}{insert}"), &of("t")).list()[0].withheld, ["h"]);
-        let mut file = declared(kind, table, &of("t"));
-        file.run(&insert);
-        assert!(!has_secret(&sent(&mut file)));
-        file.run("DELETE FROM t; ALTER TABLE t RENAME h TO g");
-        file.settle();
-        assert_eq!(file.list()[0].withheld, ["g"]);
+fn existing_rows_withhold_a_column_of_settings_or_of_mostly_secrets() {
+    let few = "('api_key', 'a'), ('colour', 'red'), ('size', 'L')";
+    for (table, rows, is_withheld) in [
+        ("t", &format!("('a', '{HASH}')")[..], true),
+        ("t", &format!("('a', '{HASH}'), ('b', '{HASH}'), ('c', 'plain'), ('d', NULL), ('e', '')"), true),
+        ("t", &format!("('a', '{HASH}'), ('b', 'plain')"), false),
+        ("t", "('api_key', 'a'), ('smtp_password', 'b'), ('stripe', 'c')", true),
+        ("t", few, false),
+        ("wp_options", few, true),
+        ("product_options", few, false),
+        ("adoptions", few, false),
+    ] {
+        for kind in [Kind::Inline, Kind::External] {
+            let create =
+                format!("CREATE TABLE {table} (name TEXT PRIMARY KEY, value); INSERT INTO {table} VALUES {rows}");
+            let mut file = declared(kind, &create, &of(table));
+            let warnings = super::warnings(file.outbox());
+            assert_eq!(warnings.len(), usize::from(!is_withheld), "{create}: {warnings:?}");
+            file.run(&format!("DELETE FROM {table}; ALTER TABLE {table} RENAME value TO g"));
+            file.settle();
+            assert_eq!(file.list()[0].withheld == ["g"], is_withheld, "{create}");
+        }
     }
 }
 
@@ -131,16 +181,6 @@ fn value_that_replaces_a_secret_is_sent() {
         let mut file = declared(kind, COMMENTS, &CaptureOptions { image: Some(Image::Both), ..of("t") });
         file.run(&format!("INSERT INTO t VALUES (101, '{HASH}'); UPDATE t SET body = 'redacted' WHERE id = 101"));
         assert_eq!(sent(&mut file)[1], json!({"before": {"id": 101}, "after": {"id": 101, "body": "redacted"}}));
-    }
-}
-
-#[test]
-fn settings_whose_names_are_excluded_have_their_values_withheld() {
-    for kind in ALL_KINDS {
-        let options = CaptureOptions { exclude: names(&["name"]), ..of("settings") };
-        let mut file = declared(kind, "CREATE TABLE settings (id INTEGER PRIMARY KEY, name, value)", &options);
-        file.run("INSERT INTO settings VALUES (1, 'mail_api_key', 'hidden')");
-        assert_eq!(sent(&mut file), [json!({"id": 1})]);
     }
 }
 
@@ -173,7 +213,7 @@ fn references_to_secret_keys_and_hashes_beside_salts_are_withheld() {
 }
 
 #[test]
-fn upgrade_applies_the_rules_for_rows_and_only_warns_about_names() {
+fn upgrade_omits_secret_values_and_only_warns_about_names() {
     // The release has published these columns without being asked to.
     const AS_RELEASED: &str =
         "UPDATE outboxd_meta SET value = json_set(value, '$.rules', 1) WHERE key = 'capture source';
@@ -189,7 +229,10 @@ fn upgrade_applies_the_rules_for_rows_and_only_warns_about_names() {
     file.restart_daemon();
     for options in [of("t"), CaptureOptions { skip_unchanged: Some(true), ..of("t") }] {
         file.capture(&options);
-        assert_eq!(file.list()[0].published, ["sess_id", "hash", "name"]);
+        assert_eq!(file.list()[0].published, ["sess_id", "hash", "h", "name", "value"]);
+        file.run("UPDATE t SET hash = hash + 1");
+        let event = sent_events(&mut file).pop().unwrap();
+        assert_eq!(event["capture"]["omitted"], json!(["h", "value"]));
         let warnings = super::warnings(file.outbox());
         assert!(warnings[0].1.contains("the key sess_id") && warnings[1].1.contains("secrets: hash"), "{warnings:?}");
     }

@@ -142,7 +142,7 @@ const PURPOSES: &[&str] = &[
     "verify",
     "vapid",
 ];
-const VALUE_WORDS: &[&str] = &["code", "codes", "digest", "hash", "key", "nonce", "pem", "seed", "verifier"];
+pub(super) const VALUE_WORDS: &[&str] = &["code", "codes", "digest", "hash", "key", "nonce", "pem", "seed", "verifier"];
 
 /// Secrets of two words, written together.
 const PHRASES: &[&str] = &[
@@ -245,11 +245,6 @@ fn belongs_to_session(table: &str, column: &[String]) -> bool {
     }
     // Whole words must match, because `assess_id` is not about a session.
     name == "phpsessid" || (0..column.len()).any(|start| ANYWHERE.contains(&column[start..].concat().as_str()))
-}
-
-/// Returns whether a column is named `id`, or like `session_id`.
-pub(crate) fn is_id(column: &str) -> bool {
-    words(column).last().is_some_and(|word| word == "id")
 }
 
 fn stores_secrets(table: &str) -> bool {

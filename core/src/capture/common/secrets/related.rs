@@ -6,6 +6,7 @@
 use rusqlite::Connection;
 
 use super::names::{may_be_secret, words};
+use super::{SecretRules, harmless};
 use crate::capture::common::spec::CaptureSpec;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -24,12 +25,12 @@ const KEY_NAMES: &[&str] = &["code", "digest", "hash", "id", "key", "sid"];
 const MAX_DEPTH: usize = 4;
 
 /// Returns the columns of a table that may hold a secret because of another column.
-pub(crate) fn secret_columns(conn: &Connection, table: &str) -> Result<Vec<String>> {
+pub(crate) fn secret_columns(conn: &Connection, table: &str, rules: SecretRules) -> Result<Vec<String>> {
     let columns = table_info::columns(conn, table).step(STEP)?;
     let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
     let mut found = Vec::new();
     for column in columns.iter().filter(|column| !is_integer(column)) {
-        if has_salt(&column.name, &names) || refers_to_secret(conn, table, column, MAX_DEPTH).step(STEP)? {
+        if has_salt(&column.name, &names) || refers_to_secret(conn, table, column, rules, MAX_DEPTH).step(STEP)? {
             found.push(column.name.clone());
         }
     }
@@ -43,12 +44,13 @@ pub(crate) fn after_migration(
     table: &str,
     spec: &CaptureSpec,
     current: &[String],
+    rules: SecretRules,
 ) -> Result<Vec<String>> {
     let has_new_columns = spec.columns != current || !spec.pending.is_empty();
-    if spec.declared.is_some() && has_new_columns { secret_columns(conn, table) } else { Ok(Vec::new()) }
+    if spec.declared.is_some() && has_new_columns { secret_columns(conn, table, rules) } else { Ok(Vec::new()) }
 }
 
-fn is_integer(column: &ColumnInfo) -> bool {
+pub(super) fn is_integer(column: &ColumnInfo) -> bool {
     column.declared.to_ascii_uppercase().contains("INT")
 }
 
@@ -63,13 +65,19 @@ pub(crate) fn has_salt(column: &str, all: &[String]) -> bool {
     all.iter().any(|other| words(other) == salt)
 }
 
-fn refers_to_secret(conn: &Connection, table: &str, column: &ColumnInfo, depth: usize) -> rusqlite::Result<bool> {
+fn refers_to_secret(
+    conn: &Connection,
+    table: &str,
+    column: &ColumnInfo,
+    rules: SecretRules,
+    depth: usize,
+) -> rusqlite::Result<bool> {
     let parents = parent_columns(conn, table, &column.name)?;
     if parents.is_empty() {
-        return is_named_after_secret(conn, table, column);
+        return is_named_after_secret(conn, table, column, rules);
     }
     for (parent, key) in parents.iter().filter(|(_, key)| !is_integer(key)) {
-        if may_be_secret(parent, &key.name) || depth > 1 && refers_to_secret(conn, parent, key, depth - 1)? {
+        if is_secret_key(parent, key, rules) || depth > 1 && refers_to_secret(conn, parent, key, rules, depth - 1)? {
             return Ok(true);
         }
     }
@@ -77,7 +85,11 @@ fn refers_to_secret(conn: &Connection, table: &str, column: &ColumnInfo, depth: 
 }
 
 /// Returns the table and the column that each foreign key of a column refers to.
-fn parent_columns(conn: &Connection, table: &str, column: &str) -> rusqlite::Result<Vec<(String, ColumnInfo)>> {
+pub(super) fn parent_columns(
+    conn: &Connection,
+    table: &str,
+    column: &str,
+) -> rusqlite::Result<Vec<(String, ColumnInfo)>> {
     const SQL: &str =
         "SELECT \"table\", \"to\", seq FROM pragma_foreign_key_list(?1) WHERE \"from\" = ?2 COLLATE NOCASE";
     let references: Vec<(String, Option<String>, i64)> = conn.fetch_all(SQL, [table, column], |row| row.try_into())?;
@@ -95,13 +107,22 @@ fn parent_columns(conn: &Connection, table: &str, column: &str) -> rusqlite::Res
 }
 
 /// Returns whether a column without a foreign key is named like a reference to a secret key.
-fn is_named_after_secret(conn: &Connection, table: &str, column: &ColumnInfo) -> rusqlite::Result<bool> {
+fn is_named_after_secret(
+    conn: &Connection,
+    table: &str,
+    column: &ColumnInfo,
+    rules: SecretRules,
+) -> rusqlite::Result<bool> {
     const TABLES: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage > 0
         AND name <> ?1 COLLATE NOCASE AND replace(name, '_', '') LIKE '%' || ?2 || '%'";
     let mut prefix = words(&column.name);
     let Some(key_name) = prefix.pop().filter(|last| KEY_NAMES.contains(&last.as_str())) else { return Ok(false) };
     let prefix = prefix.concat();
     if prefix.is_empty() && key_name == "id" {
+        return Ok(false);
+    }
+    // `chat_sessions.session_id` is the table's own key, even if the database also has a table `sessions`.
+    if rules == SecretRules::Current && harmless::is_harmless(table, column) {
         return Ok(false);
     }
     let candidates: Vec<String> = conn.fetch_all(TABLES, [table, &prefix], |row| row.get(0))?;
@@ -113,7 +134,7 @@ fn is_named_after_secret(conn: &Connection, table: &str, column: &ColumnInfo) ->
             // For example, `access_token_id` refers to `oauth_access_tokens.id`.
             singular(&parent).ends_with(&prefix)
         };
-        if is_reference && has_secret_column(conn, &parent, &key_name)? {
+        if is_reference && has_secret_column(conn, &parent, &key_name, rules)? {
             return Ok(true);
         }
     }
@@ -129,10 +150,16 @@ fn is_own_key(conn: &Connection, table: &str, column: &ColumnInfo) -> rusqlite::
     Ok(column.pk == 1 && table_info::columns(conn, table)?.iter().all(|other| other.pk <= 1))
 }
 
-fn has_secret_column(conn: &Connection, table: &str, name: &str) -> rusqlite::Result<bool> {
+fn has_secret_column(conn: &Connection, table: &str, name: &str, rules: SecretRules) -> rusqlite::Result<bool> {
     if !may_be_secret(table, name) {
         return Ok(false);
     }
     let columns = table_info::columns(conn, table)?;
-    Ok(columns.iter().any(|column| column.name.eq_ignore_ascii_case(name) && !is_integer(column)))
+    let column = columns.iter().find(|column| column.name.eq_ignore_ascii_case(name));
+    Ok(column.is_some_and(|column| !is_integer(column) && is_secret_key(table, column, rules)))
+}
+
+fn is_secret_key(table: &str, key: &ColumnInfo, rules: SecretRules) -> bool {
+    let is_exception = rules == SecretRules::Current && harmless::is_harmless(table, key);
+    may_be_secret(table, &key.name) && !is_exception
 }

@@ -1,35 +1,59 @@
 //! Finds the secrets of a declared capture that only a row reveals.
 //!
-//! [`RowRules`] checks the row of each event, and the event omits the values that are secrets. The capture's record
-//! notes the columns of these values. [`withhold_columns`] then decides whether all events omit those columns.
+//! [`RowRules`] checks the row of each event, and the event omits the values that are secrets. The result depends on no
+//! other row. The capture's record notes the columns of these values, so that `status` and `doctor` can name them.
 
-use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use serde::{Deserialize, Serialize};
 
-use super::settings::{self, SecretSettings, SettingColumns};
-use super::values;
+use super::settings::{NameRules, SettingColumns};
+use super::{SecretRules, values};
 use crate::capture::common::plan::Image;
 use crate::capture::common::spec::{CaptureSpec, contains};
 
-/// The evidence that a column holds a secret. The variants are ordered from the weakest evidence to the strongest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// What rows have shown about a column.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Evidence {
-    /// A value has the form of a private key or a password hash.
+    /// Some of the column's values are secrets.
     Value,
-    /// A row has the name of a secret setting.
+    /// The whole column is withheld because of the names of its rows.
     Setting,
 }
 
-/// A value that an event must omit.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Secret {
-    /// The name of the value's column in the event.
-    pub(crate) label: String,
-    pub(crate) evidence: Evidence,
-    /// Whether the value is in the row before an update. In that case, the column's new value may still be sent.
-    pub(crate) is_former: bool,
+/// What is known about a name that a row has and its event lacks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum UnsentName {
+    /// The event lacks no name.
+    #[default]
+    None,
+    Harmless,
+    Secret,
+    /// The row has been changed or deleted since.
+    Unknown,
+}
+
+/// The labels of the columns whose values an event omits.
+#[derive(Debug, Default)]
+pub(crate) struct Omitted {
+    /// The columns that are omitted from the whole event.
+    pub(crate) everywhere: Vec<String>,
+    /// The columns that are omitted from the row before an update. Their new values may still be sent.
+    pub(crate) before: Vec<String>,
+}
+
+impl Omitted {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.everywhere.is_empty() && self.before.is_empty()
+    }
+
+    /// Returns each label once, in alphabetical order.
+    pub(crate) fn labels(&self) -> Vec<String> {
+        let mut labels = [&self.everywhere[..], &self.before].concat();
+        labels.sort();
+        labels.dedup();
+        labels
+    }
 }
 
 /// Checks the rows of one capture for secrets. The rules know each column by every name that the column has had in
@@ -37,13 +61,14 @@ pub(crate) struct Secret {
 #[derive(Debug)]
 pub(crate) struct RowRules {
     settings: SettingColumns,
+    names: NameRules,
     /// The columns that are never omitted: the key, and the columns that the declaration names.
     exempt: Vec<String>,
 }
 
 impl RowRules {
     /// Returns `None` if the rows of this capture are not judged.
-    pub(crate) fn of(table: &str, spec: &CaptureSpec) -> Option<Self> {
+    pub(crate) fn of(table: &str, spec: &CaptureSpec, version: SecretRules) -> Option<Self> {
         if !has_judged_rows(spec) {
             return None;
         }
@@ -51,7 +76,7 @@ impl RowRules {
         let SettingColumns { names, values } = SettingColumns::of(table, &spec.columns);
         let exempt = Vec::from_iter(spec.columns.iter().filter(|column| is_exempt(spec, column)).cloned());
         let settings = SettingColumns { names: labels(&names), values: labels(&values) };
-        Some(Self { settings, exempt: labels(&exempt) })
+        Some(Self { settings, names: NameRules::of(table, version), exempt: labels(&exempt) })
     }
 
     /// Exempts further columns.
@@ -60,22 +85,48 @@ impl RowRules {
         self
     }
 
-    /// Returns the secrets of a row, given the label and the value of each column.
-    pub(crate) fn judge<'a>(&self, row: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone) -> Vec<Secret> {
+    /// Returns the columns with the names by which the values of `columns` are judged.
+    pub(crate) fn names_for(&self, columns: &[String]) -> &[String] {
+        let needs_name = |column: &String| contains(&self.settings.values, column) && !contains(&self.exempt, column);
+        if columns.iter().any(needs_name) { &self.settings.names } else { &[] }
+    }
+
+    /// Returns what the event of a change omits. `before` is empty unless the event has the row before an update.
+    pub(crate) fn judge_change<'a>(
+        &self,
+        row: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone,
+        before: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone,
+        unsent: UnsentName,
+    ) -> Omitted {
+        let mut former_values = before.clone().filter(|(label, _)| contains(&self.settings.values, label));
+        let is_kept = |former| row.clone().any(|column| column == former);
+        // The update may have changed the name together with the value.
+        let has_unknown_name = unsent == UnsentName::Harmless && !former_values.all(is_kept);
+        let former_name = if has_unknown_name { UnsentName::Unknown } else { unsent };
+        Omitted { everywhere: self.judge(row, unsent), before: self.judge(before, former_name) }
+    }
+
+    /// Returns the labels of a row's secrets, given the label and the value of each column.
+    pub(crate) fn judge<'a>(
+        &self,
+        row: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone,
+        unsent: UnsentName,
+    ) -> Vec<String> {
         let mut names = row.clone().filter(|(label, _)| contains(&self.settings.names, label));
-        let has_secret_name = names.any(|(_, name)| name.as_str().is_ok_and(settings::is_secret_name));
+        let has_secret_name = unsent == UnsentName::Secret || names.any(|(_, name)| self.names.is_secret(name));
+        let is_nameless = unsent == UnsentName::Unknown;
+        let is_secret_setting = |value: ValueRef<'_>| match value {
+            // A real number is a measurement, such as `token_accuracy`.
+            ValueRef::Null | ValueRef::Real(_) | ValueRef::Text([]) | ValueRef::Blob([]) => false,
+            ValueRef::Integer(_) => has_secret_name || is_nameless && self.names.is_for_settings,
+            ValueRef::Text(_) | ValueRef::Blob(_) => has_secret_name || is_nameless,
+        };
         let mut secrets = Vec::new();
         for (label, value) in row {
-            let is_measurement = matches!(value, ValueRef::Real(_));
-            let evidence = if has_secret_name && !is_measurement && contains(&self.settings.values, label) {
-                Evidence::Setting
-            } else if value.as_bytes().is_ok_and(values::contains_secret) {
-                Evidence::Value
-            } else {
-                continue;
-            };
-            if !contains(&self.exempt, label) {
-                secrets.push(Secret { label: label.into(), evidence, is_former: false });
+            let is_secret = is_secret_setting(value) && contains(&self.settings.values, label)
+                || value.as_bytes().is_ok_and(values::contains_secret);
+            if is_secret && !contains(&self.exempt, label) {
+                secrets.push(label.into());
             }
         }
         secrets
@@ -84,7 +135,7 @@ impl RowRules {
 
 /// Returns whether the rows of a capture are checked for secrets. They are not checked if the capture has an allow-list
 /// or was made with `capture add`, because the operator has then decided about every column.
-fn has_judged_rows(spec: &CaptureSpec) -> bool {
+pub(crate) fn has_judged_rows(spec: &CaptureSpec) -> bool {
     spec.image != Image::Key && spec.declared.as_ref().is_some_and(|options| options.columns.is_none())
 }
 
@@ -92,64 +143,26 @@ fn is_exempt(spec: &CaptureSpec, column: &str) -> bool {
     contains(&spec.key, column) || spec.is_chosen(column)
 }
 
-/// Notes a secret in the record of its capture. Returns whether the record has changed.
-pub(crate) fn note(spec: &mut CaptureSpec, secret: &Secret) -> bool {
-    let has_label = |column: &&String| spec.names_of(column).any(|name| *name == secret.label);
+/// Returns whether a column is published, except for the values that are secrets.
+pub(crate) fn is_judged(spec: &CaptureSpec, column: &str) -> bool {
+    has_judged_rows(spec) && spec.publishes(column) && !is_exempt(spec, column)
+}
+
+/// Notes in the record of a capture that an event has omitted a value. Returns whether the record has changed.
+pub(crate) fn note(spec: &mut CaptureSpec, label: &str) -> bool {
+    let has_label = |column: &&String| spec.names_of(column).any(|name| name == label);
     let Some(column) = spec.columns.iter().find(has_label) else { return false };
-    let is_known = spec.secrets.get(column).is_some_and(|known| *known >= secret.evidence);
-    if is_known || !spec.publishes(column) {
+    if spec.secrets.contains_key(column) || !spec.publishes(column) {
         return false;
     }
-    spec.secrets.insert(column.clone(), secret.evidence);
+    spec.secrets.insert(column.clone(), Evidence::Value);
     true
 }
 
-/// Withholds the columns that have had a secret setting, and those that have a secret in the table's first rows.
-pub(crate) fn withhold_columns(conn: &Connection, table: &str, spec: &mut CaptureSpec) {
-    withhold_except(conn, table, spec, &[]);
-}
-
-fn withhold_except(conn: &Connection, table: &str, spec: &mut CaptureSpec, kept: &[String]) {
-    if !has_judged_rows(spec) {
-        return;
-    }
-    let is_judged = |column: &&String| spec.publishes(column) && !is_exempt(spec, column) && !contains(kept, column);
-    let judged = Vec::from_iter(spec.columns.iter().filter(is_judged).cloned());
-    let mut settings = SecretSettings::find(conn, table, &spec.columns).map(|found| found.columns).unwrap_or_default();
-    settings.extend(values_without_names(table, spec));
-    let with_secret_values = values::secret_columns(conn, table, &judged);
-    for column in judged {
-        let evidence = if settings.contains(&column) || spec.secrets.get(&column) == Some(&Evidence::Setting) {
-            Evidence::Setting
-        } else if with_secret_values.contains(&column) {
-            Evidence::Value
-        } else {
-            continue;
-        };
-        spec.secrets.insert(column.clone(), evidence);
-        spec.withhold(&column);
-    }
-}
-
-/// Returns the value columns of a table of settings, if a column with the names of the settings is not published.
-/// Without the name, an event does not show whether its value is a secret.
-fn values_without_names(table: &str, spec: &CaptureSpec) -> Vec<String> {
-    let SettingColumns { names, values } = SettingColumns::of(table, &spec.columns);
-    let lacks_name = names.iter().any(|name| !spec.publishes(name));
-    if lacks_name && settings::is_named_for_settings(table) { values } else { Vec::new() }
-}
-
-/// Like [`withhold_columns`], for a record that was built from new options and may not have its key yet.
-pub(crate) fn judge_new_record(conn: &Connection, table: &str, spec: &mut CaptureSpec, previous: Option<&CaptureSpec>) {
-    let Some(previous) = previous else { return withhold_columns(conn, table, spec) };
-    for (column, evidence) in &previous.secrets {
-        let is_undecided = has_judged_rows(spec) && !spec.is_chosen(column) && !contains(&spec.exclude, column);
-        if is_undecided {
-            spec.secrets.insert(column.clone(), *evidence);
-        }
-    }
-    // Withholding the key would end the capture.
-    withhold_except(conn, table, spec, &previous.key);
+/// Returns the columns that an earlier release has begun to withhold, without having replaced their triggers yet.
+pub(crate) fn about_to_be_withheld(spec: &CaptureSpec) -> Vec<String> {
+    let settings = spec.secrets.iter().filter(|(_, evidence)| **evidence == Evidence::Setting);
+    settings.map(|(column, _)| column).filter(|column| is_judged(spec, column)).cloned().collect()
 }
 
 /// Returns whether `new` publishes values that were omitted from events as secrets under the `old` record.

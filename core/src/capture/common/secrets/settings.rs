@@ -2,8 +2,10 @@
 //! nothing there, but the name in a row, such as `smtp_password`, does.
 
 use rusqlite::Connection;
+use rusqlite::types::ValueRef;
 
 use super::names::{may_be_secret, words};
+use super::{SecretRules, harmless};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::values::text;
 
@@ -27,12 +29,46 @@ const FEW_COLUMNS: usize = 5;
 /// Parts of the names of tables whose rows are the texts of a user interface, such as `login.password`.
 const TEXT_TABLES: &[&str] = &["i18n", "l10n", "locale", "translation"];
 
-/// Parts of the names of tables that certainly hold settings.
-const SETTING_TABLES: &[&str] = &["config", "option", "param", "pref", "setting", "variable"];
+/// Parts of the names of tables that hold settings.
+const SETTING_TABLES: &[&str] = &["config", "preference", "setting"];
 
-/// Returns whether the name of a table says that it holds settings.
+/// Endings of words that say the same, unless the name also has one of [`OTHER_SUBJECTS`].
+const OPTION_TABLES: &[&str] = &["option", "param", "parameter", "pref", "variable"];
+const OTHER_SUBJECTS: &[&str] = &["adoption", "answer", "item", "menu", "poll", "product", "question", "variant"];
+
+/// The first words of a column that holds the name of an attribute, and not of a person or a thing.
+const ATTRIBUTE_WORDS: &[&str] = &["attr", "attribute", "field", "meta"];
+
+/// Returns whether the name of a table says that it holds settings, as `wp_options` does and `product_options` does not.
 pub(super) fn is_named_for_settings(table: &str) -> bool {
-    SETTING_TABLES.iter().any(|part| table.to_ascii_lowercase().contains(part))
+    let lowercase = table.to_ascii_lowercase();
+    let has_part = |parts: &[&str]| parts.iter().any(|part| lowercase.contains(part));
+    let is_option = |word: &String| OPTION_TABLES.iter().any(|ending| word.trim_end_matches('s').ends_with(ending));
+    has_part(SETTING_TABLES) || words(table).iter().any(is_option) && !has_part(OTHER_SUBJECTS)
+}
+
+/// Judges the names of one table's rows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NameRules {
+    pub(super) is_for_settings: bool,
+    version: SecretRules,
+}
+
+impl NameRules {
+    pub(super) fn of(table: &str, version: SecretRules) -> Self {
+        Self { is_for_settings: is_named_for_settings(table), version }
+    }
+
+    /// Returns whether the name of a row suggests a secret. Text with a space is a title or a sentence.
+    pub(super) fn is_secret(self, name: ValueRef<'_>) -> bool {
+        let Ok(name) = name.as_str() else { return false };
+        if name.len() > MAX_NAME_BYTES || name.contains(' ') || !may_be_secret("", name) {
+            return false;
+        }
+        let is_ordinary = !self.is_for_settings && harmless::is_ordinary_word(name);
+        let is_exception = is_ordinary || harmless::is_harmless_name("", name);
+        self.version == SecretRules::Former || !is_exception
+    }
 }
 
 /// The columns that may hold the names and the values of settings.
@@ -55,6 +91,18 @@ impl SettingColumns {
         let names = all_columns.iter().filter(|column| ends_with(column, NAME_WORDS)).cloned().collect();
         Self { names, values }
     }
+
+    /// Returns whether one of the `names` plainly names the values. `meta_key` names `meta_value`, but `contact_name`
+    /// does not name `value`, and `name` beside `content` is more likely the author of a comment.
+    pub(super) fn names_values(&self, column: &str) -> bool {
+        let words = words(column);
+        let Some((last, prefix)) = words.split_last() else { return false };
+        let is_generic = prefix.iter().all(|word| [ATTRIBUTE_WORDS, NAME_WORDS].concat().contains(&word.as_str()));
+        self.values.iter().any(|value| {
+            let is_pair = is_generic || self::words(value).starts_with(prefix);
+            is_pair && (last != "name" || is_value_column(value))
+        })
+    }
 }
 
 /// The value columns of a table in which the name of at least one setting suggests a secret.
@@ -67,17 +115,13 @@ pub(crate) struct SecretSettings {
 impl SecretSettings {
     /// Returns `None` if the table has no secret setting, or if its rows cannot be read, as when a column needs a
     /// function that only the application defines.
-    pub(crate) fn find(conn: &Connection, table: &str, all_columns: &[String]) -> Option<Self> {
+    pub(crate) fn find(conn: &Connection, table: &str, all_columns: &[String], rules: SecretRules) -> Option<Self> {
         let SettingColumns { names, values } = SettingColumns::of(table, all_columns);
         let value = values.first()?;
-        let example = names.iter().find_map(|name| secret_name(conn, table, name, value))?;
+        let example =
+            names.iter().find_map(|name| secret_name(conn, table, name, value, NameRules::of(table, rules)))?;
         Some(Self { columns: values, example })
     }
-}
-
-/// Returns whether the name of a setting suggests a secret. Text with a space is a title or a sentence.
-pub(super) fn is_secret_name(name: &str) -> bool {
-    name.len() <= MAX_NAME_BYTES && !name.contains(' ') && may_be_secret("", name)
 }
 
 pub(crate) fn is_value_column(column: &str) -> bool {
@@ -88,7 +132,7 @@ fn ends_with(column: &str, endings: &[&str]) -> bool {
     words(column).last().is_some_and(|word| endings.contains(&word.as_str()))
 }
 
-fn secret_name(conn: &Connection, table: &str, name: &str, value: &str) -> Option<String> {
+fn secret_name(conn: &Connection, table: &str, name: &str, value: &str, rules: NameRules) -> Option<String> {
     // A real number is a measurement, such as `token_accuracy`.
     let sql = format!(
         "SELECT DISTINCT name FROM (SELECT {} AS name, typeof({}) AS value_type FROM {} LIMIT {SAMPLE_ROWS})
@@ -99,5 +143,5 @@ fn secret_name(conn: &Connection, table: &str, name: &str, value: &str) -> Optio
     );
     let mut statement = conn.prepare(&sql).ok()?;
     let names = statement.query_map([], |row| Ok(text(row, 0)?.into_owned())).ok()?;
-    names.map_while(Result::ok).find(|name| is_secret_name(name))
+    names.map_while(Result::ok).find(|name| rules.is_secret(name.as_str().into()))
 }

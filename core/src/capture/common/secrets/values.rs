@@ -10,15 +10,14 @@ use rusqlite::Connection;
 
 use crate::sqlite::sql_text::quote;
 
-/// A column is withheld if a secret is found in this many rows at the start of its table. Later rows do not count: a
-/// user who pastes a key into a comment must not stop the publication of all comments.
-const SAMPLE_ROWS: u32 = 100;
+/// How many rows at the start of a table are examined.
+pub(super) const SAMPLE_ROWS: u32 = 100;
 
 /// No recognized form is shorter.
 pub(crate) const MIN_BYTES: usize = 30;
 
 /// A longer value may contain a key, but is not a key by itself.
-const MAX_KEY_BYTES: usize = 64 * 1024;
+pub(super) const MAX_KEY_BYTES: usize = 64 * 1024;
 
 const MAX_HASH_BYTES: usize = 512;
 

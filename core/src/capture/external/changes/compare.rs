@@ -222,7 +222,13 @@ impl Scanner {
                 None => ChunkEnd::Finished,
             },
         };
-        Ok(Chunk { end, ..reader.chunk })
+        let mut chunk = Chunk { end, ..reader.chunk };
+        if !chunk.rows.is_empty()
+            && let Some(lookup) = state.name_lookup(layout)
+        {
+            chunk.rows.iter_mut().for_each(|row| row.look_up_name(application, layout, &lookup));
+        }
+        Ok(chunk)
     }
 
     /// Counts the rows without a key. If `counts_all` is true, also counts the rows with a key.
@@ -292,11 +298,7 @@ impl ChunkReader<'_> {
                 let kept = if needs_event { layout.width() } else { layout.key_len() };
                 self.chunk.unknown += u64::from(stored.is_none());
                 events += usize::from(needs_event);
-                self.chunk.rows.push(Row {
-                    id: id.clone(),
-                    hash,
-                    values: values(kept).map(OwnedValue::from).collect(),
-                });
+                self.chunk.rows.push(Row::with_hash(id.clone(), hash, values(kept).map(OwnedValue::from).collect()));
             }
             self.chunk.examined += 1;
             if self.chunk.examined >= self.limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
@@ -336,7 +338,7 @@ impl ChunkReader<'_> {
             let key = row::decode_key(id, known.get_ref(1)?.as_bytes()?).unwrap_or_default();
             if !self.scanner.finds(&mut find, &key, id)? {
                 let layout = layouts.get(&known.get(2)?).unwrap_or(&chunk.layout).clone();
-                chunk.gone.push((layout, Row { id: id.into(), hash: 0, values: key }));
+                chunk.gone.push((layout, Row::with_hash(id.into(), 0, key)));
             }
             chunk.examined += 1;
             if chunk.examined >= self.limit || chunk.gone.len() >= BATCH_ROWS {

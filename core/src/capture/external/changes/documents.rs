@@ -276,7 +276,7 @@ impl<'a> DocumentReader<'a> {
 
     fn add_deletion(&mut self, Hashed { key, layout, .. }: Hashed) {
         let layout = self.state.layouts.get(&layout).unwrap_or(&self.chunk.layout).clone();
-        self.chunk.gone.push((layout, Row { id: key.id(), hash: 0, values: key.0 }));
+        self.chunk.gone.push((layout, Row::with_hash(key.id(), 0, key.0)));
         self.events_left = self.events_left.saturating_sub(1);
     }
 

@@ -24,7 +24,7 @@ use super::log::emit_table::LOG_OP;
 use super::log::layout::{self, Entry, Layout};
 use super::log::row::{self, Row};
 use super::log::{self, BATCH_BYTES, FIRST_VALUE, Position, STEP};
-use super::store::HiddenColumns;
+use super::store::{HiddenColumns, State};
 use crate::capture::common::plan::Image;
 use crate::event::Millis;
 use crate::sqlite::error::{Result, Step};
@@ -217,6 +217,16 @@ impl Changes {
             self.valueless.extend(capture);
             capture.is_none()
         });
+    }
+
+    /// Looks up the names of the settings that were logged without their names.
+    pub(super) fn look_up_names(&mut self, application: &Connection, state: &State) {
+        let mut lookups = BTreeMap::new();
+        for Change { layout, row, .. } in &mut self.changes {
+            if let Some(lookup) = lookups.entry(layout.id).or_insert_with(|| state.name_lookup(layout)) {
+                row.look_up_name(application, layout, lookup);
+            }
+        }
     }
 
     /// Returns the ids of the changed rows that have this aggregate type.

@@ -10,6 +10,7 @@ use super::row::{self, digest};
 use crate::capture::common::markers::Start;
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::sqlite::sql_text::{mentions, normalize};
+use crate::sqlite::sql_value::OwnedValue;
 
 /// Why a row was logged. The entry is stored in the low bits of `op`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,6 +217,15 @@ impl Layout {
 
     pub(crate) fn labels(&self) -> &[String] {
         &self.definition.labels
+    }
+
+    /// Returns the label and the value of each column that a row has.
+    pub(crate) fn labelled<'a>(
+        &'a self,
+        values: &'a [OwnedValue],
+    ) -> impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone {
+        let columns = self.labels().iter().zip(values).map(|(label, value)| (label.as_str(), value.as_value()));
+        columns.filter(|(_, value)| !row::is_absent(*value))
     }
 
     pub(crate) fn label(&self, index: usize) -> &String {

@@ -2,11 +2,14 @@
 //!
 //! The log and the comparison both use these functions, so a row has the same hash wherever it was read.
 
+use rusqlite::Connection;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use twox_hash::XxHash64;
 
 use super::layout::Layout;
 use crate::capture::common::plan::EMPTY_KEY;
+use crate::capture::common::secrets::name_lookup::NameLookup;
+use crate::capture::common::secrets::rows::UnsentName;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::text::from_hex;
 
@@ -127,6 +130,7 @@ pub(crate) struct Row {
     pub(crate) hash: i64,
     /// The values in the order of the layout. Holds only the key if the other values are unknown or not needed.
     pub(crate) values: Vec<OwnedValue>,
+    pub(crate) unsent_name: UnsentName,
 }
 
 impl Row {
@@ -135,7 +139,16 @@ impl Row {
         let mut id = Vec::new();
         let has_id = write_id(values.get(..layout.key_len())?.iter().map(OwnedValue::as_value), &mut id);
         let hash = layout.hash(values.iter().map(OwnedValue::as_value));
-        has_id.then_some(Self { id, hash, values })
+        has_id.then(|| Self::with_hash(id, hash, values))
+    }
+
+    pub(crate) fn with_hash(id: Vec<u8>, hash: i64, values: Vec<OwnedValue>) -> Self {
+        Self { id, hash, values, unsent_name: UnsentName::default() }
+    }
+
+    /// Looks up the row's name in its table, if `values` lacks the name.
+    pub(crate) fn look_up_name(&mut self, application: &Connection, layout: &Layout, lookup: &NameLookup) {
+        self.unsent_name = lookup.find(application, layout.labelled(&self.values));
     }
 
     /// Returns whether one of the row's values is a REAL, or a text that may contain a decimal number.

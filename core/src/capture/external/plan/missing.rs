@@ -56,12 +56,7 @@ impl Planner<'_> {
             let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
             let is_reported = self.given.declarations.is_named(&record.table);
             if record.has_begun && !is_undeclared && !is_reported && table::is_view(self.conn, &record.table)? {
-                self.skipped.push(SkippedTable {
-                    table: record.table.clone(),
-                    reason: IS_VIEW.into(),
-                    is_problem: true,
-                    is_query: false,
-                });
+                self.skipped.push(SkippedTable::problem(&record.table, IS_VIEW.into()));
             }
             if has_state {
                 self.keep(id, Record { definition: None, is_undeclared, ..record.clone() });

@@ -30,6 +30,7 @@ use super::restore::restored;
 use super::store::{CapturedFile, RULES, State};
 use crate::capture::common::declared::{Declarations, SkippedTable, Survey};
 use crate::capture::common::identity::Hold;
+use crate::capture::common::secrets::SecretRules;
 use crate::capture::common::spec::contains;
 use crate::capture::common::table;
 use crate::outbox::versions;
@@ -148,6 +149,7 @@ impl Plan {
                 captures.iter().any(|Capture { record, .. }| record.table == table && record.has_begun);
             self.notices.push(Notice::Skipped(skipped.clone()));
             survey.skipped.push(skipped);
+            survey.skipped_before_upgrade.get_or_insert_default();
         }
         let schema = self.deferred.is_empty().then_some(schema.fingerprint);
         // If triggers were installed, the planned state has been written once already, and new captures may have
@@ -179,17 +181,16 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    fn secret_rules(&self, label: &str) -> SecretRules {
+        Survey::secret_rules(self.state.survey.as_ref(), label)
+    }
+
     /// Plans the trigger of the emit table, or reports why the emit table cannot be read.
     fn add_emit_table(&mut self) {
         match &self.schema.emit_table {
             EmitTable::Missing => {}
             EmitTable::Unusable(reason) => {
-                self.skipped.push(SkippedTable {
-                    table: EMIT_TABLE.into(),
-                    reason: reason.clone(),
-                    is_problem: true,
-                    is_query: false,
-                });
+                self.skipped.push(SkippedTable::problem(EMIT_TABLE, reason.clone()));
             }
             EmitTable::Usable(_) => {
                 let triggers = vec![emit_table::trigger()];
@@ -244,7 +245,9 @@ impl Planner<'_> {
         let layouts = layouts.chain(&for_queries.layouts).filter(|layout| !layout.is_query());
         installation.width = layouts.map(|layout| layout.width()).fold(self.schema.width_of_missing_log(), usize::max);
         let is_waiting = |table: &str| contains(&deferred, table) || contains(&for_queries.awaited, table);
-        let survey = Survey::next(state.survey.as_ref(), self.tables, self.skipped, is_waiting);
+        let planned = captures.iter().filter(|capture| capture.layout.is_some());
+        let captured = Vec::from_iter(planned.map(|capture| capture.record.label()));
+        let survey = Survey::next(state.survey.as_ref(), self.tables, &captured, self.skipped, is_waiting);
         let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));

@@ -1,11 +1,13 @@
 //! Plans the declared queries, and the triggers of the tables that only queries read.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{Capture, Planner};
 use crate::capture::common::declared::{CaptureSetup, QueryDeclaration, Survey};
 use crate::capture::common::identity;
 use crate::capture::common::plan::Image;
+use crate::capture::common::secrets::SecretRules;
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table::{self, split_rejection};
 use crate::capture::external::log::layout::Layout;
@@ -14,8 +16,8 @@ use crate::capture::external::notice::Notice;
 use crate::capture::external::query::admission::{self, TableScan};
 use crate::capture::external::query::compile::CompiledQuery;
 use crate::capture::external::query::record::{LoggedTable, QueryRecord};
-use crate::capture::external::store::Record;
 use crate::capture::external::store::comparison::{Comparison, Purpose, Repair};
+use crate::capture::external::store::{Record, read_sets};
 use crate::schema;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::mentions;
@@ -92,7 +94,7 @@ impl<'a> Planner<'a> {
                 self.deferred.push(declared.label());
                 return Err(StoreError::Refused(reason));
             }
-            let table = self.logged_table(&name, former_query)?;
+            let table = self.logged_table(&name, former_query, self.secret_rules(&declared.label()))?;
             admission::check_columns(&compiled, declared, &name, &table.spec)?;
             logged.push(table);
         }
@@ -104,9 +106,27 @@ impl<'a> Planner<'a> {
         for table in &logged {
             self.plan_key_triggers(table);
         }
-        let query = QueryRecord::new(declared, &compiled, logged, scans, former_query);
+        let rules = self.rules_for_documents(declared, previous)?;
+        let query = QueryRecord::new(declared, &compiled, logged, scans, rules, former_query);
         self.add_record(query, compiled, previous);
         Ok(())
+    }
+
+    /// If an earlier release has held back documents, the query keeps the rules of that release until its declaration
+    /// changes.
+    fn rules_for_documents(
+        &self,
+        declared: &QueryDeclaration,
+        previous: Option<(i64, &Record)>,
+    ) -> Result<SecretRules> {
+        let Some((id, Record { query: Some(former), .. })) = previous else { return Ok(SecretRules::Current) };
+        if former.declared != *declared {
+            return Ok(SecretRules::Current);
+        }
+        match former.secret_rules {
+            SecretRules::Former if read_sets::has_faults(self.newcomers.own, id)? => Ok(SecretRules::Former),
+            SecretRules::Former | SecretRules::Current => Ok(SecretRules::Current),
+        }
     }
 
     /// Refuses a query whose type is the type or the name of a captured table. The name counts too, because commands
@@ -155,19 +175,18 @@ impl<'a> Planner<'a> {
 
     /// Returns how the changes of a query's table are logged. A captured table has its triggers already. Any other
     /// table gets triggers that log only its key.
-    fn logged_table(&self, name: &str, former: Option<&QueryRecord>) -> Result<LoggedTable> {
+    fn logged_table(&self, name: &str, former: Option<&QueryRecord>, rules: SecretRules) -> Result<LoggedTable> {
         if let Some(Record { spec, layout, .. }) = self.captured_table(name) {
             let plan = table::trigger_plan(self.conn, name, spec, sample_triggers)?;
-            return Ok(LoggedTable {
-                plan,
-                layout: *layout,
-                spec: CaptureSpec { image: Image::After, ..spec.clone() },
-            });
+            // Without `secrets`, because a change of an input makes the query compute all documents again.
+            let spec = CaptureSpec { image: Image::After, secrets: BTreeMap::new(), ..spec.clone() };
+            return Ok(LoggedTable { plan, layout: *layout, spec });
         }
         let known = former.and_then(|query| query.input(name));
-        let followed = known.map(|input| self.follow(name, &input.spec)).transpose()?;
+        let followed = known.map(|input| self.follow(name, &input.spec, rules)).transpose()?;
         let others = Vec::from_iter(self.state.table_records().map(|(_, record)| &record.spec));
-        let spec = self.given.declarations.for_query(self.conn, name, followed, CaptureSetup::External(&others))?;
+        let setup = CaptureSetup { external: Some(&others), rules };
+        let spec = self.given.declarations.for_query(self.conn, name, followed, setup)?;
         let plan = table::plan_for_key(self.conn, name, sample_triggers)?;
         Ok(LoggedTable { layout: Layout::of(&plan, false).id, plan, spec })
     }

@@ -5,13 +5,13 @@ use crate::capture::common::columns::{self, ColumnPolicy};
 use crate::capture::common::declared::{CaptureSetup, SkippedTable};
 use crate::capture::common::identity::{self, Hold};
 use crate::capture::common::plan::TriggerPlan;
-use crate::capture::common::secrets::{related, rows};
+use crate::capture::common::secrets::{SecretRules, harmless, related, rows};
 use crate::capture::common::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::capture::common::table::{self, split_rejection};
 use crate::capture::external::changes::compare::Scanner;
 use crate::capture::external::log::triggers::{self, sample_triggers};
 use crate::capture::external::store::comparison::{Comparison, Purpose};
-use crate::capture::external::store::{self, RULES, Record};
+use crate::capture::external::store::{self, Record};
 use crate::outbox::versions;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggest;
@@ -57,7 +57,7 @@ impl<'a> Planner<'a> {
             }
             return Ok(());
         }
-        let followed = previous.map(|(_, record)| self.follow(name, &record.spec)).transpose();
+        let followed = previous.map(|(_, record)| self.follow(name, &record.spec, self.secret_rules(name))).transpose();
         let followed = split_rejection(followed)?.unwrap_or_default();
         let has_begun = previous.is_some_and(|(_, record)| record.has_begun);
         let needs_new_key = previous.is_some_and(|(_, record)| record.needs_new_key);
@@ -146,7 +146,8 @@ impl<'a> Planner<'a> {
         previous: Option<&CaptureSpec>,
         has_begun: bool,
     ) -> Result<Option<(CaptureSpec, TriggerPlan)>> {
-        match split_rejection(self.resolve(name, options, previous))? {
+        let rules = self.secret_rules(name);
+        match split_rejection(self.resolve(name, options, previous, rules))? {
             Ok(resolved) => return Ok(Some(resolved)),
             Err(reason) => {
                 let mut skipped = self.given.declarations.skip(name, reason);
@@ -155,26 +156,30 @@ impl<'a> Planner<'a> {
                 // events of the skipped table.
                 skipped.is_problem |=
                     self.state.records.values().any(|other| other.spec.aggregate_type == name && other.table != name);
+                if rules == SecretRules::Former && self.resolve(name, options, previous, SecretRules::Current).is_ok() {
+                    skipped.mark_as_held_since_upgrade();
+                }
                 self.skipped.push(skipped);
             }
         }
         match previous.and_then(|spec| spec.declared.as_deref()) {
-            Some(applied) if applied != options => Ok(split_rejection(self.resolve(name, applied, previous))?.ok()),
+            Some(applied) if applied != options => {
+                Ok(split_rejection(self.resolve(name, applied, previous, rules))?.ok())
+            }
             _ => Ok(None),
         }
     }
 
     /// Returns `spec` updated for the columns that were added, dropped or renamed in its table.
-    pub(super) fn follow(&self, name: &str, spec: &CaptureSpec) -> Result<CaptureSpec> {
+    pub(super) fn follow(&self, name: &str, spec: &CaptureSpec, rules: SecretRules) -> Result<CaptureSpec> {
         let objects = self.schema.of(name);
         let renamed = objects.renamed_columns();
         let last_name =
             |column: &String| renamed.iter().find(|(old, _)| old == column).map_or(column, |(_, new)| new).clone();
         let last_names = Vec::from_iter(spec.columns.iter().map(last_name));
-        let integer_ids = &table::integer_ids(self.conn, name, spec)?;
         let is_rebuilt = self.state.cursor.follows_log() && !objects.is_captured();
         let current = table::column_names(self.conn, name)?;
-        let mut suspects = related::after_migration(self.conn, name, spec, &current)?;
+        let mut suspects = related::after_migration(self.conn, name, spec, &current, rules)?;
         // A table that is gone may have been renamed to this table.
         for gone in self.state.records.values().filter(|other| identity::is_restricted(&other.spec)) {
             if !contains(self.tables, &gone.table) {
@@ -184,7 +189,7 @@ impl<'a> Planner<'a> {
         let policy = ColumnPolicy {
             publishes_changes: spec.follow || is_rebuilt,
             withholds_secrets: true,
-            integer_ids,
+            harmless: &harmless::columns(self.conn, name, spec, rules)?,
             suspects: &suspects,
         };
         let (mut followed, _) = columns::follow(spec, name, &current, &last_names, policy);
@@ -195,9 +200,8 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        let is_upgrade = self.state.file.rules < RULES;
-        if is_upgrade || followed.partly_withheld().next().is_some() {
-            rows::withhold_columns(self.conn, name, &mut followed);
+        for column in rows::about_to_be_withheld(&followed) {
+            followed.withhold(&column);
         }
         Ok(followed)
     }
@@ -208,6 +212,7 @@ impl<'a> Planner<'a> {
         name: &str,
         options: &CaptureOptions,
         previous: Option<&CaptureSpec>,
+        rules: SecretRules,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         if self.schema.of(name).has_inline_capture() {
             return Err(StoreError::Refused(format!(
@@ -217,7 +222,7 @@ impl<'a> Planner<'a> {
             )));
         }
         let others = Vec::from_iter(self.state.records.values().map(|record| &record.spec));
-        let setup = CaptureSetup::External(&others);
+        let setup = CaptureSetup { external: Some(&others), rules };
         let (spec, plan) =
             self.given.declarations.resolve(self.conn, name, options, previous, setup, sample_triggers)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
@@ -249,7 +254,7 @@ impl<'a> Planner<'a> {
         let has_unlisted = spec.columns.iter().any(|column| !spec.publishes(column));
         if !lost.is_empty() && has_unlisted {
             let reason = format!("it no longer has {}; correct `columns` in its [[capture.table]]", lost.join(", "));
-            self.skipped.push(SkippedTable { table: name.into(), reason, is_problem: true, is_query: false });
+            self.skipped.push(SkippedTable::problem(name, reason));
         }
     }
 }

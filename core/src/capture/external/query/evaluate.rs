@@ -17,7 +17,7 @@ use super::record::QueryRecord;
 use super::sandbox::MAX_BYTES;
 use super::virtual_table::{self, Rows};
 use super::{STEP, message_of};
-use crate::capture::common::secrets::rows::RowRules;
+use crate::capture::common::secrets::rows::{RowRules, UnsentName};
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{self, Row};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -189,8 +189,8 @@ struct Fetcher {
     /// the selected columns. `None` if `search` already covers the rows.
     by_key: Option<(u32, Vec<usize>)>,
     secrets: Option<RowRules>,
-    /// The name of each column that the query reads, and its position among the selected columns.
-    used: Vec<(String, usize)>,
+    /// The name of each column that is given to `secrets`, and its position among the selected columns.
+    judged: Vec<(String, usize)>,
 }
 
 impl Fetcher {
@@ -202,12 +202,14 @@ impl Fetcher {
         let mut searches = input.searches.iter().copied().chain([input.by_key]);
         let search = searches.find(|search| record.columns_of(*search) == searched)?;
         let key = input.key.iter().map(|name| table.position(name)).collect::<Option<Vec<_>>>()?;
-        let mut columns = [&lookup.used[..], &key, &table.order].concat();
+        let secrets = record.row_rules(&table.name, &input.spec);
+        let mut judged = lookup.used.clone();
+        judged.extend(secrets.iter().flat_map(|rules| table.name_positions(rules, &lookup.used)));
+        let mut columns = [&judged[..], &key, &table.order].concat();
         columns.sort_unstable();
         columns.dedup();
         let place = |position: &usize| columns.partition_point(|column| column < position);
         let covers_rows = search == input.by_key || searched.is_empty();
-        let included = input.columns.iter().filter(|column| record.declared.includes(&table.name, column));
         Some(Self {
             table: table.name.clone(),
             sql: lookup.sql(table, &columns, false),
@@ -217,8 +219,8 @@ impl Fetcher {
                 .collect(),
             search,
             by_key: (!covers_rows).then(|| (input.by_key, key.iter().map(place).collect())),
-            secrets: RowRules::of(&table.name, &input.spec).map(|rules| rules.except(included.cloned())),
-            used: table.names(&lookup.used).into_iter().zip(lookup.used.iter().map(place)).collect(),
+            secrets,
+            judged: table.names(&judged).into_iter().zip(judged.iter().map(place)).collect(),
             columns: columns.into(),
         })
     }
@@ -245,7 +247,7 @@ impl Fetcher {
         let sql = if self.text_terms.iter().any(is_number) { &self.sql_matching_text } else { &self.sql };
         let mut statement = application.prepare_cached(sql)?;
         let mut found = statement.query(params_from_iter(values.iter().copied().map(ToSqlOutput::Borrowed)))?;
-        let mut rows = Rows { columns: self.columns.clone(), values: Vec::new() };
+        let mut rows = Rows { columns: self.columns.clone(), ..Rows::default() };
         while let Some(row) = found.next()? {
             let start = rows.values.len();
             rows.values.extend((0..self.columns.len()).map(|place| OwnedValue::from(row.get_ref_unwrap(place))));
@@ -254,7 +256,7 @@ impl Fetcher {
                 trace.reads.push(Read::new(*search, places.iter().map(|place| row[*place].as_value())));
             }
             self.count(row.iter().map(|value| row::size(value.as_value())).sum(), trace)?;
-            self.check_secrets(row)?;
+            rows.secrets.extend(self.find_secrets(row).map(|place| start + place));
         }
         Ok(rows)
     }
@@ -273,13 +275,10 @@ impl Fetcher {
         )))
     }
 
-    fn check_secrets(&self, row: &[OwnedValue]) -> rusqlite::Result<()> {
-        let Some(rules) = &self.secrets else { return Ok(()) };
-        let secrets = rules.judge(self.used.iter().map(|(name, place)| (name.as_str(), row[*place].as_value())));
-        let Some(secret) = secrets.first() else { return Ok(()) };
-        let column = format!("{}.{}", self.table, secret.label);
-        Err(fault(format!(
-            "a value of {column} looks like a secret; change the row, or add {column:?} to include in the [[capture.query]]"
-        )))
+    /// Returns the positions of a row's secrets among the selected columns.
+    fn find_secrets(&self, row: &[OwnedValue]) -> impl Iterator<Item = usize> {
+        let labelled = self.judged.iter().map(|(name, place)| (name.as_str(), row[*place].as_value()));
+        let secrets = self.secrets.as_ref().map(|rules| rules.judge(labelled, UnsentName::None)).unwrap_or_default();
+        self.judged.iter().filter(move |(name, _)| secrets.contains(name)).map(|(_, place)| *place)
     }
 }

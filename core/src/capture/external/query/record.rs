@@ -7,6 +7,8 @@ use super::compile::CompiledQuery;
 use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::report::QueryInfo;
+use crate::capture::common::secrets::SecretRules;
+use crate::capture::common::secrets::rows::RowRules;
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::row::digest;
@@ -23,6 +25,9 @@ pub(crate) struct QueryRecord {
     pub(crate) scans: Vec<TableScan>,
     /// The version of outboxd and of its SQLite. Another version may choose other lookups.
     planner: String,
+    /// The rules by which the names of rows are judged.
+    #[serde(default)]
+    pub(crate) secret_rules: SecretRules,
 }
 
 /// A table that a query reads.
@@ -76,6 +81,7 @@ impl QueryRecord {
         query: &CompiledQuery,
         logged: Vec<LoggedTable>,
         scans: Vec<TableScan>,
+        secret_rules: SecretRules,
         previous: Option<&Self>,
     ) -> Self {
         let mut record = Self {
@@ -85,6 +91,7 @@ impl QueryRecord {
             searches: previous.map(|previous| previous.searches.clone()).unwrap_or_default(),
             scans,
             planner: planner(),
+            secret_rules,
         };
         for ((table, mut used), LoggedTable { plan, layout, spec }) in query.inputs().into_iter().zip(logged) {
             let key = Vec::from_iter(plan.key.iter().map(|column| column.name.clone()));
@@ -100,6 +107,11 @@ impl QueryRecord {
             searches.retain(|search| *search != by_key);
             // A document can depend on the order of the rows, so the columns that determine the order count as read.
             used.extend(&table.order);
+            // So do the names that decide whether a value is a secret.
+            if let Some(rules) = record.row_rules(&table.name, &spec) {
+                let names = table.name_positions(&rules, &used);
+                used.extend(names);
+            }
             let parameters = Vec::from_iter((1..=key.len()).map(|number| format!("?{number}")));
             let has_keys = query.key_table() == table.name;
             record.inputs.push(Input {
@@ -115,6 +127,12 @@ impl QueryRecord {
             });
         }
         record
+    }
+
+    /// Returns the rules for the rows that the query reads from a table, or `None` if the rows are not judged.
+    pub(super) fn row_rules(&self, table: &str, spec: &CaptureSpec) -> Option<RowRules> {
+        let included = spec.columns.iter().filter(|column| self.declared.includes(table, column));
+        Some(RowRules::of(table, spec, self.secret_rules)?.except(included.cloned()))
     }
 
     fn add_search(&mut self, search: Search) -> u32 {

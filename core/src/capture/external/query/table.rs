@@ -4,6 +4,7 @@ use rusqlite::Connection;
 
 use super::STEP;
 use crate::capture::common::key;
+use crate::capture::common::secrets::rows::RowRules;
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
@@ -93,6 +94,12 @@ impl Table {
 
     pub(super) fn names(&self, positions: &[usize]) -> Vec<String> {
         positions.iter().map(|position| self.columns[*position].name.clone()).collect()
+    }
+
+    /// Returns the further columns that `rules` need in order to judge the `used` columns.
+    pub(super) fn name_positions(&self, rules: &RowRules, used: &[usize]) -> Vec<usize> {
+        let names = rules.names_for(&self.names(used)).iter().filter_map(|name| self.position(name));
+        names.filter(|position| !used.contains(position)).collect()
     }
 
     /// Returns the SQL that refers to a column, in a statement where the table has the alias `x`.

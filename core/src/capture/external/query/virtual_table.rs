@@ -3,6 +3,7 @@
 #![allow(unsafe_code, reason = "rusqlite's traits for virtual tables are unsafe to implement")]
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, c_int};
 use std::sync::Arc;
 
@@ -40,6 +41,9 @@ pub(super) struct Rows {
     pub(crate) columns: Arc<[usize]>,
     /// The values of all rows, row by row.
     pub(crate) values: Vec<OwnedValue>,
+    /// The indexes of the `values` that are secrets. A lookup can return rows that the query then rejects, so a
+    /// document fails only when SQLite asks for such a value.
+    pub(super) secrets: BTreeSet<usize>,
 }
 
 /// The tables of one connection, and what SQLite's planner has asked of them.
@@ -166,8 +170,15 @@ struct Cursor<'vtab> {
 
 impl Cursor<'_> {
     fn value(&self, column: usize) -> &OwnedValue {
-        let place = self.rows.columns.binary_search(&column).ok();
-        place.and_then(|place| self.rows.values.get(self.start + place)).unwrap_or(&OwnedValue::Null)
+        self.index_of(column).and_then(|index| self.rows.values.get(index)).unwrap_or(&OwnedValue::Null)
+    }
+
+    fn index_of(&self, column: usize) -> Option<usize> {
+        self.rows.columns.binary_search(&column).ok().map(|place| self.start + place)
+    }
+
+    fn is_secret(&self, column: usize) -> bool {
+        !self.rows.secrets.is_empty() && self.index_of(column).is_some_and(|index| self.rows.secrets.contains(&index))
     }
 }
 
@@ -190,7 +201,15 @@ unsafe impl VTabCursor for Cursor<'_> {
     }
 
     fn column(&self, context: &mut Context, column: c_int) -> Result<()> {
-        context.set_result(self.value(column as usize))
+        let column = column as usize;
+        if self.is_secret(column) {
+            let name = format!("{}.{}", self.table.name, self.table.columns[column].name);
+            return Err(Error::ModuleError(format!(
+                "a value of {name} looks like a secret; change the row, leave the row out of the query, or add {name:?} \
+                 to include in the [[capture.query]]"
+            )));
+        }
+        context.set_result(self.value(column))
     }
 
     /// SQLite needs an id for each row to merge the lookups of an OR, so a row without a rowid gets the hash of its key.

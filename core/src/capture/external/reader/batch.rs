@@ -43,6 +43,7 @@ pub(super) fn read_changes(
         let mut records = state.records.iter();
         records.find(|(_, record)| record.layout == layout.id && record.is_current(schema)).map(|(id, _)| *id)
     });
+    changes.look_up_names(snapshot, state);
     Ok(changes)
 }
 

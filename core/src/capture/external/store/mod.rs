@@ -28,6 +28,7 @@ use super::log::layout::Layout;
 use super::query::record::QueryRecord;
 use crate::capture::common::declared::{Declarations, Survey};
 use crate::capture::common::exclusion;
+use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::spec::CaptureSpec;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -45,8 +46,9 @@ pub(super) const CURSOR_KEY: &str = "capture cursor";
 /// The version of the rules for keys, hashes and secrets.
 ///
 /// Under version 0, a table needed a primary key or a unique constraint on NOT NULL columns, and hashes included the
-/// values of virtual columns. Under version 1, rows were examined for secrets only when a table was declared.
-pub(crate) const RULES: u32 = 2;
+/// values of virtual columns. Under version 1, rows were examined for secrets only when a table was declared. Up to
+/// version 2, the [former rules](crate::capture::common::secrets::SecretRules::Former) for secrets applied.
+pub(crate) const RULES: u32 = 3;
 
 /// The file that is captured, and the settings that apply to the whole file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -294,6 +296,12 @@ impl State {
             (!names.is_empty()).then(|| (spec.aggregate_type.clone(), names))
         };
         self.records.values().filter_map(hidden).collect()
+    }
+
+    /// Returns the lookup for the rows of a layout, if they are judged by their names.
+    pub(crate) fn name_lookup(&self, layout: &Layout) -> Option<NameLookup> {
+        let record = self.records.values().find(|record| record.spec.aggregate_type == layout.aggregate_type())?;
+        NameLookup::of(&record.table, &record.spec)
     }
 
     /// Returns the records of tables with their ids, including the tables that were removed from the declarations.

@@ -152,7 +152,7 @@ impl<'a> ErasureGuard<'a> {
         let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event) };
         let is_erased = tombstone.matches(layout, row);
         if is_erased && operation == Operation::Delete {
-            let key = Row { id: row.id.clone(), hash: row.hash, values: row.values[..layout.key_len()].into() };
+            let key = Row::with_hash(row.id.clone(), row.hash, row.values[..layout.key_len()].into());
             return events.write(&Draft { row: &key, ..event });
         }
         let predates_erasure = event.at < tombstone.erased_at;

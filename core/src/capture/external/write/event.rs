@@ -6,7 +6,7 @@ use rusqlite::Transaction;
 use rusqlite::types::ValueRef;
 
 use super::bulk_insert::{BulkInsert, NewEvent};
-use super::screen::{Omitted, Screen};
+use super::screen::Screen;
 use crate::capture::common::plan::Image;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row, digest, is_absent, push_hex, text};
@@ -66,27 +66,27 @@ impl<'a> EventWriter<'a> {
     /// Writes an event without the secrets of its row.
     pub(super) fn write(&mut self, event: &Draft<'_>) -> Result<()> {
         const STEP: &str = "write the event of a change";
-        let Omitted { mut everywhere, before_only } = self.screen.omitted_columns(event)?;
-        if everywhere.is_empty() && before_only.is_empty() {
-            return self.push(event).step(STEP);
+        let omitted = self.screen.omitted_columns(event)?;
+        if omitted.is_empty() {
+            return self.push(event, &[]).step(STEP);
         }
-        everywhere.extend_from_slice(event.hidden);
+        let hidden = [&omitted.everywhere, event.hidden].concat();
         let mut before = event.before.map(<[_]>::to_vec);
         for (value, label) in before.iter_mut().flatten().zip(event.layout.labels()) {
-            if before_only.contains(label) {
+            if omitted.before.contains(label) {
                 *value = ABSENT.into();
             }
         }
-        self.push(&Draft { hidden: &everywhere, before: before.as_deref(), ..*event }).step(STEP)
+        self.push(&Draft { hidden: &hidden, before: before.as_deref(), ..*event }, &omitted.labels()).step(STEP)
     }
 
-    fn push(&mut self, event: &Draft<'_>) -> rusqlite::Result<()> {
+    fn push(&mut self, event: &Draft<'_>, omitted: &[String]) -> rusqlite::Result<()> {
         let aggregate_type = event.layout.aggregate_type();
         let version = self.versions.next(aggregate_type, &text(&event.row.id))?;
         let event_id = event.id(self.salt);
         let event_type = [aggregate_type, ".", event.kind.as_str()].concat();
         self.payload.clear();
-        event.write_envelope(&event_id, &event_type, version, &mut self.payload);
+        event.write_envelope(&event_id, &event_type, version, omitted, &mut self.payload);
         self.insert.push(&NewEvent {
             event_id: &event_id,
             aggregate_type,
@@ -116,7 +116,7 @@ impl Draft<'_> {
         uuid::Builder::from_unix_timestamp_millis(self.at.unsigned_abs(), &random).into_uuid().to_string()
     }
 
-    fn write_envelope(&self, event_id: &str, event_type: &str, version: i64, out: &mut Vec<u8>) {
+    fn write_envelope(&self, event_id: &str, event_type: &str, version: i64, omitted: &[String], out: &mut Vec<u8>) {
         let Self { layout, row, .. } = *self;
         // Writing to a vector cannot fail.
         let _ = write!(out, "{{\"event_id\":\"{event_id}\",\"event_type\":");
@@ -129,7 +129,7 @@ impl Draft<'_> {
             write!(out, ",\"aggregate_version\":{version},\"occurred_at\":\"{}\",\"data\":", time::rfc3339(self.at));
         self.write_data(out);
         out.extend(b",\"capture\":");
-        self.write_metadata(out);
+        self.write_metadata(omitted, out);
         out.push(b'}');
     }
 
@@ -157,7 +157,7 @@ impl Draft<'_> {
     }
 
     /// Writes the value of the [`capture` member](crate::capture::common::metadata).
-    fn write_metadata(&self, out: &mut Vec<u8>) {
+    fn write_metadata(&self, omitted: &[String], out: &mut Vec<u8>) {
         let Self { layout, kind, row, .. } = *self;
         out.extend(if layout.is_query() { b"{\"query\":" } else { b"{\"table\":" });
         push_string(layout.table().as_bytes(), out);
@@ -172,6 +172,9 @@ impl Draft<'_> {
         if typed.peek().is_some() {
             out.extend(b",\"types\":");
             self.push_object(typed, |_, value, out| push_type(value, out), out);
+        }
+        if !omitted.is_empty() {
+            let _ = write!(out, ",\"omitted\":{}", serde_json::Value::from(omitted));
         }
         out.push(b'}');
     }

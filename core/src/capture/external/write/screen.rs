@@ -5,20 +5,12 @@ use foldhash::HashMap;
 use rusqlite::Transaction;
 
 use super::event::Draft;
-use crate::capture::common::secrets::rows::{self, Evidence, RowRules};
-use crate::capture::external::log::row;
+use crate::capture::common::plan::Image;
+use crate::capture::common::secrets::SecretRules;
+use crate::capture::common::secrets::rows::{self, Omitted, RowRules};
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{self, Cursor, Record};
 use crate::sqlite::error::Result;
-
-/// The columns that an event must omit.
-#[derive(Debug, Default)]
-pub(super) struct Omitted {
-    /// The columns that are omitted from the whole event.
-    pub(super) everywhere: Vec<String>,
-    /// The columns that are omitted only from the row's values before an update.
-    pub(super) before_only: Vec<String>,
-}
 
 /// Checks the events of one transaction for secrets.
 pub(super) struct Screen<'a> {
@@ -31,6 +23,8 @@ struct ScreenedCapture {
     id: i64,
     record: Record,
     rules: RowRules,
+    /// The labels of the columns that are [about to be withheld](rows::about_to_be_withheld).
+    withheld: Vec<String>,
     /// The columns in which this transaction has found a secret for the first time.
     found: Vec<String>,
 }
@@ -49,8 +43,7 @@ impl<'a> Screen<'a> {
         Ok(capture.map(|capture| capture.find_secrets(event)).unwrap_or_default())
     }
 
-    /// Stores the newly found secrets in their records, and requests a plan, which decides whether to withhold their
-    /// columns.
+    /// Stores the newly found secrets in their records.
     pub(super) fn save(self, cursor: &mut Cursor) -> Result<Vec<Notice>> {
         let mut notices = Vec::new();
         for capture in self.captures.into_values().flatten().filter(|capture| !capture.found.is_empty()) {
@@ -59,7 +52,6 @@ impl<'a> Screen<'a> {
             record.spec.secrets = capture.record.spec.secrets;
             store::save_record(self.tx, Some(capture.id), &record)?;
             cursor.invalidate_cached_captures();
-            cursor.require_new_plan();
             notices.push(Notice::FoundSecret { table: record.table, columns: capture.found });
         }
         Ok(notices)
@@ -70,28 +62,24 @@ impl ScreenedCapture {
     fn read(tx: &Transaction<'_>, aggregate_type: &str) -> Result<Option<Self>> {
         let Some((id, _)) = store::find(tx, aggregate_type)? else { return Ok(None) };
         let record = store::record(tx, id)?;
-        let rules = RowRules::of(&record.table, &record.spec);
-        Ok(rules.map(|rules| Self { id, record, rules, found: Vec::new() }))
+        let Some(rules) = RowRules::of(&record.table, &record.spec, SecretRules::Current) else { return Ok(None) };
+        let withheld = rows::about_to_be_withheld(&record.spec);
+        let withheld = withheld.iter().flat_map(|column| record.spec.names_of(column)).cloned().collect();
+        Ok(Some(Self { id, record, rules, withheld, found: Vec::new() }))
     }
 
     fn find_secrets(&mut self, event: &Draft<'_>) -> Omitted {
-        let spec = &mut self.record.spec;
-        let mut omitted = Omitted::default();
-        let before = event.before.unwrap_or_default();
-        for (values, labels) in [(&event.row.values[..], &mut omitted.everywhere), (before, &mut omitted.before_only)] {
-            let columns = event.layout.labels().iter().zip(values);
-            let columns = columns.map(|(label, value)| (label.as_str(), value.as_value()));
-            for secret in self.rules.judge(columns.filter(|(_, value)| !row::is_absent(*value))) {
-                if rows::note(spec, &secret) {
-                    self.found.push(secret.label.clone());
-                }
-                labels.push(secret.label);
+        let Draft { layout, row, hidden, .. } = *event;
+        let before = if layout.image() == Image::Both { event.before.unwrap_or_default() } else { &[] };
+        let mut omitted =
+            self.rules.judge_change(layout.labelled(&row.values), layout.labelled(before), row.unsent_name);
+        omitted.everywhere.extend_from_slice(&self.withheld);
+        omitted.everywhere.retain(|label| !hidden.contains(label));
+        omitted.before.retain(|label| !hidden.contains(label));
+        for label in omitted.everywhere.iter().chain(&omitted.before) {
+            if rows::note(&mut self.record.spec, label) {
+                self.found.push(label.clone());
             }
-        }
-        // The next plan withholds these columns. That plan has to wait for the application's write lock, so the columns
-        // are omitted here in the meantime.
-        for (column, _) in spec.secrets.iter().filter(|(_, evidence)| **evidence == Evidence::Setting) {
-            omitted.everywhere.extend(spec.names_of(column).cloned());
         }
         omitted
     }

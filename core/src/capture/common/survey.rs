@@ -1,0 +1,127 @@
+//! What the daemon remembers about the tables that it has seen and skipped.
+
+use std::collections::BTreeMap;
+
+use rusqlite::{Connection, Transaction};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::identity::Hold;
+use super::secrets::SecretRules;
+use super::spec::contains;
+use crate::schema;
+use crate::sqlite::error::Result;
+
+/// The key in `outboxd_meta` of the [`Survey`].
+const SURVEY_KEY: &str = "declared";
+
+/// A declared table that is not captured, or not with its declared options.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SkippedTable {
+    /// The name of the table, or `query` and the type of the query.
+    pub table: String,
+    /// Why the table is skipped, and what to do.
+    pub reason: String,
+    /// Whether the skipped table is reported as a problem. False if only a pattern declares the table, and no table
+    /// with this name has had events.
+    #[serde(rename = "named")]
+    pub is_problem: bool,
+    /// True for a query. Absent for a table.
+    #[serde(rename = "query", skip_serializing_if = "std::ops::Not::not")]
+    pub is_query: bool,
+    /// True if the table is skipped only because an earlier release took its key for a secret. Absent if false.
+    #[serde(rename = "since_upgrade", skip_serializing_if = "std::ops::Not::not")]
+    pub is_held_since_upgrade: bool,
+}
+
+impl SkippedTable {
+    /// Describes a table that is reported as a problem.
+    pub(crate) fn problem(table: &str, reason: String) -> Self {
+        Self { table: table.into(), reason, is_problem: true, ..Self::default() }
+    }
+
+    /// Adds that only the [former rules](SecretRules::Former) skip the table.
+    pub(crate) fn mark_as_held_since_upgrade(&mut self) {
+        self.reason = format!("an earlier release skipped the table because {}", self.reason);
+        self.is_held_since_upgrade = true;
+    }
+}
+
+/// The result of the last time that the daemon applied the declarations: which tables existed, and which declared
+/// tables were skipped. The survey is stored in `outboxd_meta`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// The application's tables at the time of the survey. A table that is not listed here counts as new.
+    pub(crate) seen: Vec<String>,
+    pub skipped: Vec<SkippedTable>,
+    /// The skipped tables on which the triggers could not be installed.
+    pub(crate) refused: Vec<String>,
+    /// The tables that an external capture holds back, each with the reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) held: BTreeMap<String, Hold>,
+    /// Whether any tables are declared by a pattern.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pattern: bool,
+    /// The tables and queries that a release with the [former rules](SecretRules::Former) has skipped, and that have not
+    /// been captured since. `None` in the survey of such a release, or if nothing is skipped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) skipped_before_upgrade: Option<Vec<String>>,
+}
+
+impl Survey {
+    /// Returns `None` if no declarations have been applied.
+    pub fn read(conn: &Connection) -> Result<Option<Self>> {
+        Ok(schema::meta_get(conn, SURVEY_KEY)?.and_then(|text| serde_json::from_str(&text).ok()))
+    }
+
+    /// Stores a survey, or deletes the stored survey if `survey` is `None`. After `Survey::default()` has been stored,
+    /// every table counts as new.
+    pub fn write(tx: &Transaction<'_>, survey: Option<&Self>) -> Result<()> {
+        schema::meta_set_json(tx, SURVEY_KEY, survey)
+    }
+
+    /// Returns whether a table has appeared after this survey, so that its existing rows need events.
+    pub(crate) fn is_new(survey: Option<&Self>, table: &str) -> bool {
+        survey.is_some_and(|survey| !contains(&survey.seen, table))
+    }
+
+    /// Returns the rules by which a table, or the tables of a query, are judged when the capture begins.
+    pub(crate) fn secret_rules(survey: Option<&Self>, label: &str) -> SecretRules {
+        let was_skipped = survey.is_some_and(|survey| contains(&survey.skipped_by_earlier_release(), label));
+        if was_skipped { SecretRules::Former } else { SecretRules::Current }
+    }
+
+    fn skipped_by_earlier_release(&self) -> Vec<String> {
+        let all_skipped = || self.skipped.iter().map(|skipped| skipped.table.clone()).collect();
+        self.skipped_before_upgrade.clone().unwrap_or_else(all_skipped)
+    }
+
+    /// Returns the survey that follows `previous`. A new table stays new while it is skipped, or while `is_waiting`
+    /// says that its capture has not begun. `captured` has the tables and queries that are being captured.
+    pub(crate) fn next(
+        previous: Option<&Self>,
+        tables: &[String],
+        captured: &[String],
+        mut skipped: Vec<SkippedTable>,
+        is_waiting: impl Fn(&str) -> bool,
+    ) -> Self {
+        let stays_new = |table: &str| {
+            Self::is_new(previous, table) && (is_waiting(table) || skipped.iter().any(|skipped| skipped.table == table))
+        };
+        let seen = tables.iter().filter(|table| !stays_new(table)).cloned().collect();
+        skipped.sort_by(|a, b| a.table.cmp(&b.table));
+        skipped.dedup();
+        // An entry outlasts its table, because a reset or a restore removes a table only for a while.
+        let mut before_upgrade = previous.map(Self::skipped_by_earlier_release).unwrap_or_default();
+        before_upgrade.retain(|label| !contains(captured, label));
+        if let Some(earlier @ Self { skipped_before_upgrade: None, .. }) = previous {
+            // The earlier release has withheld nothing of a table that did not exist.
+            let is_query =
+                |label: &str| earlier.skipped.iter().any(|skipped| skipped.is_query && skipped.table == label);
+            before_upgrade.retain(|label| is_query(label) || contains(tables, label) || contains(&earlier.seen, label));
+        }
+        let has_skipped = !skipped.is_empty() || !before_upgrade.is_empty();
+        Self { seen, skipped, skipped_before_upgrade: has_skipped.then_some(before_upgrade), ..Self::default() }
+    }
+}
