@@ -6,6 +6,7 @@ mod kills;
 mod repair;
 mod resync;
 mod schema;
+mod secrets;
 mod tenants;
 
 use outboxd_lab::application;

@@ -3,10 +3,13 @@
 //! Each row of one side is looked up by its key in the other. Each side is read in one snapshot per table, except for an
 //! application's file. That is read without a lock, and therefore in pages that fit between two of its writes.
 
+use std::collections::BTreeSet;
+
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Rows, Statement, params_from_iter};
 use serde::Serialize;
 
+use super::row_comparer::{DifferingColumn, RowComparer};
 use super::{SourceDatabase, TableCopy};
 use crate::capture::secrets::values::contains_secret;
 use crate::sqlite::definition::TableDefinition;
@@ -45,6 +48,10 @@ pub struct TableComparison {
     /// Rows that only the copy has.
     pub extra: u64,
     pub different: u64,
+    /// The `different` rows that differ only in values which the source withholds as secrets.
+    pub withheld: u64,
+    /// The columns in which such values differ.
+    pub withheld_columns: BTreeSet<String>,
     /// Why the rows were not compared, such as a missing column.
     pub problem: Option<String>,
     /// The first few differences of each kind.
@@ -75,6 +82,16 @@ pub struct ValueDifference {
     pub copy: String,
 }
 
+impl ValueDifference {
+    fn new(name: &str, column: &DifferingColumn, source: &Row<'_>, copy: &Row<'_>) -> Self {
+        let show = |row: &Row<'_>, secret: &str| match row.get_ref_unwrap(column.position) {
+            value if column.is_secret && value != ValueRef::Null => secret.into(),
+            value => literal(value),
+        };
+        Self { column: name.into(), source: show(source, "withheld"), copy: show(copy, "another value") }
+    }
+}
+
 impl TableComparison {
     /// Compares a table. In a merged table, only the rows whose source column is `source_name` count.
     pub fn run(source: SourceDatabase<'_>, receiver: &Connection, copy: &TableCopy, source_name: &str) -> Result<Self> {
@@ -84,9 +101,7 @@ impl TableComparison {
         };
         let _copy_snapshot = receiver.unchecked_transaction().step(STEP)?;
         let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
-        let compared =
-            Side::of_copy(receiver, copy, source_name).and_then(|theirs| result.compare(source, copy, &theirs));
-        match compared {
+        match result.compare(source, receiver, copy, source_name) {
             Ok(()) => {}
             Err(StoreError::Refused(problem)) => result.problem = Some(problem),
             // The table needs a function or a collation of the application.
@@ -100,17 +115,27 @@ impl TableComparison {
         self.problem.is_none() && self.missing + self.extra + self.different == 0
     }
 
-    fn compare(&mut self, source: SourceDatabase<'_>, table: &TableCopy, copy: &Side<'_>) -> Result<()> {
-        self.read_pages(source, |result, conn, page| result.find_in_copy(&Side::of_source(conn, table), copy, page))?;
+    fn compare(
+        &mut self,
+        source: SourceDatabase<'_>,
+        receiver: &Connection,
+        table: &TableCopy,
+        source_name: &str,
+    ) -> Result<()> {
+        let comparer = &RowComparer::new(receiver, table).step(STEP)?;
+        let copy = &Side::of_copy(receiver, table, comparer, source_name)?;
+        self.read_pages(source, |result, conn, page| {
+            result.find_in_copy(&Side::of_source(conn, table, comparer), copy, comparer, page)
+        })?;
         let copied_rows = copy.count().step(STEP)?;
         // Equal rows have distinct keys, so if they account for the whole copy, it has no others.
         if self.different == 0 && copied_rows == self.rows - self.missing {
             return Ok(());
         }
         self.read_pages(source, |result, conn, page| {
-            copy.look_up_rows(&Side::of_source(conn, table), page, |row, found| {
+            copy.look_up_rows(&Side::of_source(conn, table, comparer), page, |row, found| {
                 if found.is_none() {
-                    result.record(DifferenceKind::Extra, copy, row, None);
+                    result.record(DifferenceKind::Extra, copy, row, Vec::new);
                 }
             })
         })?;
@@ -146,6 +171,7 @@ impl TableComparison {
         &mut self,
         source: &Side<'_>,
         copy: &Side<'_>,
+        comparer: &RowComparer,
         page: Page<'_>,
     ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
         source.look_up_rows(copy, page, |row, found| {
@@ -153,16 +179,27 @@ impl TableComparison {
             if found.is_none() && source.key.iter().any(|(at, _)| row.get_ref_unwrap(*at) == ValueRef::Null) {
                 self.problem = Some(NULL_KEY.into());
             }
-            let Some(found) = found else { return self.record(DifferenceKind::Missing, source, row, None) };
-            let mut columns = 0..source.columns.len();
-            if columns.all(|at| row.get_ref_unwrap(at) == found.get_ref_unwrap(at)) {
+            let Some(found) = found else { return self.record(DifferenceKind::Missing, source, row, Vec::new) };
+            let differing = comparer.differences(row, found);
+            if differing.is_empty() {
                 return;
             }
-            self.record(DifferenceKind::Different, source, row, Some(found));
+            let name = |column: &DifferingColumn| source.columns[column.position];
+            self.withheld += u64::from(differing.iter().all(|column| column.is_secret));
+            self.withheld_columns
+                .extend(differing.iter().filter(|column| column.is_secret).map(|column| name(column).into()));
+            let describe = |column| ValueDifference::new(name(column), column, row, found);
+            self.record(DifferenceKind::Different, source, row, || differing.iter().map(describe).collect());
         })
     }
 
-    fn record(&mut self, kind: DifferenceKind, side: &Side<'_>, row: &Row<'_>, copied: Option<&Row<'_>>) {
+    fn record(
+        &mut self,
+        kind: DifferenceKind,
+        side: &Side<'_>,
+        row: &Row<'_>,
+        columns: impl FnOnce() -> Vec<ValueDifference>,
+    ) {
         let count = match kind {
             DifferenceKind::Missing => &mut self.missing,
             DifferenceKind::Extra => &mut self.extra,
@@ -173,16 +210,10 @@ impl TableComparison {
             return;
         }
         let key_part = |(at, _): &(usize, _)| format!("{} = {}", side.columns[*at], literal(row.get_ref_unwrap(*at)));
-        let difference = |(at, column): (usize, &&str)| {
-            let source = row.get_ref_unwrap(at);
-            let copy = copied?.get_ref_unwrap(at);
-            let column = (*column).to_owned();
-            (source != copy).then(|| ValueDifference { column, source: literal(source), copy: literal(copy) })
-        };
         self.examples.push(RowDifference {
             kind,
             key: side.key.iter().map(key_part).collect::<Vec<_>>().join(", "),
-            columns: side.columns.iter().enumerate().filter_map(difference).collect(),
+            columns: columns(),
         });
     }
 }
@@ -212,8 +243,8 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn of_source(conn: &'a Connection, copy: &'a TableCopy) -> Self {
-        let columns: Vec<&str> = copy.source.columns.iter().map(|(name, _)| name.as_str()).collect();
+    fn of_source(conn: &'a Connection, copy: &'a TableCopy, comparer: &'a RowComparer) -> Self {
+        let columns: Vec<&str> = comparer.source_columns.iter().map(String::as_str).collect();
         let position = |name: &str| columns.iter().position(|column| *column == name);
         let key = copy.source.key.iter().filter_map(|key| Some((position(&key.name)?, key.collation.clone())));
         let order = copy.source.order.clone();
@@ -221,7 +252,12 @@ impl<'a> Side<'a> {
     }
 
     /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
-    fn of_copy(conn: &'a Connection, copy: &'a TableCopy, source_name: &'a str) -> Result<Self> {
+    fn of_copy(
+        conn: &'a Connection,
+        copy: &'a TableCopy,
+        comparer: &'a RowComparer,
+        source_name: &'a str,
+    ) -> Result<Self> {
         let table = copy.target.as_str();
         let source_column = copy.source_column.as_deref();
         let refuse = |problem: String| Err(StoreError::Refused(problem));
@@ -229,11 +265,11 @@ impl<'a> Side<'a> {
         let Some(definition) = TableDefinition::read(conn, table)? else {
             return refuse(format!("the copy has no table {table}; create it with `{init}`"));
         };
-        let columns: Vec<&str> = copy.source.columns.iter().map(|(_, label)| label.as_str()).collect();
+        let columns: Vec<&str> = comparer.copy_columns.iter().map(String::as_str).collect();
         if let Some(name) = columns.iter().chain(&source_column).find(|name| definition.column(name).is_none()) {
             return refuse(format!("the copy's table {table} has no column {name}; add it with `{init}`"));
         }
-        let mut key = Self::of_source(conn, copy).key;
+        let mut key = Self::of_source(conn, copy, comparer).key;
         let names: Vec<&str> = source_column.into_iter().chain(key.iter().map(|(at, _)| columns[*at])).collect();
         let is_in_key = |(name, _): &(String, String)| names.iter().any(|key| key.eq_ignore_ascii_case(name));
         let mut unique = definition.indexes.iter().filter(|index| index.is_unique).flat_map(|index| &index.columns);
@@ -334,7 +370,7 @@ impl<'a> Side<'a> {
 /// Formats a value as SQL. A long one is cut, and followed by its size. A secret is not shown.
 fn literal(value: ValueRef<'_>) -> String {
     if value.as_bytes().is_ok_and(contains_secret) {
-        return "a likely secret (sent only if `include` names its column)".into();
+        return "a likely secret".into();
     }
     let (text, bytes) = match value {
         ValueRef::Null => return "NULL".into(),

@@ -9,7 +9,7 @@
 //! | `setup` | Does that for all tables, and records the sources |
 //! | `resync` | Sends all rows again, at the source |
 //! | `omissions` | Lists what a comparison leaves out |
-//! | `compare` | Compares a copy with its source |
+//! | `compare`, `row_comparer` | Compare a copy with its source |
 //! | `backlog` | Counts the events that have not reached the copy |
 //!
 //! This file decides which tables a command copies, and where to.
@@ -23,6 +23,7 @@ pub mod handler;
 mod omissions;
 mod rebuild;
 pub mod resync;
+mod row_comparer;
 mod setup;
 mod source;
 

@@ -67,7 +67,7 @@ pub fn start(tx: &Transaction<'_>, actor: &str, table: &str) -> Result<ResyncPro
         Captures::External(report) => report.start_resync(tx, table)?,
         Captures::Inline => {
             let (spec, plan) = backfill::plan_of(tx, table)?;
-            (spec, PublishedTable::from(plan).names())
+            (spec.clone(), PublishedTable::new(spec, plan).names())
         }
     };
     if !has_rows(&spec) {

@@ -66,7 +66,7 @@ impl Comparer<'_> {
         on_table: impl Fn(&str),
     ) -> Result<CompareReport, CliError> {
         let Self { receiver, options, advice } = *self;
-        let (plan, not_compared) = source.tables().read(|tables| {
+        let (plan, mut not_compared) = source.tables().read(|tables| {
             let mut narrowed = plan.clone();
             let omissions = narrowed.narrow((tables, &source.outbox), receiver, options)?;
             Ok((narrowed, omissions))
@@ -77,6 +77,7 @@ impl Comparer<'_> {
             on_table(&table.target);
             tables.push(TableComparison::run(source.tables(), receiver, table, name)?);
         }
+        tables.iter().for_each(|table| remove_compared_columns(&mut not_compared, table));
         let equal = tables.iter().all(TableComparison::is_equal);
         let differences =
             if equal { Vec::new() } else { source.tables().read(|tables| plan.obstacles(tables, receiver))? };
@@ -92,6 +93,17 @@ impl Comparer<'_> {
         let advice = advice.clone();
         Ok(CompareReport { equal, source_name, tables, backlog, differences, not_compared, has_diverged, advice })
     }
+}
+
+/// A withheld column in which the copy has older values has been compared after all.
+fn remove_compared_columns(omissions: &mut Vec<Omission>, compared: &TableComparison) {
+    omissions.retain_mut(|omission| match omission {
+        Omission::UnpublishedColumns { table, columns } if *table == compared.table => {
+            columns.retain(|column| !compared.withheld_columns.contains(column));
+            !columns.is_empty()
+        }
+        _ => true,
+    });
 }
 
 #[derive(Debug, Serialize)]
@@ -174,7 +186,7 @@ impl CompareReport {
                     .into(),
             ),
             (
-                self.has_diverged || any(|table| table.missing + table.different + table.extra > 0),
+                self.has_diverged || any(|table| table.missing + table.different + table.extra > table.withheld),
                 format!("to make the copy equal, run `{resync}`"),
             ),
         ];
@@ -185,7 +197,13 @@ impl CompareReport {
 
 fn details(table: &TableComparison) -> impl Iterator<Item = String> {
     let problem = table.problem.iter().map(|problem| format!("not compared: {problem}"));
-    problem.chain(table.examples.iter().map(describe)).map(|line| format!("{}: {line}", table.table))
+    let withheld = table.withheld_columns.iter().map(|column| {
+        format!(
+            "the source withholds values of {column}, so a resync does not send them; add the column to include or to \
+             exclude in the source's [[capture.table]]"
+        )
+    });
+    problem.chain(table.examples.iter().map(describe)).chain(withheld).map(|line| format!("{}: {line}", table.table))
 }
 
 fn describe(RowDifference { kind, key, columns }: &RowDifference) -> String {

@@ -8,13 +8,13 @@ use rusqlite::Connection;
 use super::{Pair, await_comparison, copy_node, has_problem, run, sql};
 use crate::support::{World, await_published, await_status, eventually, s};
 
-const SOURCE: &str = "../site/app.db";
+pub(super) const SOURCE: &str = "../site/app.db";
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
 const ROWS: &str = "INSERT INTO t VALUES (1, 1), (2, 2)";
 const ADVICE: &str = "outboxd copy resync";
 
 /// Returns a source that captures the table, inline if its `outbox` is the application's file.
-fn source(world: &World, outbox: &str) -> Node {
+pub(super) fn source(world: &World, outbox: &str) -> Node {
     let mut source = world.bare_node("site");
     Connection::open(source.database()).and_then(|conn| conn.execute_batch(TABLE)).expect("created");
     if outbox == "app.db" {

@@ -3,6 +3,7 @@
 use super::cursor;
 use super::markers::Start;
 use super::plan::{KeyColumn, TriggerPlan};
+use super::spec::CaptureSpec;
 use crate::sqlite::key_order::KeyOrder;
 
 /// The captured tables that a command has asked for.
@@ -22,9 +23,17 @@ pub(crate) struct PublishedTable {
     pub(crate) columns: Vec<(String, String)>,
     /// The order in which the table is read in chunks. The columns are qualified with the table alias `x`.
     pub(crate) order: KeyOrder,
+    pub(crate) spec: CaptureSpec,
 }
 
 impl PublishedTable {
+    pub(crate) fn new(spec: CaptureSpec, plan: TriggerPlan) -> Self {
+        let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
+        let columns = plan.image_columns().into_iter().map(labelled).collect();
+        let order = cursor::key_order(&plan);
+        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, order, spec }
+    }
+
     /// Returns the names that the table, its key and its columns have in events.
     pub(crate) fn names(&self) -> Start {
         Start {
@@ -37,14 +46,5 @@ impl PublishedTable {
     /// Returns the name that events use for a column, or `None` if events do not carry the column.
     pub(crate) fn label(&self, column: &str) -> Option<&str> {
         self.columns.iter().find(|(name, _)| name == column).map(|(_, label)| label.as_str())
-    }
-}
-
-impl From<TriggerPlan> for PublishedTable {
-    fn from(plan: TriggerPlan) -> Self {
-        let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
-        let columns = plan.image_columns().into_iter().map(labelled).collect();
-        let order = cursor::key_order(&plan);
-        Self { name: plan.table, aggregate_type: plan.aggregate_type, key: plan.key, columns, order }
     }
 }

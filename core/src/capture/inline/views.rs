@@ -73,5 +73,6 @@ pub(crate) fn published(conn: &Connection, tables: &[String]) -> Result<Publishe
 }
 
 fn describe(conn: &Connection, drift: &Drift) -> Result<PublishedTable> {
-    Ok(drift.plan(conn)?.1.into())
+    let (spec, plan) = drift.plan(conn)?;
+    Ok(PublishedTable::new(spec, plan))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
+use super::state::contains;
 use crate::capture::Image;
 use crate::event::envelope::json;
 use crate::event::{Millis, time};
@@ -13,7 +14,7 @@ use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_value::SqlValue;
 
 /// A row and the table that it belongs to. All names are untrusted.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Row<'a> {
     pub(super) table: Cow<'a, str>,
     /// The table to use if the receiver has none with the first name.
@@ -21,12 +22,19 @@ pub(super) struct Row<'a> {
     /// The names of the key columns. If there are none, the receiver's primary key identifies the row.
     pub(super) key: Vec<String>,
     pub(super) columns: Vec<(Cow<'a, str>, SqlValue<'a>)>,
+    /// The columns that the source's table has, but whose values the event omits as secrets.
+    pub(super) omitted: Vec<String>,
 }
 
 impl Row<'_> {
     /// Returns the position of a column. Like SQLite, this ignores ASCII case.
     pub(super) fn position(&self, column: &str) -> Option<usize> {
         self.columns.iter().position(|(name, _)| name.eq_ignore_ascii_case(column))
+    }
+
+    /// Returns whether the source did not publish a column at the time of the event.
+    pub(super) fn lacks(&self, column: &str) -> bool {
+        self.position(column).is_none() && !contains(&self.omitted, column)
     }
 }
 
@@ -49,6 +57,8 @@ struct Metadata<'a> {
     image: Image,
     #[serde(default)]
     types: BTreeMap<String, String>,
+    #[serde(default)]
+    omitted: Vec<String>,
 }
 
 impl<'a> Metadata<'a> {
@@ -127,9 +137,9 @@ impl<'a> RowChange<'a> {
             let side = if is_deletion { "before" } else { "after" };
             row = members(row.iter().find(|(name, _)| name == side).map_or("null", |(_, raw)| raw))?;
         }
-        let (table, key, types) = match metadata {
-            Some(Metadata { table, key, types, .. }) => (table, key, types),
-            None => (aggregate_type.into(), Vec::new(), BTreeMap::new()),
+        let (table, key, types, omitted) = match metadata {
+            Some(Metadata { table, key, types, omitted, .. }) => (table, key, types, omitted),
+            None => (aggregate_type.into(), Vec::new(), BTreeMap::new(), Vec::new()),
         };
         let mut columns = Vec::with_capacity(row.len() + 1);
         for (name, raw) in row {
@@ -139,7 +149,7 @@ impl<'a> RowChange<'a> {
             })?;
             columns.push((name, value));
         }
-        Ok(Self { is_deletion, image, row: Row { table, fallback: Some(aggregate_type), key, columns } })
+        Ok(Self { is_deletion, image, row: Row { table, fallback: Some(aggregate_type), key, columns, omitted } })
     }
 }
 

@@ -59,7 +59,7 @@ fn drop_dead_columns(
         copy.set_shape(arrival.tx, later, &dead)?;
         arrival.session.invalidate();
     }
-    if let Some(lacking) = later.columns.iter().find(|name| row.position(name).is_none()) {
+    if let Some(lacking) = later.columns.iter().find(|name| row.lacks(name)) {
         arrival.diverge(&copy, Divergence::RenamedColumn { from: first.clone(), to: lacking.clone() })?;
     }
     Ok(())
@@ -75,7 +75,7 @@ fn add_columns(
     let shape = copy.and_then(|copy| copy.shape.as_ref());
     let new = Vec::from_iter(names(arrival, row).filter(|name| table.position(name).is_none()));
     let was_published = |name: &str| shape.is_none_or(|shape| contains(&shape.columns, name));
-    let mut vanished = table.columns.iter().map(|column| &column.name).filter(|name| row.position(name).is_none());
+    let mut vanished = table.columns.iter().map(|column| &column.name).filter(|name| row.lacks(name));
     let Some(first) = new.first() else { return Ok(()) };
     let has_key = row.key.iter().all(|name| table.position(name).is_some());
     if !has_key {
@@ -119,7 +119,8 @@ pub(super) fn check_formulas(
     plan: &WritePlan,
     row: &Row<'_>,
 ) -> Result<(), HandlerError> {
-    if has_current_types(arrival, copy)
+    if row.omitted.is_empty()
+        && has_current_types(arrival, copy)
         && let Some(column) = plan.miscomputed_column(arrival.tx, row)?
     {
         arrival.diverge(copy, Divergence::ChangedType { column: column.into() })?;
@@ -144,12 +145,13 @@ pub(super) fn observe(
     let is_known = |shape: &Shape| shape.key == row.key && columns.clone().eq(shape.columns.iter().map(String::as_str));
     let Some(at) = arrival.at else { return Ok(()) };
     let is_new_shape = previous.is_none_or(|shape| at > shape.at && !is_known(shape));
-    if !is_new_shape {
+    // A row with an omitted value does not show all columns of its table.
+    if !is_new_shape || !row.omitted.is_empty() {
         return Ok(());
     }
     let before = previous.map_or(&[][..], |shape| &shape.columns);
     let mut new = columns.clone().filter(|name| !contains(before, name));
-    let vanished = before.iter().find(|name| row.position(name).is_none() && plan.table.position(name).is_some());
+    let vanished = before.iter().find(|name| row.lacks(name) && plan.table.position(name).is_some());
     if let Some(column) = new.clone().find(|name| contains(&copy.former_columns, name)) {
         arrival.diverge(copy, Divergence::ReturnedColumn { column: column.into() })?;
     } else if let Some((from, to)) = vanished.zip(new.next()) {

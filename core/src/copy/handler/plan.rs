@@ -215,7 +215,8 @@ impl WritePlan {
         };
         Ok(Written::Conflict(format!(
             "another row of {:?} has one of this row's unique values ({constraint}); the row is written once the \
-             other row changes. If the source no longer has that constraint, run `{}` and then a resync",
+             other row changes, unless the source withholds that row's new value as a secret. If the source no longer \
+             has that constraint, run `{}` and then a resync",
             self.table.name,
             suggest!(CopyInit, "SOURCE", "COPY", "--alter")
         )))

@@ -40,7 +40,7 @@ impl KeyScan {
         }
         names.extend(source_column.map(String::from));
         let columns = names.iter().map(|name| (name.into(), SqlValue::Null)).collect();
-        let template = Row { table: table.into(), fallback: None, key: key.to_vec(), columns };
+        let template = Row { table: table.into(), key: key.to_vec(), columns, ..Row::default() };
         let plan = WritePlan::new(conn, &template, source_column)?;
         Ok(Self { plan, names, label: label.map(|(column, value)| (column.into(), value.into())) })
     }
@@ -79,7 +79,7 @@ impl KeyScan {
         order.ranges(conn, with_key, cursor).find_map(&output, Some(PAGE_ROWS), |stored| {
             let columns =
                 self.names.iter().enumerate().map(|(at, name)| (name.into(), stored.get_ref_unwrap(at).into()));
-            rows.push(Row { table: "".into(), fallback: None, key: Vec::new(), columns: columns.collect() });
+            rows.push(Row { columns: columns.collect(), ..Row::default() });
             *cursor = (0..order.columns.len()).map(|at| stored.get_ref_unwrap(names.len() + at).into()).collect();
             Ok((rows.len() == PAGE_ROWS).then_some(()))
         })?;
@@ -102,7 +102,7 @@ impl KeyScan {
             // One that was displaced under another key is left to the operator.
             let Some(columns) = self.names.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(false) };
             let is_own = self.label().is_none_or(|label| columns[columns.len() - 1].1 == SqlValue::Text(label.into()));
-            let row = Row { table: "".into(), fallback: None, key: Vec::new(), columns };
+            let row = Row { columns, ..Row::default() };
             Ok(is_own && is_unwanted(&RowKey::new(tx, &self.plan, &row)?)?)
         })
     }

@@ -73,7 +73,8 @@ impl Report {
     pub(crate) fn published(&self, application: &Connection, tables: &[String]) -> Result<PublishedTables> {
         let describe = |name: &String| {
             let (_, record) = self.find_table(name)?;
-            table::trigger_plan(application, &record.table, &record.spec, sample_triggers).map(PublishedTable::from)
+            let (spec, plan) = table::resolve(application, &record.table, &record.spec, sample_triggers)?;
+            Ok(PublishedTable::new(spec, plan))
         };
         let mut published = tables.iter().map(describe).collect::<Result<Vec<_>>>()?;
         let mut skipped = Vec::new();
