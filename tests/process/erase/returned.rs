@@ -77,6 +77,20 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
 }
 
 #[test]
+fn erased_row_is_recognized_although_its_events_have_omitted_a_secret() {
+    let mut shop = Shop::with_people(Kind::ReadOnly, false);
+    shop.change("UPDATE people SET small = 'Private-key-format: v1.2 PrivateKey: hidden' WHERE id = 'p1'", 1);
+    shop.back_up_application();
+    shop.change(DELETE, 1);
+    shop.erase("");
+    shop.stop();
+    shop.restore_application();
+    shop.restart();
+    shop.await_report();
+    assert!(!shop.stored().contains(MARK), "{}", shop.stored());
+}
+
+#[test]
 fn restored_log_does_not_bring_back_the_values_of_an_anonymized_row() {
     let mut shop = Shop::with_people(Kind::External, false);
     shop.stop();

@@ -1,6 +1,6 @@
 //! Uses the events in the outbox to compute the hashes of a row's earlier states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Connection;
 use serde::Deserialize;
@@ -23,6 +23,8 @@ pub(super) struct History {
     pub(super) hashes: Vec<i64>,
     /// The events go back to the row's first event, and carry the row's values.
     pub(super) is_complete: bool,
+    /// For each event that omits secrets, the columns that its hashes therefore lack.
+    pub(super) omissions: BTreeSet<Vec<String>>,
 }
 
 impl History {
@@ -37,7 +39,9 @@ impl History {
         for event in events.step(READ)?.into_iter().flatten() {
             history.hashes.extend(event.hashes);
             history.is_complete |= event.is_complete;
+            history.omissions.extend(event.omissions);
         }
+        history.is_complete &= history.omissions.is_empty();
         Ok(history)
     }
 
@@ -53,6 +57,7 @@ impl History {
         Some(Self {
             hashes: images.iter().filter_map(|image| event.capture.hash(image)).collect(),
             is_complete: is_first_snapshot || event.event_type.ends_with(".created"),
+            omissions: [event.capture.omitted].into_iter().filter(|columns| !columns.is_empty()).collect(),
         })
     }
 }
@@ -75,6 +80,7 @@ struct CaptureMember {
     key: Vec<String>,
     image: Image,
     types: BTreeMap<String, String>,
+    omitted: Vec<String>,
 }
 
 impl CaptureMember {

@@ -44,6 +44,9 @@ pub(crate) struct Tombstone {
     pub(crate) is_complete: bool,
     /// The published columns at the time of the erasure. A migration may add further columns to a restored row.
     columns: Vec<String>,
+    /// The sets of columns that some of the `checksums` lack, because events have omitted their values.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    omissions: BTreeSet<Vec<String>>,
 }
 
 /// Truncates a row's hash. A tombstone keeps only enough bits to distinguish the rows that have had the same id.
@@ -92,7 +95,22 @@ impl Tombstone {
         }
         // An event has the values of virtual columns, which a stored hash omits.
         let as_in_event = layout.hash_of_values(self.earlier_values(layout, row));
-        [row.hash, without_later_columns, as_in_event].into_iter().any(|hash| self.checksums.contains(&checksum(hash)))
+        let mut hashes = vec![row.hash, without_later_columns, as_in_event];
+        // In a row that still exists, a new secret would look like an erased state.
+        if self.status == RowStatus::Deleted {
+            hashes.extend(self.omissions.iter().map(|omitted| self.hash_without(omitted, layout, row)));
+        }
+        hashes.into_iter().any(|hash| self.checksums.contains(&checksum(hash)))
+    }
+
+    fn hash_without(&self, omitted: &[String], layout: &Layout, row: &Row) -> i64 {
+        let columns = layout.labels().iter().zip(self.earlier_values(layout, row));
+        layout.hash_of_values(columns.map(|(label, value)| if omitted.contains(label) { ABSENT } else { value }))
+    }
+
+    fn add_history(&mut self, history: History) {
+        self.checksums.extend(history.hashes.into_iter().map(checksum));
+        self.omissions.extend(history.omissions);
     }
 
     /// Returns the hash that the row had at its erasure, if the row stayed in its table.
@@ -162,7 +180,7 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
     tombstone.erased_at = tx.fetch_one(NOW, [], |row| row.get(0)).step(READ)?;
     tombstone.version = version;
     tombstone.columns = published_columns(tx, aggregate)?;
-    tombstone.checksums.extend(history.hashes.into_iter().map(checksum));
+    tombstone.add_history(history);
     tombstone.write(tx, aggregate)
 }
 
@@ -195,8 +213,8 @@ pub(crate) fn carry_over(
     };
     let backup_hash = stored_hash(backup, aggregate)?;
     if !matches!(tombstone.status, RowStatus::Reassigned { .. }) {
-        let hashes = History::read(backup, aggregate, version)?.hashes.into_iter().chain(backup_hash);
-        tombstone.checksums.extend(hashes.map(checksum));
+        tombstone.add_history(History::read(backup, aggregate, version)?);
+        tombstone.checksums.extend(backup_hash.map(checksum));
     }
     tombstone.write(backup, aggregate)?;
     if backup_hash.is_some_and(|hash| tombstone.status != RowStatus::Living { hash }) {
