@@ -18,8 +18,13 @@ pub(crate) enum Hold {
     Upgrade,
     /// The table may be the captured table `of`, which has disappeared, under a new name.
     Successor { of: String, aggregate_type: String, is_restricted: bool },
-    /// The table may be the temporary table with which a migration rebuilds the captured table `of`.
-    Temporary { of: String },
+    /// The table may be the temporary table with which a migration rebuilds the captured table `of`. The hold
+    /// `is_brief` if the two tables merely look alike.
+    Temporary {
+        of: String,
+        #[serde(default)]
+        is_brief: bool,
+    },
     /// The captured table `of` was renamed, and its new name is not declared.
     Undeclared { of: String },
 }
@@ -37,6 +42,10 @@ impl Hold {
             Self::Upgrade | Self::Successor { .. } | Self::Temporary { .. } => declarations.is_named(table),
             Self::Undeclared { .. } => declarations.options_of(table).is_some() || declarations.is_skipped(table),
         }
+    }
+
+    pub(crate) fn is_brief(&self) -> bool {
+        matches!(self, Self::Temporary { is_brief: true, .. })
     }
 
     /// Returns whether this hold explains why `table` has disappeared.
@@ -61,7 +70,11 @@ impl Hold {
                      name = {table:?}{columns}; if it is the same table, also set type = {aggregate_type:?}"
                 )
             }
-            Self::Temporary { of } => format!(
+            Self::Temporary { of, is_brief: true } => format!(
+                "it is new and resembles {of}; it is captured with all its rows once the schema has been unchanged for \
+                 ten seconds"
+            ),
+            Self::Temporary { of, is_brief: false } => format!(
                 "it may be a temporary table for a rebuild of {of}; it is captured if it still exists in ten minutes, \
                  or once you name it in capture.tables"
             ),
@@ -78,8 +91,13 @@ pub(crate) fn is_restricted(spec: &CaptureSpec) -> bool {
     spec.allow_list.is_some() || !spec.exclude.is_empty()
 }
 
+/// Returns whether the operator or outboxd has left out columns of a table.
+pub(crate) fn hides_columns(spec: &CaptureSpec) -> bool {
+    is_restricted(spec) || !spec.withheld.is_empty()
+}
+
 /// Returns whether a column says something about its table, unlike `id` and `created_at`.
-fn is_distinctive(column: &&String) -> bool {
+pub(crate) fn is_distinctive(column: &&String) -> bool {
     const IDS: [&str; 3] = ["id", "uuid", "guid"];
     const HISTORY: [&str; 5] = ["created", "deleted", "inserted", "modified", "updated"];
     let is_id = IDS.iter().any(|id| column.eq_ignore_ascii_case(id));
@@ -128,13 +146,17 @@ pub(crate) fn has_derived_name(table: &str, name: &str) -> bool {
 /// For example, `endpoint_tags` is not a replacement for `tags` if each table has a column that the other lacks.
 /// `visits_2027` is not a replacement for `visits` either, because its name suggests a partition.
 pub(crate) fn looks_temporary(table: &str, spec: &CaptureSpec, name: &str, columns: &[String]) -> bool {
-    const WORDS: [&str; 9] = ["altered", "backup", "bak", "copy", "new", "next", "old", "temp", "tmp"];
-    let own_words = words(table);
-    let has_word = words(name).iter().any(|word| WORDS.contains(&word.as_str()) && !own_words.contains(word));
     let covers = |one: &[String], other: &[String]| other.iter().all(|column| contains(one, column));
     let has_same_columns = covers(&spec.columns, columns) || covers(columns, &spec.columns);
     let is_partition = count_periods(name) > count_periods(table);
-    has_derived_name(table, name) && (has_word || has_same_columns && !is_partition)
+    has_derived_name(table, name) && (has_temporary_name(table, name) || has_same_columns && !is_partition)
+}
+
+/// Returns whether `name` has a word that migration tools give to the copy of `table`, as `_alembic_tmp_users` has.
+pub(crate) fn has_temporary_name(table: &str, name: &str) -> bool {
+    const WORDS: [&str; 10] = ["altered", "backup", "bak", "copy", "new", "next", "old", "temp", "temporary", "tmp"];
+    let own_words = words(table);
+    words(name).iter().any(|word| WORDS.contains(&word.as_str()) && !own_words.contains(word))
 }
 
 /// Counts the numbers in a name that are a year, a month or a day, such as 2027, 202701 and 20270131.

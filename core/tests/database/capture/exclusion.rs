@@ -167,6 +167,7 @@ fn columns_stay_excluded_in_a_renamed_table_and_in_a_copy_of_it() {
         file.settle();
         // Until then it may be a temporary table.
         file.daemon().idle_for(600);
+        file.daemon().idle_for(3);
         file.run("ALTER TABLE t RENAME TO members");
         file.settle();
         file.run("INSERT INTO members VALUES (2, 0, 1)");

@@ -67,7 +67,9 @@ fn restored_outbox_recognizes_a_table_that_was_renamed_since() {
 fn table_that_may_be_a_vanished_one_is_held_until_the_operator_decides() {
     for is_restricted in [false, true] {
         let mut file = people(is_restricted);
+        file.run("UPDATE people SET name = name");
         file.move_people("SELECT id, upper(name), diagnosis FROM people");
+        file.clear_events();
         file.run("CREATE TABLE unrelated (id INTEGER PRIMARY KEY, a, b)");
         file.restart_daemon();
         file.daemon().settle();
@@ -78,7 +80,7 @@ fn table_that_may_be_a_vanished_one_is_held_until_the_operator_decides() {
         let same = CaptureOptions { aggregate_type: Some("people".into()), ..of("customers") };
         let columns = if is_restricted { names(&["name"]) } else { None };
         file.capture(&CaptureOptions { columns, ..same });
-        assert_eq!(file.history(), ["people.updated 1 2"]);
+        assert_eq!(file.history(), ["people.updated 1 3"]);
     }
 }
 
@@ -102,6 +104,7 @@ fn temporary_table_of_a_slow_rebuild_is_held_but_not_forever() {
     file.settle();
     assert_eq!(file.history(), [""; 0]);
     file.daemon().idle_for(600);
+    file.daemon().idle_for(3);
     assert_eq!(file.history(), ["people_archive.created 1 1"]);
 }
 
@@ -115,9 +118,91 @@ fn table_that_is_named_after_a_period_is_captured_at_once() {
     file.settle();
     assert_eq!(file.history(), ["people_2027.created 1 1"]);
     assert_eq!(file.skipped().len(), 2);
-    for table in ["people_2", "people_2027_new"] {
-        assert!(file.why_skipped(table).0.contains("temporary table"));
+    assert!(file.why_skipped("people_2").0.contains("ten seconds"));
+    assert!(file.why_skipped("people_2027_new").0.contains("temporary table"));
+}
+
+/// Captures `people` with one delivered row, and runs a migration.
+fn migrated(kind: Kind, migration: &str) -> TestDb {
+    let mut file = kind.file(&format!("CREATE TABLE people {COLUMNS}"));
+    file.declare_all();
+    file.run("INSERT INTO people VALUES (1, 'Ann', 'flu')");
+    file.settle();
+    file.run(migration);
+    file.daemon().settle();
+    file
+}
+
+impl TestDb {
+    fn pass_seconds(&self, seconds: u64) {
+        self.daemon().catch_up();
+        (0..seconds).for_each(|_| self.daemon().idle_for(1));
     }
+}
+
+#[test]
+fn table_that_merely_resembles_another_is_captured_once_the_schema_is_quiet() {
+    for (table, columns, rows) in [
+        ("people_list", COLUMNS, "VALUES (1, 'Bob', 'cold')"),
+        ("patients", COLUMNS, "SELECT * FROM people"),
+        ("pets", COLUMNS, "VALUES (1, 'Rex', 'fleas'); DROP TABLE people"),
+        ("pets", "(id INTEGER PRIMARY KEY, name, owner)", "VALUES (1, 'Rex', 'Bob'); DROP TABLE people"),
+    ] {
+        for kind in [Kind::External, Kind::ReadOnly] {
+            let file = migrated(kind, &format!("CREATE TABLE {table} {columns}; INSERT INTO {table} {rows}"));
+            for _ in 0..3 {
+                file.run("CREATE VIEW step AS SELECT 1; DROP VIEW step");
+                file.pass_seconds(8);
+            }
+            assert!(!file.why_skipped(table).1 && !file.daemon().report().is_held_as_temporary(table));
+            file.run(&format!("INSERT INTO {table} (id) VALUES (2)"));
+            file.pass_seconds(6);
+            assert_eq!(file.history()[1..], [1, 2].map(|id| format!("{table}.created {id} 1")));
+            assert!(!file.daemon().notices().iter().any(|notice| matches!(notice, Notice::Skipped(_))));
+        }
+    }
+}
+
+#[test]
+fn names_of_migration_tools_keep_the_long_hold() {
+    for table in ["new__people", "_alembic_tmp_people", "temporary_people", "people_backup", "_knex_temp_alter123"] {
+        let copy = format!("CREATE TABLE {table} {COLUMNS}; INSERT INTO {table} SELECT * FROM people");
+        let file = migrated(Kind::ReadOnly, &copy);
+        file.pass_seconds(30);
+        assert!(file.daemon().report().is_held_as_temporary(table), "{table}");
+    }
+}
+
+#[test]
+fn rows_of_a_vanished_table_are_evidence_although_a_column_is_gone() {
+    const ROWS: &str = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 20)
+        INSERT INTO staff SELECT i, 'name ' || i, 'city', 'fax' FROM n";
+    for has_events in [true, false] {
+        let file =
+            migrated(Kind::External, &format!("CREATE TABLE staff (id INTEGER PRIMARY KEY, nick, city, fax); {ROWS}"));
+        if !has_events {
+            file.clear_events();
+        }
+        file.run("CREATE TABLE crew AS SELECT id, nick, city FROM staff; DROP TABLE staff");
+        file.pass_seconds(30);
+        assert!(file.why_skipped("crew").1);
+    }
+}
+
+#[test]
+fn successor_that_may_have_a_withheld_column_stays_held() {
+    let file = migrated(Kind::External, "ALTER TABLE people ADD password");
+    file.run("CREATE TABLE members AS SELECT id + 1, name, diagnosis, password AS word FROM people; DROP TABLE people");
+    file.pass_seconds(30);
+    assert!(file.why_skipped("members").1);
+}
+
+#[test]
+fn empty_unrelated_table_is_not_taken_for_a_restricted_one() {
+    let file = people(true);
+    file.run("DROP TABLE people; CREATE TABLE tags (id INTEGER PRIMARY KEY, tag)");
+    file.daemon().settle();
+    assert_eq!(file.daemon().report().tables(), ["tags"]);
 }
 
 #[test]
@@ -173,6 +258,7 @@ fn copy_of_a_restricted_table_has_its_hidden_columns_withheld_whatever_its_name(
         }
         assert!(file.why_skipped("archive").0.contains("temporary table"), "{migration:?}");
         file.daemon().idle_for(600);
+        file.daemon().idle_for(3);
         let payloads = file.payloads().concat();
         assert!(payloads.contains("archive.created") && !payloads.contains("private"), "{migration:?}: {payloads}");
     }

@@ -52,6 +52,7 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
         is_takeover: false,
         is_stable: &|_, _| true,
         is_permanent: &|_| true,
+        is_schema_quiet: true,
     };
     let plan = application::read(application, Locking::Never, |snapshot| {
         cursor::substitute_collations(snapshot).step(STEP)?;

@@ -50,9 +50,8 @@ impl Planner<'_> {
         for (id, record) in std::mem::take(&mut self.unmatched) {
             // A table may come back or be declared again, and is then compared with its old hashes.
             let has_hashes = store::known_rows(own, id)? > 0;
-            let hides_columns = identity::is_restricted(&record.spec) || !record.spec.withheld.is_empty();
             let was_captured_and_exists = record.has_begun && contains(self.tables, &record.table);
-            let has_state = has_hashes || hides_columns || was_captured_and_exists;
+            let has_state = has_hashes || identity::hides_columns(&record.spec) || was_captured_and_exists;
             let is_undeclared = self.given.declarations.options_of(&record.table).is_none();
             let is_reported = self.given.declarations.is_named(&record.table);
             if record.has_begun && !is_undeclared && !is_reported && table::is_view(self.conn, &record.table)? {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `tables` | Match each declared table with its record, and apply its options |
 //! | `newcomers` | Recognize a captured table under a new name, or hold a new table back |
+//! | `shared_rows` | Find out whether a new table has the rows of a captured table |
 //! | `renames` | Keep a hidden column hidden if no trigger has tracked its name |
 //! | `captures` | Decide the new record, the triggers and the comparison of one table |
 //! | `missing` | Report the declared tables that do not exist, and retire the records that no table has claimed |
@@ -16,6 +17,7 @@ mod newcomers;
 mod planned_state;
 mod queries;
 mod renames;
+mod shared_rows;
 mod tables;
 
 use std::collections::BTreeMap;
@@ -55,6 +57,8 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
     /// Returns whether a table has existed for too long to be taken for the temporary table of a migration.
     pub(crate) is_permanent: &'a dyn Fn(&str) -> bool,
+    /// The whole schema has been unchanged for so long that no migration seems to be running.
+    pub(crate) is_schema_quiet: bool,
 }
 
 /// The planned changes to outboxd's file and to the application's file.
@@ -251,7 +255,8 @@ impl Planner<'_> {
         let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));
-        notices.extend(survey.skipped.iter().filter(is_new).cloned().map(Notice::Skipped));
+        let is_lasting = |skipped: &&SkippedTable| !survey.held.get(&skipped.table).is_some_and(Hold::is_brief);
+        notices.extend(survey.skipped.iter().filter(is_new).filter(is_lasting).cloned().map(Notice::Skipped));
         if given.has_gap && state.cursor.follows_log() && !state.records.is_empty() {
             notices.push(Notice::Gap);
         }

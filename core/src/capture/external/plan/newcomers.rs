@@ -6,25 +6,17 @@ use std::collections::{BTreeMap, HashMap};
 use rusqlite::Connection;
 
 use super::Circumstances;
+use super::shared_rows::SharedRows;
 use crate::capture::common::declared::Survey;
 use crate::capture::common::identity::{self, Hold};
 use crate::capture::common::spec::{CaptureOptions, contains};
 use crate::capture::common::table::{self, split_rejection};
 use crate::capture::external::log::install::Schema;
-use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::triggers;
-use crate::capture::external::store::{self, READ, Record, State};
+use crate::capture::external::store::{self, Record, State};
 use crate::outbox::versions;
 use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-
-const STEP: &str = "read a new table";
-
-/// How many rows of a new table are compared with the hashes of a captured table.
-const SAMPLE_ROWS: usize = 100;
+use crate::sqlite::error::Result;
 
 /// What is known about the tables that have no record.
 pub(super) struct Newcomers<'a> {
@@ -35,13 +27,6 @@ pub(super) struct Newcomers<'a> {
     pub(super) given: &'a Circumstances<'a>,
     /// The application's tables.
     pub(super) tables: &'a [String],
-}
-
-/// How many rows of a new table were read, and how many of them have the id and the hash of a captured row.
-#[derive(Clone, Copy, Debug, Default)]
-struct Sample {
-    rows: usize,
-    equal: usize,
 }
 
 /// The records that no table has claimed, by the id of their capture.
@@ -100,7 +85,7 @@ impl<'a> Newcomers<'a> {
                 self.sample(name, id, record)?.equal > 0
             } else if record.definition.is_some() && record.spec.columns.len() == columns.len() {
                 // The table has just vanished, and the same migration may have renamed its columns.
-                let Sample { rows, equal } = self.sample(name, id, record)?;
+                let SharedRows { rows, equal, .. } = self.sample(name, id, record)?;
                 rows > 0 && equal == rows
             } else {
                 false
@@ -112,34 +97,10 @@ impl<'a> Newcomers<'a> {
         Ok(None)
     }
 
-    /// Compares the first rows of the table `name` with the hashes of `capture`. If the table lacks a captured column
-    /// but has the same number of columns, the column at the same position is read instead, since it may have been
-    /// renamed.
-    fn sample(&self, name: &str, capture: i64, record: &Record) -> Result<Sample> {
-        const HASHED: &str = "SELECT 1 FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2 AND hash = ?3";
-        let mut sample = Sample::default();
-        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(sample) };
-        let current = self.columns(name);
-        let former = &record.spec.columns;
-        let column = |index| {
-            let label = layout.label(index);
-            let may_be_renamed = former.len() == current.len() && !contains(&current, label);
-            let position = if may_be_renamed { former.iter().position(|column| column == label) } else { None };
-            format!("x.{}", quote(position.map_or(label, |position| &current[position])))
-        };
-        let columns = Vec::from_iter((0..layout.width()).map(column));
-        let sql = format!("SELECT {} FROM {} AS x NOT INDEXED LIMIT {SAMPLE_ROWS}", columns.join(", "), quote(name));
-        // The migration may also have dropped a column.
-        let Ok(mut select) = self.application.prepare(&sql) else { return Ok(sample) };
-        let mut rows = select.query([]).step(STEP)?;
-        // A row that cannot be read is no evidence, and must not stop the other tables.
-        while let Ok(Some(found)) = rows.next() {
-            let values = (0..layout.width()).map(|index| OwnedValue::from(found.get_ref_unwrap(index)));
-            let Some(Row { id, hash, .. }) = Row::new(layout, values.collect()) else { continue };
-            sample.rows += 1;
-            sample.equal += usize::from(self.own.exists(HASHED, (capture, row::text(&id), hash)).step(READ)?);
-        }
-        Ok(sample)
+    /// Compares the first rows of the table `name` with the rows of `capture`.
+    fn sample(&self, name: &str, capture: i64, record: &Record) -> Result<SharedRows> {
+        let Some(layout) = self.state.layouts.get(&record.layout) else { return Ok(SharedRows::default()) };
+        SharedRows::count(self.application, self.own, name, (capture, record), layout)
     }
 
     /// Returns the reason to hold back a declared table that was not [recognized](Self::recognize), if there is a
@@ -156,7 +117,7 @@ impl<'a> Newcomers<'a> {
             self.after_upgrade(name),
             self.as_successor(name, &columns, unmatched)?,
             self.after_takeover(name, &columns),
-            self.as_temporary(name, &columns)?,
+            self.as_temporary(name, &columns, unmatched)?,
         ];
         let mut holds = holds.into_iter().flatten();
         let Some(hold) = holds.find(|hold| !hold.is_released(name, self.given.declarations)) else { return Ok(None) };
@@ -172,20 +133,24 @@ impl<'a> Newcomers<'a> {
         if was_skipped && self.state.file.rules == 0 { Some(Hold::Upgrade) } else { None }
     }
 
-    /// Holds back a new table that may be a vanished table under another name.
+    /// Holds back a new table that may be a vanished table under another name. Only the operator can end this hold, so
+    /// similar columns are not enough: the table must have the vanished rows, or possibly a column that was left out.
     fn as_successor(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
         if !self.is_new(name) {
             return Ok(None);
         }
         let mut candidates = Vec::new();
         for (id, record) in self.state.sorted_tables().into_iter().filter(|(_, record)| self.is_gone(record)) {
-            // If the new table has been held as the temporary copy of a different table, it is not this record's table.
-            let is_other = matches!(self.stored_hold(name), Some(Hold::Temporary { of }) if *of != record.table);
-            let has_just_vanished = unmatched.contains_key(&id) && record.definition.is_some() && !is_other;
+            let has_just_vanished = self.has_just_vanished(name, id, unmatched);
             let may_be_same = identity::may_be_same(&record.spec.columns, columns);
-            let is_candidate = match identity::is_restricted(&record.spec) {
-                true => may_be_same || has_just_vanished,
-                false => may_be_same && has_just_vanished && self.was_in_use(id, record)?,
+            let is_candidate = if identity::is_restricted(&record.spec) {
+                // The migration may have renamed all columns.
+                let has_same_width = columns.len() == record.spec.columns.len();
+                may_be_same || has_just_vanished && (has_same_width || table::has_rows(self.application, name)?)
+            } else if may_be_same && has_just_vanished && self.was_in_use(id, record)? {
+                identity::hides_columns(&record.spec) || self.sample(name, id, record)?.show_descent()
+            } else {
+                false
             };
             if is_candidate {
                 candidates.push(record);
@@ -193,6 +158,15 @@ impl<'a> Newcomers<'a> {
         }
         let candidate = candidates.into_iter().min_by_key(|record| !identity::is_restricted(&record.spec));
         Ok(candidate.map(|record| Hold::successor(&record.table, &record.spec)))
+    }
+
+    /// Returns whether the table of `capture` has vanished in the migration that has created the table `name`.
+    fn has_just_vanished(&self, name: &str, capture: i64, unmatched: &Unmatched<'a>) -> bool {
+        let Some(record) = unmatched.get(&capture).filter(|record| self.is_gone(record)) else { return false };
+        match self.stored_hold(name) {
+            Some(Hold::Temporary { of, .. }) => *of == record.table,
+            _ => record.definition.is_some(),
+        }
     }
 
     /// Returns whether a table has had rows or events. If it has had neither, no consumer depends on its aggregate
@@ -216,23 +190,32 @@ impl<'a> Newcomers<'a> {
         Some(Hold::Successor { of: options.table.clone(), aggregate_type, is_restricted: true })
     }
 
-    /// Holds back a new table that may be the temporary copy with which a migration rebuilds a captured table.
-    fn as_temporary(&self, name: &str, columns: &[String]) -> Result<Option<Hold>> {
+    /// Holds back a new table that may be the temporary copy with which a migration rebuilds a captured table. The hold
+    /// ends with the migration, unless the table has a temporary name or may have a column that was left out.
+    fn as_temporary(&self, name: &str, columns: &[String], unmatched: &Unmatched<'a>) -> Result<Option<Hold>> {
         if !self.is_new(name) || (self.given.is_permanent)(name) {
             return Ok(None);
         }
+        let mut holds = Vec::new();
         for (id, record) in self.state.sorted_tables() {
-            let exists = record.has_begun && contains(self.tables, &record.table);
-            if !exists || !identity::are_similar(&record.spec.columns, columns) {
-                continue;
-            }
-            if identity::looks_temporary(&record.table, &record.spec, name, columns)
-                || self.sample(name, id, record)?.equal > 0
+            let Record { table, spec, .. } = record;
+            let is_copy = if self.has_just_vanished(name, id, unmatched) {
+                identity::may_be_same(&spec.columns, columns) && self.was_in_use(id, record)?
+            } else if record.has_begun && contains(self.tables, table) && identity::are_similar(&spec.columns, columns)
             {
-                return Ok(Some(Hold::Temporary { of: record.table.clone() }));
+                identity::looks_temporary(table, spec, name, columns) || self.sample(name, id, record)?.equal > 0
+            } else {
+                false
+            };
+            if is_copy {
+                let has_evidence = identity::has_temporary_name(table, name) || identity::hides_columns(spec);
+                holds.push(Hold::Temporary { of: table.clone(), is_brief: !has_evidence });
             }
         }
-        Ok(None)
+        if self.given.is_schema_quiet {
+            holds.retain(|hold| !hold.is_brief());
+        }
+        Ok(holds.into_iter().min_by_key(Hold::is_brief))
     }
 
     /// Returns the hold of a table that is not declared, if it was captured under another name.

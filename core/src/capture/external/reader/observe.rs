@@ -237,7 +237,8 @@ impl History {
     /// Returns the earliest time at which a table that is held, because it looks temporary, is due to be captured.
     pub(super) fn release_at(&self, state: &State) -> Option<Instant> {
         let held = state.survey.iter().flat_map(|survey| &survey.held);
+        let quiet_at = if held.clone().any(|(_, hold)| hold.is_brief()) { self.stability.quiet_at() } else { None };
         let temporary = held.filter(|(_, hold)| matches!(hold, Hold::Temporary { .. }));
-        temporary.filter_map(|(table, _)| self.stability.permanent_at(table)).min()
+        temporary.filter_map(|(table, _)| self.stability.permanent_at(table)).chain(quiet_at).min()
     }
 }

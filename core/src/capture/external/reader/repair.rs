@@ -61,6 +61,7 @@ impl Repair {
             is_takeover: former.is_some_and(is_foreign),
             is_stable: &|table, is_captured| is_settled || stability.is_stable(table, is_captured, now),
             is_permanent: &|table| stability.permanent_at(table).is_some_and(|at| at <= now),
+            is_schema_quiet: stability.quiet_at().is_some_and(|at| at <= now),
         };
         let mut plan = Plan::new(snapshot, own, &view.schema, state, &circumstances)?;
         if needs_log && !view.schema.is_blank() {

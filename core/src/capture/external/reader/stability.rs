@@ -10,7 +10,10 @@ use crate::capture::external::log::install::Schema;
 /// for many seconds. Waiting loses nothing, because the rows of a new table get their events anyway.
 const NEW_TABLE: Duration = Duration::from_secs(60);
 
-/// How long a new table must be unchanged if it looks like a copy of a captured table.
+/// How long the whole schema must be unchanged before a new table is captured that merely resembles a captured table.
+const QUIET_SCHEMA: Duration = Duration::from_secs(10);
+
+/// How long a new table must be unchanged if there is evidence that it is a copy of a captured table.
 const TEMPORARY_TABLE: Duration = Duration::from_secs(600);
 
 /// Records how long each table's definition has been unchanged.
@@ -18,6 +21,8 @@ const TEMPORARY_TABLE: Duration = Duration::from_secs(600);
 pub(super) struct Stability {
     /// The fingerprint of the last schema.
     schema: i64,
+    /// When that schema was first seen.
+    changed_at: Option<Instant>,
     /// The hash of each table's definition and the time when it was first seen, by the lowercase name of the table.
     tables: HashMap<String, (i64, Instant)>,
 }
@@ -31,7 +36,16 @@ impl Stability {
             let known = self.tables.get(table).filter(|(known, _)| *known == definition);
             (table.clone(), known.copied().unwrap_or((definition, now)))
         };
-        *self = Self { schema: schema.fingerprint, tables: schema.definitions().map(entry).collect() };
+        *self = Self {
+            schema: schema.fingerprint,
+            changed_at: Some(now),
+            tables: schema.definitions().map(entry).collect(),
+        };
+    }
+
+    /// Returns when the last migration counts as finished.
+    pub(super) fn quiet_at(&self) -> Option<Instant> {
+        self.changed_at.map(|at| at + QUIET_SCHEMA)
     }
 
     /// Returns when a table no longer counts as the temporary table of a rebuild.

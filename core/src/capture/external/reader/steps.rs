@@ -211,7 +211,8 @@ impl Steps {
         let history = &self.observer.history;
         let release_at = history.release_at(context.state);
         let plan = match view.plan_state(context) {
-            PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Redeclared,
+            // A migration may still be copying rows into the held table, so the repair waits as after a schema change.
+            PlanState::Current if release_at.is_some_and(|at| at <= now) => PlanState::Outdated,
             plan => plan,
         };
         Observation {

@@ -129,10 +129,10 @@ impl Report {
         self.skip_reason(record).or(gone).map(String::from)
     }
 
-    /// Returns whether a table waits because it may be part of a rebuild.
+    /// Returns whether a table waits for minutes because it may be part of a rebuild.
     pub fn is_held_as_temporary(&self, table: &str) -> bool {
         let hold = self.state.survey.as_ref().and_then(|survey| survey.held.get(table));
-        matches!(hold, Some(Hold::Temporary { .. }))
+        matches!(hold, Some(Hold::Temporary { is_brief: false, .. }))
     }
 
     fn skip_reason(&self, record: &Record) -> Option<&str> {
