@@ -11,7 +11,7 @@ use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 pub use super::survey::{SkippedTable, Survey};
-use super::table;
+use super::{fallback_key, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggestion::spelling::did_you_mean;
@@ -212,6 +212,9 @@ impl Declarations {
             _ => {
                 let mut spec = self.new_spec(conn, table, options, previous, setup)?;
                 sample::judge_new_record(conn, table, &mut spec, previous, setup.rules);
+                if spec.is_external && previous.is_none() && options.key.is_none() {
+                    fallback_key::pass_over_unfilled_primary_key(conn, table, &mut spec)?;
+                }
                 spec
             }
         };
@@ -219,7 +222,7 @@ impl Declarations {
             let key = automatic_key(conn, table, &spec)?;
             table::resolve(conn, table, &CaptureSpec { key, ..spec.clone() }, generate)
         };
-        let has_outgrown_rowid = spec.rowid_key().is_some() && table::has_primary_key(conn, table)?;
+        let has_outgrown_rowid = fallback_key::has_outgrown_rowid(conn, table, &spec)?;
         let (mut spec, plan) = match &options.key {
             Some(_) => table::resolve(conn, table, &spec, generate)?,
             None if spec.key_is_primary || spec.key.is_empty() || has_outgrown_rowid => with_automatic_key()?,
@@ -320,6 +323,7 @@ impl Declarations {
         // A fallback key was chosen by looking at the rows, which may have changed since. New options keep that key.
         if spec.is_external && !previous.key_is_primary && former.is_some_and(|former| former.key.is_none()) {
             spec.key.clone_from(&previous.key);
+            spec.has_unfilled_primary_key = previous.has_unfilled_primary_key;
         }
         let include = options.include.iter().flatten().filter(|name| contains(&spec.columns, name)).cloned().collect();
         let applied = CaptureOptions { table: table.into(), include: Some(include), ..options.clone() };
@@ -337,7 +341,7 @@ fn automatic_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<V
     if !table::default_key(conn, table)?.is_empty() {
         return Ok(Vec::new());
     }
-    let key = if spec.is_external { table::fallback_key(conn, table, spec)? } else { Vec::new() };
+    let key = if spec.is_external { fallback_key::choose(conn, table, spec)? } else { Vec::new() };
     if key.is_empty() {
         return Err(StoreError::Refused(
             "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add \

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `spec`, `declared` | The options of a capture, and the captures that the configuration declares |
 //! | `survey` | Remember which tables were seen and skipped |
-//! | `table`, `key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
+//! | `table`, `key`, `fallback_key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
 //! | `json_value` | Read a value from an event |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
@@ -26,6 +26,7 @@ pub(crate) mod conflicts;
 pub(crate) mod cursor;
 pub mod declared;
 pub mod exclusion;
+pub(crate) mod fallback_key;
 pub(crate) mod fault;
 pub(crate) mod identity;
 mod index_sql;

@@ -67,6 +67,9 @@ pub(crate) struct CaptureSpec {
     /// primary key.
     #[serde(default)]
     pub(crate) key_is_primary: bool,
+    /// Whether the table has a primary key that was passed over, because every row had NULL in it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_unfilled_primary_key: bool,
     #[serde(default)]
     pub(crate) follow: bool,
     #[serde(default)]

@@ -6,7 +6,7 @@ use super::conflicts::UniqueConstraint;
 use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
-use super::{index_sql, sqlite_limits};
+use super::{fallback_key, index_sql, sqlite_limits};
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::definition::TableDefinition;
@@ -16,7 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::table_info::{self, ColumnInfo, IndexInfo, TableInfo};
 use crate::suggestion::spelling::did_you_mean;
 
-const STEP: &str = "read the table to capture";
+pub(super) const STEP: &str = "read the table to capture";
 
 /// Separates a refusal, which concerns one table, from a failure of the database.
 pub(crate) fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
@@ -105,7 +105,7 @@ pub(crate) fn plan_for_key(conn: &Connection, table: &str, generate: TriggerGene
         ..CaptureSpec::default()
     };
     if default_key(conn, table)?.is_empty() {
-        spec.key = fallback_key(conn, table, &spec)?;
+        spec.key = fallback_key::choose(conn, table, &spec)?;
     }
     trigger_plan(conn, table, &spec, generate)
 }
@@ -230,12 +230,12 @@ pub(crate) fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<Str
     Ok(names.into_iter().find(|name| owns(name) && unknown(name)))
 }
 
-fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
+pub(super) fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
     table_info::columns(conn, table).step(STEP)
 }
 
 /// Returns the name and the constraint of each unique index, ordered by name. `names` are the table's columns.
-fn unique_constraints(
+pub(super) fn unique_constraints(
     conn: &Connection,
     table: &str,
     indexes: &[IndexInfo],
@@ -291,58 +291,6 @@ fn check_outbox_triggers(conn: &Connection, table: &str) -> Result<()> {
         )),
         None => Ok(()),
     }
-}
-
-/// Returns the key of an external capture whose table has no [default key](default_key). The key is the shortest unique
-/// constraint whose columns hold no NULL, or else the rowid. The result is empty if the rowid is needed, but columns
-/// have taken all its names.
-///
-/// A column that `spec` leaves out is never chosen. A column that `spec` withholds is chosen only if no other
-/// constraint qualifies.
-pub(crate) fn fallback_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
-    let columns = columns(conn, table)?;
-    let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
-    let indexes = table_info::indexes(conn, table).step(STEP)?;
-    let is_withheld = |name: &String| contains(&spec.withheld, name);
-    let mut candidates = Vec::new();
-    for (_, unique) in unique_constraints(conn, table, &indexes, &names)? {
-        let UniqueConstraint::Columns(terms) = unique else { continue };
-        let key = Vec::from_iter(terms.into_iter().map(|(name, _)| name));
-        if key.iter().all(|name| spec.publishes(name) || is_withheld(name)) {
-            candidates.push(key);
-        }
-    }
-    candidates.sort_by_key(|key| (key.iter().any(is_withheld), key.len()));
-    for key in candidates {
-        if has_null(conn, table, &key)? == Some(false) {
-            return Ok(key);
-        }
-    }
-    Ok(Vec::from_iter(key::rowid_name(&columns).map(String::from)))
-}
-
-/// Returns the key that replaces the [fallback key](fallback_key) of `spec`, after a row has had NULL in that key.
-///
-/// Another unique constraint is chosen only if the table still has a row with NULL in the old key, because the
-/// candidates have to be checked against such a row. Otherwise the new key is the rowid.
-pub(crate) fn replacement_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<Vec<String>> {
-    let Some(rowid) = key::rowid_name(&columns(conn, table)?) else { return Ok(spec.key.clone()) };
-    if has_null(conn, table, &spec.key)? == Some(true) {
-        let key = fallback_key(conn, table, spec)?;
-        if key.iter().all(|name| spec.publishes(name)) {
-            return Ok(key);
-        }
-    }
-    Ok(vec![rowid.into()])
-}
-
-/// Returns whether a row has NULL in one of the columns. Returns `None` if the columns cannot be read, as when a
-/// generated column needs a function that only the application defines.
-fn has_null(conn: &Connection, table: &str, columns: &[String]) -> Result<Option<bool>> {
-    let is_null = Vec::from_iter(columns.iter().map(|name| format!("{} IS NULL", quote(name))));
-    let sql = format!("SELECT 1 FROM {} WHERE {}", quote(table), is_null.join(" OR "));
-    let Ok(mut with_null) = conn.prepare(&sql) else { return Ok(None) };
-    with_null.exists([]).step(STEP).map(Some)
 }
 
 /// Returns whether a view has this name.

@@ -64,6 +64,43 @@ fn first_null_replaces_a_key_that_no_event_has_used() {
 }
 
 #[test]
+fn primary_key_that_is_never_filled_in_is_passed_over() {
+    const INSERT: &str = "INSERT INTO t (what) VALUES ('tidy')";
+    for kind in [Kind::External, Kind::ReadOnly] {
+        for (existing, first) in [("", "t.created 1 1"), (INSERT, "t.created 2 1")] {
+            let mut file = kind.captured(&format!("CREATE TABLE t (id INT PRIMARY KEY, what); {existing}"), &of("t"));
+            file.run(INSERT);
+            file.settle();
+            assert_eq!(file.history(), [first]);
+            assert_eq!(file.list()[0].detail, "");
+
+            file.run("UPDATE t SET id = rowid; ALTER TABLE t ADD note");
+            file.capture(&CaptureOptions { skip_unchanged: Some(true), ..of("t") });
+            assert_eq!(file.keys(), ["t: rowid"], "receivers know these ids");
+            file.run("DROP TABLE t; CREATE TABLE t (id INTEGER PRIMARY KEY, what, note)");
+            file.settle();
+            assert_eq!(file.keys(), ["t: id"]);
+        }
+    }
+}
+
+#[test]
+fn one_null_does_not_replace_a_primary_key_that_is_in_use() {
+    const FILL: &str = "CREATE TRIGGER fill AFTER INSERT ON t BEGIN UPDATE t SET id = 'a' WHERE id IS NULL; END";
+    for kind in [Kind::External, Kind::ReadOnly] {
+        for (setup, rows, events) in
+            [("INSERT INTO t VALUES ('a')", "(NULL)", 0), ("", "(NULL), ('a')", 1), (FILL, "(NULL)", 1)]
+        {
+            let mut file = kind.captured(&format!("CREATE TABLE t (id TEXT PRIMARY KEY); {setup}"), &of("t"));
+            file.run(&format!("INSERT INTO t VALUES {rows}"));
+            file.settle();
+            assert_eq!(file.keys(), ["t: id"]);
+            assert_eq!(file.history().len(), events, "{setup}: {:?}", file.history());
+        }
+    }
+}
+
+#[test]
 fn null_of_a_row_that_is_gone_replaces_the_key_too() {
     let mut file = all_of("CREATE TABLE t (a UNIQUE)");
     file.run("INSERT INTO t VALUES (NULL); DELETE FROM t");
@@ -84,7 +121,7 @@ fn null_in_a_key_that_stays_is_reported_at_once_and_until_it_is_corrected() {
     let cases = [
         ("a UNIQUE", of("t"), "('sent'), (NULL)"),
         ("a UNIQUE", CaptureOptions { key: names(&["a"]), ..of("t") }, "(NULL)"),
-        ("a TEXT PRIMARY KEY", of("t"), "(NULL)"),
+        ("a TEXT PRIMARY KEY", of("t"), "(NULL), ('filled')"),
     ];
     for (column, options, rows) in cases {
         let mut file = Kind::External.captured(&format!("CREATE TABLE t ({column})"), &options);

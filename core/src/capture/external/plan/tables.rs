@@ -3,6 +3,7 @@
 use super::{Planner, renames};
 use crate::capture::common::columns::{self, ColumnPolicy};
 use crate::capture::common::declared::{CaptureSetup, SkippedTable};
+use crate::capture::common::fallback_key;
 use crate::capture::common::identity::{self, Hold};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::secrets::{SecretRules, harmless, related, rows};
@@ -63,7 +64,7 @@ impl<'a> Planner<'a> {
         let needs_new_key = previous.is_some_and(|(_, record)| record.needs_new_key);
         let mut wanted = followed.clone();
         if needs_new_key && let Some(spec) = &mut wanted {
-            spec.key = table::replacement_key(self.conn, name, spec)?;
+            fallback_key::replace(self.conn, name, spec)?;
         }
         let Some((spec, plan)) = self.resolve_or_skip(name, options, wanted.as_ref(), has_begun)? else {
             // The triggers will be dropped, so the record must keep the column renames that the triggers have tracked.

@@ -3,6 +3,8 @@
 //! For a table without a primary key, outboxd may choose a unique constraint as the key because no row has a NULL in
 //! its columns. If a NULL appears before the table has had any event, the next plan chooses another key. If the table
 //! has had events, receivers know its ids, so the key stays and the row is reported.
+//!
+//! A primary key is replaced in the same way, but only if no row at all has a value in it.
 
 use rusqlite::Transaction;
 
@@ -26,7 +28,11 @@ pub(super) fn record_changes(tx: &Transaction<'_>, changes: &Changes, cursor: &m
             continue;
         }
         let needs_events = rows.inserted > 0 || rows.is_updated;
-        if needs_events && !rows.follows_keyed_change && replace_unused_key(tx, capture, cursor)? {
+        // One of the application's triggers may fill in the primary key just after the insertion.
+        let fills_primary_key =
+            record.spec.key_is_primary && changes.ids(rows.layout.aggregate_type()).next().is_some();
+        let is_key_in_use = rows.follows_keyed_change || fills_primary_key;
+        if needs_events && !is_key_in_use && replace_unused_key(tx, capture, cursor)? {
             continue;
         }
         let known = update_count(tx, capture, rows)?;
@@ -61,7 +67,8 @@ pub(super) fn replace_unused_key(tx: &Transaction<'_>, capture: i64, cursor: &mu
     }
     let spec = &record.spec;
     let is_declared = spec.declared.as_ref().is_some_and(|options| options.key.is_some());
-    if is_declared || spec.key_is_primary || versions::exist(tx, &spec.aggregate_type)? {
+    let is_filled_primary_key = spec.key_is_primary && store::known_rows(tx, capture)? > 0;
+    if is_declared || is_filled_primary_key || versions::exist(tx, &spec.aggregate_type)? {
         return Ok(false);
     }
     record.needs_new_key = true;
