@@ -8,6 +8,7 @@ use crate::cli::capture::verification::describe_verification;
 use crate::control::status::CaptureStatus;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::declared::SkippedTable;
+use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::capture::external::emit;
 use outboxd_core::event::AggregateKey;
 use outboxd_core::maintenance::check::Finding;
@@ -28,6 +29,13 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     let stats = CaptureStats::read(conn)?;
     let verification = stats.external.as_deref().and_then(describe_verification);
     found.extend(verification.map(|detail| Finding::ok("verification", detail)));
+    if stats.external.as_ref().is_some_and(|external| external.has_not_begun) {
+        found.push(Finding::warn(
+            "start of capture",
+            ExternalCaptures::NOT_BEGUN,
+            ExternalCaptures::not_begun_remedy(),
+        ));
+    }
     for skipped in stats.skipped.iter().filter(|table| !table.is_problem) {
         found.push(describe_skipped(&captures, skipped));
     }

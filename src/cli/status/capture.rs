@@ -9,7 +9,7 @@ use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColu
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::admin::report::ComparisonProgress;
+use outboxd_core::capture::external::admin::report::{ComparisonProgress, ExternalCaptures};
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::suggest;
 
@@ -42,7 +42,10 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         if delay.is_some_and(|seconds| seconds >= LONG_DELAY_SECONDS) {
             lines.push(("note", format!("for a shorter delay, {}", CaptureLog::DELAY_REMEDY)));
         }
-        if log.is_some_and(|log| log.is_locked_out) {
+        if external.has_not_begun {
+            lines.push(("waiting", ExternalCaptures::NOT_BEGUN.into()));
+            lines.push(("", ExternalCaptures::not_begun_remedy()));
+        } else if log.is_some_and(|log| log.is_locked_out) {
             lines.push(("note", CaptureLog::LOCKED_OUT.into()));
         }
         lines.extend(application_file(&status.database));

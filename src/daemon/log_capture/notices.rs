@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use outboxd_core::capture::external::admin::read_only::{self, Unattended};
+use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::capture::external::{Findings, Notice};
 use outboxd_core::suggest;
 
@@ -53,6 +54,9 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
             }
             Notice::Unreadable { table, why } => {
                 tracing::warn!(table, why, "cannot compare a table; some of its changes may have no events")
+            }
+            Notice::NotBegun => {
+                tracing::warn!(%database, "{}; {}", ExternalCaptures::NOT_BEGUN, ExternalCaptures::not_begun_remedy())
             }
             Notice::RolledBack => {
                 tracing::warn!(%database, "rolled back a transaction that a crash of the application had interrupted")

@@ -2,18 +2,26 @@
 
 use std::collections::BTreeMap;
 
+use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use super::identity::Hold;
 use super::secrets::SecretRules;
 use super::spec::contains;
+use super::table;
 use crate::schema;
 use crate::sqlite::error::Result;
+use crate::sqlite::sql_text::quote;
 
 /// The key in `outboxd_meta` of the [`Survey`].
 const SURVEY_KEY: &str = "declared";
+
+/// The limits of a table that gets a [`checksum`]. The table is read in one snapshot, which must be short.
+const CHECKSUM_ROWS: usize = 1_000;
+const CHECKSUM_BYTES: usize = 1 << 20;
 
 /// A declared table that is not captured, or not with its declared options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -67,6 +75,9 @@ pub struct Survey {
     /// been captured since. `None` in the survey of such a release, or if nothing is skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) skipped_before_upgrade: Option<Vec<String>>,
+    /// The [`checksum`] that each skipped table had when it was first skipped, if the table was small enough.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) checksums: BTreeMap<String, u32>,
 }
 
 impl Survey {
@@ -86,6 +97,17 @@ impl Survey {
         survey.is_some_and(|survey| !contains(&survey.seen, table))
     }
 
+    fn skips(&self, table: &str) -> bool {
+        self.skipped.iter().any(|skipped| !skipped.is_query && skipped.table.eq_ignore_ascii_case(table))
+    }
+
+    /// Returns whether a table that is about to be captured has rows that may have been written while it was skipped.
+    pub(crate) fn has_missed_rows(survey: Option<&Self>, conn: &Connection, table: &str) -> Result<bool> {
+        let Some(survey) = survey.filter(|survey| survey.skips(table)) else { return Ok(false) };
+        let is_unchanged = survey.checksums.get(table).is_some_and(|known| checksum(conn, table) == Some(*known));
+        Ok(!is_unchanged && table::has_rows(conn, table)?)
+    }
+
     /// Returns the rules by which a table, or the tables of a query, are judged when the capture begins.
     pub(crate) fn secret_rules(survey: Option<&Self>, label: &str) -> SecretRules {
         let was_skipped = survey.is_some_and(|survey| contains(&survey.skipped_by_earlier_release(), label));
@@ -100,6 +122,7 @@ impl Survey {
     /// Returns the survey that follows `previous`. A new table stays new while it is skipped, or while `is_waiting`
     /// says that its capture has not begun. `captured` has the tables and queries that are being captured.
     pub(crate) fn next(
+        conn: &Connection,
         previous: Option<&Self>,
         tables: &[String],
         captured: &[String],
@@ -109,19 +132,61 @@ impl Survey {
         let stays_new = |table: &str| {
             Self::is_new(previous, table) && (is_waiting(table) || skipped.iter().any(|skipped| skipped.table == table))
         };
-        let seen = tables.iter().filter(|table| !stays_new(table)).cloned().collect();
+        let seen = Vec::from_iter(tables.iter().filter(|table| !stays_new(table)).cloned());
         skipped.sort_by(|a, b| a.table.cmp(&b.table));
         skipped.dedup();
-        // An entry outlasts its table, because a reset or a restore removes a table only for a while.
-        let mut before_upgrade = previous.map(Self::skipped_by_earlier_release).unwrap_or_default();
-        before_upgrade.retain(|label| !contains(captured, label));
-        if let Some(earlier @ Self { skipped_before_upgrade: None, .. }) = previous {
-            // The earlier release has withheld nothing of a table that did not exist.
-            let is_query =
-                |label: &str| earlier.skipped.iter().any(|skipped| skipped.is_query && skipped.table == label);
-            before_upgrade.retain(|label| is_query(label) || contains(tables, label) || contains(&earlier.seen, label));
+        let mut checksums = BTreeMap::new();
+        for SkippedTable { table, .. } in skipped.iter().filter(|skipped| contains(&seen, &skipped.table)) {
+            let first = match previous {
+                Some(previous) if previous.skips(table) => previous.checksums.get(table).copied(),
+                _ => checksum(conn, table),
+            };
+            checksums.extend(first.map(|checksum| (table.clone(), checksum)));
         }
+        let before_upgrade = previous.map(|previous| previous.still_skipped(tables, captured)).unwrap_or_default();
         let has_skipped = !skipped.is_empty() || !before_upgrade.is_empty();
-        Self { seen, skipped, skipped_before_upgrade: has_skipped.then_some(before_upgrade), ..Self::default() }
+        let skipped_before_upgrade = has_skipped.then_some(before_upgrade);
+        Self { seen, skipped, skipped_before_upgrade, checksums, ..Self::default() }
     }
+
+    /// Returns `skipped_before_upgrade` for the next survey. An entry outlasts its table, because a reset or a restore
+    /// removes a table only for a while.
+    fn still_skipped(&self, tables: &[String], captured: &[String]) -> Vec<String> {
+        let mut labels = self.skipped_by_earlier_release();
+        labels.retain(|label| !contains(captured, label));
+        if self.skipped_before_upgrade.is_none() {
+            // The earlier release has withheld nothing of a table that did not exist.
+            let is_missing =
+                |label: &str| self.skips(label) && !contains(tables, label) && !contains(&self.seen, label);
+            labels.retain(|label| !is_missing(label));
+        }
+        labels
+    }
+}
+
+/// Returns a checksum of a table's rows, or `None` if the table is large, cannot be read or can never be captured.
+fn checksum(conn: &Connection, table: &str) -> Option<u32> {
+    let width = table::column_names(conn, table).ok()?.len();
+    let mut statement = conn.prepare(&format!("SELECT * FROM {} NOT INDEXED", quote(table))).ok()?;
+    let mut rows = statement.raw_query();
+    let mut hash = 0;
+    let mut count = 0;
+    let mut bytes = 0;
+    while let Some(row) = rows.next().ok()? {
+        for index in 0..width {
+            let value: &[u8] = match row.get_ref(index).ok()? {
+                ValueRef::Null => &[0],
+                ValueRef::Integer(number) => &number.to_le_bytes(),
+                ValueRef::Real(number) => &number.to_le_bytes(),
+                ValueRef::Text(content) | ValueRef::Blob(content) => content,
+            };
+            hash = XxHash64::oneshot(hash, value);
+            bytes += value.len();
+        }
+        count += 1;
+        if count > CHECKSUM_ROWS || bytes > CHECKSUM_BYTES {
+            return None;
+        }
+    }
+    Some(hash as u32)
 }

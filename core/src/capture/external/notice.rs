@@ -17,6 +17,8 @@ pub enum Notice {
     TakenOver,
     /// The capture was read-only, and has installed triggers in the application's file.
     LeftReadOnly,
+    /// Declared captures cannot begin yet.
+    NotBegun,
     /// The capture of a table or query has begun.
     Captured { table: String },
     /// The table has new triggers. `was_captured` is false if the table's triggers were missing.

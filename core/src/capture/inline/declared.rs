@@ -102,7 +102,8 @@ impl Differences {
             None
         } else {
             let tables = table::application_tables(conn)?;
-            let survey = Survey::next(stored.as_ref(), &tables, &self.captured(), self.skipped.clone(), |_| false);
+            let survey =
+                Survey::next(conn, stored.as_ref(), &tables, &self.captured(), self.skipped.clone(), |_| false);
             Some(Survey { refused: self.refused.clone(), has_pattern: declarations.has_pattern(), ..survey })
         };
         Ok((survey != stored).then_some(survey))
@@ -203,11 +204,13 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
         exclusion::begin(tx, &drift.spec, &spec)?;
     }
     audit::write(tx, actor, "capture add", &plan.table, &spec.to_json())?;
-    let sends_existing_rows =
-        || -> Result<bool> { Ok(declarations.backfill || Survey::is_new(Survey::read(tx)?.as_ref(), name)) };
+    let survey = Survey::read(tx)?;
+    let sends_existing_rows = declarations.backfill || Survey::is_new(survey.as_ref(), name);
     let reveals_values = existing.as_ref().is_some_and(|drift| rows::reveals_values(&drift.spec, &spec));
-    if has_missed || reveals_values || (existing.is_none() && sends_existing_rows()?) {
+    if has_missed || reveals_values || (existing.is_none() && sends_existing_rows) {
         schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
+    } else if existing.is_none() && Survey::has_missed_rows(survey.as_ref(), tx, name)? {
+        backfill::missed::mark(tx, &plan.table, None)?;
     }
     let state = if existing.is_some() { CaptureState::Refreshed } else { CaptureState::Captured };
     Ok(CaptureResult::new(&plan.table, &spec.aggregate_type, state, String::new()))

@@ -10,6 +10,7 @@ mod harmless;
 mod identity;
 mod keys;
 pub(crate) mod kinds;
+mod late_start;
 mod lifecycle;
 mod log_reader;
 mod migrations;

@@ -57,6 +57,28 @@ fn locked_file_is_read_after_the_lock() {
 }
 
 #[test]
+fn lock_at_the_first_start_is_reported_and_then_asks_for_a_backfill() {
+    for is_read_only in [false, true] {
+        let mut shop = Shop::new();
+        let conn = shop.connect();
+        conn.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").expect("lock");
+        shop.node.set("capture.read_only", is_read_only).start().expect("start daemon");
+        super::await_status(&shop.node, "the wait", TIMEOUT, |status| {
+            status["capture"]["external"]["not_begun"] == true
+        });
+        let status = shop.run("status");
+        assert!(status.contains("has not begun") && !status.contains("when the lock is released"), "{status}");
+        DoctorReport::run(&shop.node).assert_finding("start of capture", "warn", "has not begun", "capture backfill");
+        conn.execute_batch("INSERT INTO notes VALUES (1, 'first')").expect("write");
+        drop(conn);
+        shop.await_problem("changes_missed", true);
+        shop.run("capture backfill --missed");
+        shop.assert_events(0, &["notes.snapshot 1"]);
+        shop.await_problem("changes_missed", false);
+    }
+}
+
+#[test]
 fn damaged_file_sends_nothing_and_is_left_as_it_is() {
     let mut shop = Shop::start();
     shop.node.stop(TIMEOUT).expect("stop");

@@ -50,6 +50,7 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
         position: state.cursor.position.unwrap_or_default(),
         has_gap: false,
         is_takeover: false,
+        is_late: false,
         is_stable: &|_, _| true,
         is_permanent: &|_| true,
         is_schema_quiet: true,

@@ -52,6 +52,8 @@ pub(crate) struct Circumstances<'a> {
     pub(crate) has_gap: bool,
     /// Another outbox has read the log so far.
     pub(crate) is_takeover: bool,
+    /// The declarations have had to wait, and the application has written to its file meanwhile.
+    pub(crate) is_late: bool,
     /// Given a table's name and whether the table is captured, returns whether its schema has stopped changing. A table
     /// that is still changing is left to a later plan.
     pub(crate) is_stable: &'a dyn Fn(&str, bool) -> bool,
@@ -118,6 +120,7 @@ impl Plan {
         planner.report_missing()?;
         planner.retire_unmatched(own)?;
         planner.add_queries()?;
+        planner.mark_missed_rows()?;
         planner.finish(own)
     }
 
@@ -154,6 +157,9 @@ impl Plan {
             self.notices.push(Notice::Skipped(skipped.clone()));
             survey.skipped.push(skipped);
             survey.skipped_before_upgrade.get_or_insert_default();
+        }
+        if self.deferred.is_empty() {
+            file.waiting_since = None;
         }
         let schema = self.deferred.is_empty().then_some(schema.fingerprint);
         // If triggers were installed, the planned state has been written once already, and new captures may have
@@ -209,6 +215,25 @@ impl Planner<'_> {
         }
     }
 
+    /// Marks the captures that begin later than they were declared. The rows that were written in between cannot be
+    /// distinguished from older rows, so only a backfill sends them.
+    fn mark_missed_rows(&mut self) -> Result<()> {
+        for Capture { record, layout, comparison, .. } in &mut self.captures {
+            let sends_nothing = comparison.as_ref().is_some_and(|first| first.kind_if_new.or(first.backfill).is_none());
+            if record.has_begun || layout.is_none() || !sends_nothing {
+                continue;
+            }
+            record.has_missed |= if record.query.is_some() {
+                self.given.is_late
+            } else if self.given.is_late {
+                table::has_rows(self.conn, &record.table)?
+            } else {
+                Survey::has_missed_rows(self.state.survey.as_ref(), self.conn, &record.table)?
+            };
+        }
+        Ok(())
+    }
+
     /// If the outbox was just restored, returns the tables that are new to it but may have had events after the backup.
     /// A read-only capture leaves no triggers as evidence, so all its new tables are returned.
     fn captured_after_backup(&self, own: &Connection) -> Result<Vec<String>> {
@@ -251,7 +276,7 @@ impl Planner<'_> {
         let is_waiting = |table: &str| contains(&deferred, table) || contains(&for_queries.awaited, table);
         let planned = captures.iter().filter(|capture| capture.layout.is_some());
         let captured = Vec::from_iter(planned.map(|capture| capture.record.label()));
-        let survey = Survey::next(state.survey.as_ref(), self.tables, &captured, self.skipped, is_waiting);
+        let survey = Survey::next(self.conn, state.survey.as_ref(), self.tables, &captured, self.skipped, is_waiting);
         let survey = Survey { held: self.held, has_pattern: given.declarations.has_pattern(), ..survey };
         let is_new =
             |skipped: &&SkippedTable| state.survey.as_ref().is_none_or(|survey| !survey.skipped.contains(skipped));

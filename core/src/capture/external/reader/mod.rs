@@ -16,6 +16,7 @@
 //! | `comparer`, `chunk_source`, `rounds`, `pace` | Compare the tables and the documents of queries |
 //! | `scan`, `scan_timer` | Compare all tables and documents after each write, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
+//! | `late_start` | Notice that declared captures cannot begin |
 //! | `owner`, `original` | Make sure that an application's file and its outbox stay a pair |
 
 mod batch;
@@ -25,6 +26,7 @@ mod context;
 mod copying;
 mod emit_watch;
 mod file;
+mod late_start;
 mod observe;
 mod original;
 mod owner;
@@ -58,6 +60,7 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{self, Locking};
 use context::{Context, Outbox};
 pub use copying::FileUse;
+use late_start::LateStart;
 pub use original::Original;
 pub use owner::check_standby;
 use steps::Steps;
@@ -154,6 +157,7 @@ pub struct LogReader {
     own: Connection,
     state: Option<State>,
     steps: Steps,
+    late_start: LateStart,
     /// The reader has seen a lock directory, and may not have recorded that in outboxd's file yet.
     has_seen_lock_directory: bool,
     notices: Vec<Notice>,
@@ -168,7 +172,15 @@ impl LogReader {
     /// `own` is a read connection to the outbox of `settings`.
     pub fn new(settings: ReaderSettings, own: Connection) -> Self {
         let steps = Steps::new(&settings);
-        Self { settings, own, state: None, steps, has_seen_lock_directory: false, notices: Vec::new() }
+        Self {
+            settings,
+            own,
+            state: None,
+            steps,
+            late_start: LateStart::default(),
+            has_seen_lock_directory: false,
+            notices: Vec::new(),
+        }
     }
 
     pub fn reconfigure(&mut self, settings: ReaderSettings) {
@@ -217,7 +229,7 @@ impl LogReader {
     }
 
     fn try_step(&mut self, write: WriteFn<'_>, is_written: bool, now: Instant, clock: Millis) -> Result<Next> {
-        let Some(state) = self.load(write)? else { return Ok(Next::Now) };
+        let Some(state) = self.load(write, now)? else { return Ok(Next::Now) };
         let state = self.state.insert(state);
         let context = Context { settings: &self.settings, own: &self.own, state, now, clock };
         let mut outbox = Outbox::new(write, context);
@@ -231,7 +243,7 @@ impl LogReader {
 
     /// Returns the current state. If the state must be created or changed first, commits that change and returns
     /// `None`.
-    fn load(&mut self, write: WriteFn<'_>) -> Result<Option<State>> {
+    fn load(&mut self, write: WriteFn<'_>, now: Instant) -> Result<Option<State>> {
         let path = &self.settings.application;
         self.has_seen_lock_directory |= path.canonicalize().is_ok_and(|path| guest::lock_directory(&path).is_dir());
         if self.has_seen_lock_directory && application::uses_lock_directory(&self.own)? {
@@ -252,7 +264,14 @@ impl LogReader {
             }
             Some(state) if state.survey.is_none() && is_missing_or_empty(path) => Work::ExpectFile,
             Some(_) if self.has_seen_lock_directory => Work::RememberLockDirectory,
-            Some(state) => return Ok(Some(state)),
+            Some(state) => {
+                let waiting_since = self.late_start.observe(&self.settings, &state, now);
+                if waiting_since == state.file.waiting_since {
+                    return Ok(Some(state));
+                }
+                self.notices.extend(waiting_since.map(|_| Notice::NotBegun));
+                Work::SaveFile(CapturedFile { waiting_since, ..state.file })
+            }
         };
         write(Job::new(Cursor::read(&self.own)?, work))?;
         Ok(None)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
 use super::observe::{History, View};
-use super::{owner, random};
+use super::{late_start, owner, random};
 use crate::capture::common::cursor;
 use crate::capture::external::log::install::{self, Schema};
 use crate::capture::external::log::{self, Continuity, Marker, Position};
@@ -59,6 +59,7 @@ impl Repair {
             position: resume_position.unwrap_or_else(|| Position::start(random())),
             has_gap: needs_log && !matches!(continuity, Continuity::Intact { .. }),
             is_takeover: former.is_some_and(is_foreign),
+            is_late: late_start::was_written(&state.file),
             is_stable: &|table, is_captured| is_settled || stability.is_stable(table, is_captured, now),
             is_permanent: &|table| stability.permanent_at(table).is_some_and(|at| at <= now),
             is_schema_quiet: stability.quiet_at().is_some_and(|at| at <= now),

@@ -33,6 +33,7 @@ use crate::capture::common::spec::CaptureSpec;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::Locking;
+use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::statements::CachedStatements;
 use comparison::{Comparison, Purpose};
 
@@ -72,6 +73,9 @@ pub(crate) struct CapturedFile {
     /// original. A capture with triggers keeps the path in the log's marker instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) read_only_outbox: Option<PathBuf>,
+    /// Present while newly declared captures cannot begin: the stamp of the application's file when they were declared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) waiting_since: Option<FileStamp>,
 }
 
 /// The reader's progress. Every transaction of the reader writes the cursor.
@@ -106,7 +110,7 @@ pub(crate) struct Record {
     pub(crate) definition: Option<i64>,
     /// Whether the table has ever had its triggers. Changes that were made before then do not count as missed.
     pub(super) has_begun: bool,
-    /// An earlier outbox has captured the table, and the events that it had not delivered are lost.
+    /// Changes have had no event: the capture began later than it was declared, or an earlier outbox was lost.
     pub(super) has_missed: bool,
     /// The table was removed from the declarations. Its hashes are kept, so that a comparison can find the changes if
     /// the table is declared again.

@@ -36,6 +36,8 @@ pub struct Job {
 pub(crate) enum Work {
     /// Creates the tables, and records the application's file.
     Begin(CapturedFile),
+    /// Stores a change of the [`CapturedFile`] that needs no new plan.
+    SaveFile(CapturedFile),
     /// Records that the application's file does not exist yet, so that all its tables will be new.
     ExpectFile,
     /// Turns logged changes, and optionally a chunk of a comparison, into events. The time is when the chunk was read.
@@ -74,7 +76,12 @@ impl Job {
     pub fn must_sync(&self) -> bool {
         matches!(
             self.work,
-            Work::Begin(_) | Work::ExpectFile | Work::SavePlan(_) | Work::RememberLockDirectory | Work::Sync
+            Work::Begin(_)
+                | Work::SaveFile(_)
+                | Work::ExpectFile
+                | Work::SavePlan(_)
+                | Work::RememberLockDirectory
+                | Work::Sync
         )
     }
 
@@ -97,6 +104,10 @@ impl Job {
                 }
                 cursor.invalidate_cached_captures();
                 cursor.require_new_plan();
+            }
+            Work::SaveFile(file) => {
+                file.write(tx)?;
+                cursor.invalidate_cached_captures();
             }
             Work::ExpectFile => {
                 Survey::write(tx, Some(&Survey::default()))?;

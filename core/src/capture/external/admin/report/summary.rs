@@ -12,6 +12,7 @@ use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, Record, read_sets};
 use crate::event::time;
 use crate::sqlite::error::Result;
+use crate::suggest;
 use crate::text::count_with;
 
 /// The captures of the external setup.
@@ -23,6 +24,9 @@ pub struct ExternalCaptures {
     /// The capture has no triggers, and finds changes by comparison. Absent if false.
     #[serde(rename = "read_only", skip_serializing_if = "std::ops::Not::not")]
     pub is_read_only: bool,
+    /// Declared captures have not begun, so the rows that are written now get no events. Absent if false.
+    #[serde(rename = "not_begun", skip_serializing_if = "std::ops::Not::not")]
+    pub has_not_begun: bool,
     /// The number of its tables that are captured.
     pub tables: u64,
     /// The types of the captured queries. In the lists below, a query appears under its type. Absent if there are none.
@@ -44,6 +48,18 @@ pub struct ExternalCaptures {
 }
 
 impl ExternalCaptures {
+    /// Describes [`Self::has_not_begun`].
+    pub const NOT_BEGUN: &str = "the capture of the newly declared tables has not begun, and rows that are written until \
+                                 then get no events";
+
+    /// Says what to do about [`Self::has_not_begun`].
+    pub fn not_begun_remedy() -> String {
+        format!(
+            "if the application has locked its file, close the application once; afterwards, run `{}`",
+            suggest!(CaptureBackfill, "--missed")
+        )
+    }
+
     /// Returns, for example, "3 tables and 1 query".
     pub fn describe_count(&self) -> String {
         count_captures(self.tables, self.queries.len() as u64)
@@ -158,6 +174,7 @@ impl Report {
         Ok(ExternalCaptures {
             database: self.application_path().display().to_string(),
             is_read_only: self.is_read_only(),
+            has_not_begun: self.state.file.waiting_since.is_some(),
             tables: (verified.len() - queries.len()) as u64,
             queries,
             comparing: comparing.map(|(id, comparison)| self.progress(own, *id, comparison)).collect::<Result<_>>()?,
