@@ -2,15 +2,18 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`], [`tenants`], [`external`] and [`custom_events`] have scenarios of their own, for the releases that
-//! have those features.
+//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`] and [`secrets`] have scenarios of their
+//! own, for the releases that have those features.
 
 mod captures;
 mod custom_events;
 mod deliveries;
 mod external;
 mod interface;
+mod queries;
 mod scenario;
+mod secrets;
+mod shop;
 mod tenants;
 mod webhooks;
 
@@ -25,7 +28,8 @@ use self::scenario::{json, publish, run, sql};
 use super::support::{World, eventually, executable, s};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 5] = [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6)];
+const RELEASES: [(&str, i64); 6] =
+    [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6), ("aae8e8c", 6)];
 
 /// The releases without webhooks and tenants, and those with them.
 const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
@@ -36,6 +40,9 @@ const EXTERNAL_RELEASES: &[(&str, i64)] = RELEASES.split_at(3).1;
 
 /// The releases with custom events in a captured file.
 const EMIT_TABLE_RELEASES: &[(&str, i64)] = RELEASES.split_at(4).1;
+
+/// The releases with captured queries and tombstones, which also judge each row for secrets.
+const QUERY_RELEASES: &[(&str, i64)] = RELEASES.split_at(5).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
@@ -52,6 +59,7 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
     let releases = match part {
         external::PART => EXTERNAL_RELEASES,
         custom_events::PART => EMIT_TABLE_RELEASES,
+        queries::PART | secrets::PART => QUERY_RELEASES,
         _ => LATER_RELEASES,
     };
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))

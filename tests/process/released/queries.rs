@@ -1,0 +1,98 @@
+//! A captured query as a release has left it, with its read sets, and the tombstone of an erased row.
+
+use std::path::Path;
+
+use outboxd_lab::workdir::Workdir;
+use serde_json::json;
+
+use super::scenario::{self, run, sql};
+use super::shop::Shop;
+use super::{assert_recording_continues, external, interface, recordings, rows};
+use crate::support::webhooks::TIMEOUT;
+use crate::support::{await_status, eventually, executable};
+
+pub(super) const PART: &str = "queries";
+
+/// 3,000 orders, ten for each customer. Their ULIDs begin with a time, and so have the same first characters.
+const TABLES: &str = "CREATE TABLE customers (id INTEGER PRIMARY KEY, name TEXT);
+    CREATE TABLE orders (id TEXT PRIMARY KEY, customer_id INTEGER REFERENCES customers, total INTEGER);
+    CREATE INDEX by_customer ON orders (customer_id);
+    CREATE TEMP VIEW n AS WITH RECURSIVE n (i) AS (VALUES (0) UNION ALL SELECT i + 1 FROM n LIMIT 3000) SELECT i FROM n;
+    INSERT INTO customers SELECT i, 'customer ' || i FROM n WHERE i < 300;
+    INSERT INTO orders SELECT printf('01KD%06XZQ7VWXYM%08X', i * 997, i * 2654435761 % 4294967296), i % 300, i FROM n";
+
+const QUERY: &str = "SELECT o.id, total, name FROM orders o JOIN customers c ON c.id = o.customer_id";
+const ERASED_ROW: &str = "INSERT INTO customers VALUES (999, 'erased')";
+
+fn shop(executable: &Path, dir: &Path) -> Shop {
+    let mut shop = Shop::external(executable, dir);
+    shop.node.set("capture.tables", vec!["customers"]).set_query("order", QUERY).write_config().expect("config.toml");
+    shop
+}
+
+fn record(executable: &Path, fixture: &Path) {
+    let dir = Workdir::new("released").expect("a directory");
+    let mut shop = shop(executable, dir.path());
+    std::fs::write(shop.node.database(), "").expect("created");
+    sql(&shop.node, TABLES);
+    shop.node.start().expect("daemon starts");
+    await_status(&shop.node, "the first pass", TIMEOUT, |status| {
+        let external = &status["capture"]["external"];
+        external["queries"] == json!(["order"]) && external["comparing"] == json!([])
+    });
+    sql(
+        &shop.node,
+        &format!("UPDATE customers SET name = 'Ann' WHERE id = 7; {ERASED_ROW}; DELETE FROM customers WHERE id = 999"),
+    );
+    shop.await_events(13);
+    // The command is refused until the deliveries are recorded.
+    eventually("the erasure", TIMEOUT, || {
+        shop.node.cli(&["erase", "--aggregate", "customers/999", "--reason", "request", "--yes"]).expect("it ran").ok()
+    });
+    let names = interface::output_names(&shop.node, &["capture list"], &["captures"]);
+    shop.node.stop(TIMEOUT).expect("stopped");
+
+    // This change stays unread.
+    sql(&shop.node, "UPDATE customers SET name = 'Anna' WHERE id = 7");
+    shop.checkpoint();
+    scenario::save(fixture, &names, dir.path(), &["external/app.db", "external/outboxd.db"]);
+}
+
+fn assert_continues(fixture: &Path) {
+    const VERSIONS: &str = "SELECT count(*) || ' ' || event_type || ' ' || aggregate_version || ' ' || name
+        FROM (SELECT *, payload_json ->> '$.data.name' AS name FROM outbox_events WHERE aggregate_type = 'order')
+        GROUP BY name, event_type, aggregate_version";
+    let dir = Workdir::new("released").expect("a directory");
+    scenario::extract(fixture, dir.path());
+    let mut shop = shop(&executable(), dir.path());
+    external::adopt_directory(&shop.node, &shop.outbox);
+    run(&shop.node, "db check");
+
+    // Only the recorded read sets show which orders a customer has.
+    shop.node.start().expect("daemon starts");
+    shop.await_events(11);
+    sql(&shop.node, "UPDATE customers SET name = 'Bob' WHERE id = 299");
+    shop.await_events(22);
+    shop.node.stop(TIMEOUT).expect("stopped");
+
+    // The erased row returns in a gap, after which all documents are compared with their recorded hashes.
+    sql(&shop.node, &format!("DROP TRIGGER outboxd_log_insert_customers; {ERASED_ROW}"));
+    shop.node.start().expect("daemon starts");
+    await_status(&shop.node, "the erased row", TIMEOUT, |status| {
+        status["capture"]["external"]["erased_rows_returned"] == json!(["customers/999"])
+    });
+    shop.await_events(22);
+    let expected = ["10 order.updated 1 Ann", "10 order.updated 2 Anna", "10 order.updated 1 Bob"];
+    assert_eq!(rows(&shop.outbox, VERSIONS), expected);
+    assert!(shop.events().iter().all(|event| event["data"]["name"] != "erased"));
+}
+
+#[test]
+fn query_and_tombstone_continue_where_each_release_stopped() {
+    recordings(PART).for_each(|fixture| assert_continues(&fixture));
+}
+
+#[test]
+fn recording_can_be_continued_and_has_every_released_name() {
+    assert_recording_continues(PART, record, assert_continues);
+}
