@@ -3,6 +3,7 @@
 //! A column that was excluded or withheld stays excluded or withheld after a rename. If such a column disappears while
 //! other columns appear, the new columns are withheld, because any of them may hold the values of the old column.
 
+use super::secrets::settings::SettingColumns;
 use super::secrets::{extends, may_be_secret, suggests_secret};
 use super::spec::{CaptureSpec, contains, lookup};
 
@@ -90,6 +91,7 @@ pub(crate) fn follow(
         labels: Default::default(),
         former_names: Default::default(),
         secrets: spec.secrets.iter().map(|(name, evidence)| (last_name(name), *evidence)).collect(),
+        former_settings: SettingColumns::after_migration(table, spec, current, last_name),
         ..spec.clone()
     };
     let mut changes = ColumnChanges::default();

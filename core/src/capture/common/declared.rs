@@ -316,6 +316,7 @@ impl Declarations {
         spec.retired.sort();
         spec.retired.dedup();
         spec.former_names.clone_from(&previous.former_names);
+        spec.former_settings.clone_from(&previous.former_settings);
         // A renamed table keeps its type.
         if former.is_some_and(|former| former.aggregate_type.is_none()) {
             spec.aggregate_type.clone_from(&previous.aggregate_type);

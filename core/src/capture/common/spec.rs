@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::Image;
 use super::secrets::rows::Evidence;
+use super::secrets::settings::SettingColumns;
 use crate::sqlite::error::{Result, StoreError};
 use crate::suggestion::spelling::did_you_mean;
 
@@ -86,6 +87,9 @@ pub(crate) struct CaptureSpec {
     /// secret values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) secrets: BTreeMap<String, Evidence>,
+    /// The columns that have held the names and the values of settings, if a migration has obscured which they are.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) former_settings: Option<Box<SettingColumns>>,
     /// Excluded columns that no longer exist. They are excluded again if they come back.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) retired: Vec<String>,

@@ -5,7 +5,7 @@ use std::fmt;
 use rusqlite::Connection;
 
 use super::plan::{Image, TriggerPlan};
-use super::secrets::settings::SecretSettings;
+use super::secrets::settings::{self, SecretSettings};
 use super::secrets::{self, SecretRules, rows, sample, values};
 use super::spec::{CaptureSpec, contains};
 use crate::sqlite::sql_text::quote;
@@ -93,17 +93,17 @@ fn exclude(spec: &CaptureSpec, plan: &TriggerPlan, names: &[&str]) -> Suggestion
 pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let table = &plan.table;
     let by_schema = secrets::by_schema(conn, table, spec, SecretRules::Current).unwrap_or_default();
-    let settings = SecretSettings::find(conn, table, &plan.all_columns, SecretRules::Current);
     let mut by_rows = values::secret_columns(conn, table, &plan.columns);
     let is_suspect = |name: &String| by_schema.contains(name) || by_rows.contains(name);
     let keys = plan.key.iter().filter(|key| !key.is_rowid && is_suspect(&key.name) && !spec.is_chosen(&key.name));
     let mut warnings = Vec::from_iter(keys.map(|key| about_secret_key(spec, table, &key.name)));
     if !rows::has_judged_rows(spec) {
+        let settings = SecretSettings::find(conn, table, spec, SecretRules::Current);
         warnings.extend(about_secret_columns(spec, plan, &[by_schema, by_rows].concat(), settings));
         return warnings;
     }
     warnings.extend(about_secret_columns(spec, plan, &by_schema, None));
-    by_rows.extend(settings.into_iter().flat_map(|settings| settings.columns));
+    by_rows.extend(settings::columns_with_secrets(conn, table, spec));
     for column in spec.columns.iter().filter(|column| rows::is_judged(spec, column)) {
         if by_rows.contains(column) || spec.secrets.contains_key(column) {
             warnings.push(about_secret_values(table, column));
@@ -142,8 +142,9 @@ fn about_needless_withholding(
     (!columns.is_empty()).then(|| ColumnWarning {
         what: format!("still withheld, although the current rules would publish them: {}", columns.join(", ")),
         remedy: Some(format!(
-            "in a [[capture.table]] with name = {table:?}, add these columns to include to publish all their values, \
-             or to exclude to keep them out"
+            "in a [[capture.table]] with name = {table:?}, add these columns to exclude to keep them out, or to include \
+             to publish all their values, even real secrets. To omit only the values that look like secrets, exclude the \
+             columns, reload, and then remove them from exclude again"
         )),
     })
 }

@@ -4,7 +4,7 @@ use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
 
 use super::kinds::Kind;
-use super::secrets::{ALL_KINDS, apply, declared, has_secret, sent};
+use super::secrets::{ALL_KINDS, apply, declare, declared, has_secret, sent};
 use super::{TestDb, names, of};
 
 const JOBS: &str = "CREATE TABLE jobs (queue TEXT NOT NULL, pass BIGINT NOT NULL, PRIMARY KEY (queue, pass))";
@@ -107,6 +107,25 @@ fn query_that_a_release_has_refused_waits_until_it_includes_the_column() {
         file.run("CREATE TABLE step (a); DROP TABLE step");
         apply(&mut file, &Declarations { queries: vec![query], backfill: true, ..Declarations::default() });
         assert_eq!(has_secret(&sent(&mut file)), is_included);
+        assert!(is_included || file.skipped()[0].reason.starts_with("the current rules would accept"));
+    }
+}
+
+#[test]
+fn withheld_column_is_judged_again_after_it_was_excluded() {
+    for kind in ALL_KINDS {
+        let mut file = declared(
+            kind,
+            "CREATE TABLE t (name TEXT PRIMARY KEY, value); INSERT INTO t VALUES ('api_key', 'hidden')",
+            &of("t"),
+        );
+        file.run("INSERT INTO t VALUES ('colour', 'red'), ('size', 'L')");
+        assert!(super::warnings(file.outbox())[0].1.contains("remove them from exclude again"));
+        declare(&mut file, &CaptureOptions { exclude: names(&["value"]), ..of("t") });
+        declare(&mut file, &of("t"));
+        file.run("UPDATE t SET value = value || '!'");
+        let data = sent(&mut file);
+        assert!(data.iter().any(|row| row["value"] == "red!") && !has_secret(&data), "{data:?}");
     }
 }
 

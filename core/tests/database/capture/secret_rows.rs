@@ -6,7 +6,8 @@ use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use super::kinds::Kind;
-use super::secrets::{ALL_KINDS, HASH, declare, declared, has_secret, sent, sent_events};
+use super::secret_names::all_tables;
+use super::secrets::{ALL_KINDS, HASH, apply, declare, declared, has_secret, sent, sent_events};
 use super::{TestDb, names, of};
 
 fn pairs(kind: Kind, options: &CaptureOptions) -> TestDb {
@@ -108,15 +109,41 @@ fn excluded_name_of_a_person_does_not_cost_a_deleted_row_its_value() {
 }
 
 #[test]
-fn secret_that_follows_a_rename_of_the_name_column_is_omitted() {
-    for kind in ALL_KINDS {
-        let mut file = pairs(kind, &of("settings"));
-        file.run("ALTER TABLE settings RENAME name TO key");
-        file.run("INSERT INTO settings VALUES (1, 'api_key', 'hidden'), (2, 'title', 'Shop')");
-        file.settle();
-        let data = sent(&mut file);
-        assert!(!has_secret(&data) && data.last().unwrap()["value"] == "Shop", "{data:?}");
+fn secret_stays_omitted_however_a_migration_renames_its_columns_or_its_table() {
+    const REBUILD: &str =
+        "CREATE TABLE n (id INTEGER PRIMARY KEY, slug, payload); INSERT INTO n SELECT * FROM settings;
+        DROP TABLE settings; ALTER TABLE n RENAME TO settings";
+    const WIDEN: &str = "ALTER TABLE settings ADD a; ALTER TABLE settings ADD b; ALTER TABLE settings ADD c";
+    for (migration, target) in [
+        ("ALTER TABLE settings RENAME name TO key", "settings"),
+        ("ALTER TABLE settings RENAME name TO label", "settings"),
+        ("ALTER TABLE settings RENAME data TO payload", "settings"),
+        ("ALTER TABLE settings RENAME TO props", "props"),
+        (REBUILD, "settings"),
+        (WIDEN, "settings (id, name, data)"),
+    ] {
+        for kind in ALL_KINDS {
+            let mut file = kind.file("CREATE TABLE settings (id INTEGER PRIMARY KEY, name, data)");
+            apply(&mut file, &all_tables());
+            let insert = format!("INSERT INTO {target} VALUES (NULL, 'pin', 'hidden'), (NULL, 'title', 'Shop')");
+            for sql in ["INSERT INTO settings VALUES (1, 'pin', 'hidden')", &format!("{migration}; {insert}"), &insert]
+            {
+                file.run(sql);
+                file.settle();
+            }
+            let data = sent(&mut file);
+            assert!(!has_secret(&data) && data.last().unwrap().to_string().contains("Shop"), "{migration}: {data:?}");
+        }
     }
+}
+
+#[test]
+fn only_the_column_with_the_secret_needs_a_review() {
+    let create = "CREATE TABLE t (id INTEGER PRIMARY KEY, key, string_value, int_value)";
+    let file = declared(Kind::External, create, &of("t"));
+    file.run("INSERT INTO t VALUES (1, 'session_id', 'hidden', NULL), (2, 'page', NULL, 7)");
+    let warnings = super::warnings(file.outbox());
+    assert!(matches!(&warnings[..], [(_, only)] if only.contains("string_value")), "{warnings:?}");
 }
 
 /// An ordinary row, or a row with one of the kinds of secret.

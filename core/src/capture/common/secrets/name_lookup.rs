@@ -10,7 +10,7 @@ use super::SecretRules;
 use super::rows::{UnsentName, is_judged};
 use super::settings::{NameRules, SettingColumns};
 use crate::capture::common::plan::column;
-use crate::capture::common::spec::CaptureSpec;
+use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 
@@ -33,7 +33,7 @@ struct Column {
 impl NameLookup {
     /// Returns `None` unless the capture publishes values that are judged by the names of their rows.
     pub(crate) fn of(table: &str, spec: &CaptureSpec) -> Option<Self> {
-        let settings = SettingColumns::of(table, &spec.columns);
+        let settings = SettingColumns::of(table, spec);
         let describe = |name: &String| Column {
             sql: column("x", name),
             // The rowid has no other name.
@@ -43,8 +43,13 @@ impl NameLookup {
         if values.is_empty() {
             return None;
         }
-        let rules = NameRules::of(table, SecretRules::Current);
-        let names = settings.names.iter().filter(|name| rules.is_for_settings || settings.names_values(name));
+        let has_vanished = |name: &str| !contains(&spec.columns, name);
+        let rules = NameRules::of(table, spec, SecretRules::Current);
+        // A column that has taken the place of `name` can have any name.
+        let is_for_pairs = rules.is_for_settings
+            || settings.names.iter().any(|name| has_vanished(name) && settings.names_values(name));
+        let names =
+            settings.names.iter().filter(|name| !has_vanished(name) && (is_for_pairs || settings.names_values(name)));
         let names = Vec::from_iter(names.map(describe));
         let key = spec.key.iter().map(describe).collect();
         (!names.is_empty()).then(|| Self { table: quote(table), rules, key, names, values })

@@ -72,11 +72,15 @@ impl RowRules {
         if !has_judged_rows(spec) {
             return None;
         }
-        let labels = |columns: &[String]| columns.iter().flat_map(|column| spec.names_of(column)).cloned().collect();
-        let SettingColumns { names, values } = SettingColumns::of(table, &spec.columns);
+        let labels = |columns: &[String]| {
+            let other_names =
+                columns.iter().flat_map(|column| spec.names_of(column)).filter(|name| !columns.contains(name));
+            columns.iter().chain(other_names).cloned().collect()
+        };
+        let SettingColumns { names, values } = SettingColumns::of(table, spec);
         let exempt = Vec::from_iter(spec.columns.iter().filter(|column| is_exempt(spec, column)).cloned());
         let settings = SettingColumns { names: labels(&names), values: labels(&values) };
-        Some(Self { settings, names: NameRules::of(table, version), exempt: labels(&exempt) })
+        Some(Self { settings, names: NameRules::of(table, spec, version), exempt: labels(&exempt) })
     }
 
     /// Exempts further columns.

@@ -8,7 +8,7 @@ use rusqlite::types::ValueRef;
 
 use super::SecretRules;
 use super::rows::{Evidence, RowRules, UnsentName, has_judged_rows, is_judged};
-use super::settings::{self, SecretSettings};
+use super::settings::{NameRules, SecretSettings};
 use super::values::{self, MAX_KEY_BYTES, SAMPLE_ROWS};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::sqlite::sql_text::quote;
@@ -51,10 +51,9 @@ pub(crate) fn secret_columns(
     if columns.is_empty() {
         return Vec::new();
     }
-    let by_name =
-        SecretSettings::find(conn, table, &spec.columns, rules).map(|found| found.columns).unwrap_or_default();
+    let by_name = SecretSettings::find(conn, table, spec, rules).map(|found| found.columns).unwrap_or_default();
     let by_form = values::secret_columns(conn, table, columns);
-    let is_one_enough = rules == SecretRules::Former || settings::is_named_for_settings(table);
+    let is_one_enough = rules == SecretRules::Former || NameRules::of(table, spec, rules).is_for_settings;
     let mut found = Vec::new();
     for column in columns {
         let evidence = if by_name.contains(column) {

@@ -3,9 +3,11 @@
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
+use serde::{Deserialize, Serialize};
 
 use super::names::{may_be_secret, words};
 use super::{SecretRules, harmless};
+use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::values::text;
 
@@ -40,7 +42,7 @@ const OTHER_SUBJECTS: &[&str] = &["adoption", "answer", "item", "menu", "poll", 
 const ATTRIBUTE_WORDS: &[&str] = &["attr", "attribute", "field", "meta"];
 
 /// Returns whether the name of a table says that it holds settings, as `wp_options` does and `product_options` does not.
-pub(super) fn is_named_for_settings(table: &str) -> bool {
+fn is_named_for_settings(table: &str) -> bool {
     let lowercase = table.to_ascii_lowercase();
     let has_part = |parts: &[&str]| parts.iter().any(|part| lowercase.contains(part));
     let is_option = |word: &String| OPTION_TABLES.iter().any(|ending| word.trim_end_matches('s').ends_with(ending));
@@ -55,8 +57,9 @@ pub(super) struct NameRules {
 }
 
 impl NameRules {
-    pub(super) fn of(table: &str, version: SecretRules) -> Self {
-        Self { is_for_settings: is_named_for_settings(table), version }
+    pub(super) fn of(table: &str, spec: &CaptureSpec, version: SecretRules) -> Self {
+        // A renamed table keeps its former name as its type.
+        Self { is_for_settings: is_named_for_settings(table) || is_named_for_settings(&spec.aggregate_type), version }
     }
 
     /// Returns whether the name of a row suggests a secret. Text with a space is a title or a sentence.
@@ -72,14 +75,54 @@ impl NameRules {
 }
 
 /// The columns that may hold the names and the values of settings.
-#[derive(Debug, Default)]
-pub(super) struct SettingColumns {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SettingColumns {
     pub(super) names: Vec<String>,
     pub(super) values: Vec<String>,
 }
 
 impl SettingColumns {
-    pub(super) fn of(table: &str, all_columns: &[String]) -> Self {
+    /// Returns the columns of a capture, which may include columns that no longer exist.
+    pub(super) fn of(table: &str, spec: &CaptureSpec) -> Self {
+        let Self { names, values } = Self::by_names(table, &spec.columns);
+        let Some(former) = &spec.former_settings else { return Self { names, values } };
+        Self { names: union(&former.names, &names), values: union(&former.values, &values) }
+    }
+
+    /// Returns what the record must remember after a migration, so that the rows are judged as before although `value`
+    /// has become `payload`. `last_name` gives the name that a column has now, as far as a trigger has tracked it.
+    pub(crate) fn after_migration(
+        table: &str,
+        spec: &CaptureSpec,
+        current: &[String],
+        last_name: impl Fn(&String) -> String,
+    ) -> Option<Box<Self>> {
+        if spec.declared.is_none() || spec.columns == current {
+            return spec.former_settings.clone();
+        }
+        let before = Self::of(table, spec);
+        let known = Vec::from_iter(spec.columns.iter().map(&last_name));
+        let added = Vec::from_iter(current.iter().filter(|column| !contains(&known, column)).cloned());
+        let follow = |columns: &[String]| {
+            let mut heirs = Vec::from_iter(columns.iter().filter(|name| contains(&spec.columns, name)).map(&last_name));
+            // After a rebuild, any new column may be the one that has vanished.
+            if heirs.iter().any(|name| !contains(current, name)) {
+                heirs.extend_from_slice(&added);
+            }
+            union(columns, &heirs)
+        };
+        let after = Self { names: follow(&before.names), values: follow(&before.values) };
+        (!after.names.is_empty() && after != Self::by_names(table, current)).then(|| Box::new(after))
+    }
+
+    /// Leaves out the columns that the table no longer has.
+    pub(super) fn existing(mut self, spec: &CaptureSpec) -> Self {
+        self.names.retain(|name| contains(&spec.columns, name));
+        self.values.retain(|name| contains(&spec.columns, name));
+        self
+    }
+
+    fn by_names(table: &str, all_columns: &[String]) -> Self {
         let is_general = |column: &str| GENERAL_VALUES.iter().any(|name| column.eq_ignore_ascii_case(name));
         let is_value =
             |column: &&String| is_value_column(column) || all_columns.len() <= FEW_COLUMNS && is_general(column);
@@ -115,13 +158,29 @@ pub(crate) struct SecretSettings {
 impl SecretSettings {
     /// Returns `None` if the table has no secret setting, or if its rows cannot be read, as when a column needs a
     /// function that only the application defines.
-    pub(crate) fn find(conn: &Connection, table: &str, all_columns: &[String], rules: SecretRules) -> Option<Self> {
-        let SettingColumns { names, values } = SettingColumns::of(table, all_columns);
-        let value = values.first()?;
-        let example =
-            names.iter().find_map(|name| secret_name(conn, table, name, value, NameRules::of(table, rules)))?;
+    pub(crate) fn find(conn: &Connection, table: &str, spec: &CaptureSpec, rules: SecretRules) -> Option<Self> {
+        let SettingColumns { names, values } = SettingColumns::of(table, spec).existing(spec);
+        // A real number is a measurement, such as `token_accuracy`.
+        let condition = format!("typeof({}) <> 'real'", quote(values.first()?));
+        let rules = NameRules::of(table, spec, rules);
+        let example = names.iter().find_map(|name| secret_name(conn, table, name, &condition, rules))?;
         Some(Self { columns: values, example })
     }
+}
+
+/// Returns the columns in which one of the table's first rows has a value that is omitted because of the row's name.
+pub(crate) fn columns_with_secrets(conn: &Connection, table: &str, spec: &CaptureSpec) -> Vec<String> {
+    let SettingColumns { names, mut values } = SettingColumns::of(table, spec).existing(spec);
+    let rules = NameRules::of(table, spec, SecretRules::Current);
+    values.retain(|value| {
+        let condition = format!("typeof({0}) <> 'real' AND octet_length({0}) > 0", quote(value));
+        names.iter().any(|name| secret_name(conn, table, name, &condition, rules).is_some())
+    });
+    values
+}
+
+fn union(first: &[String], second: &[String]) -> Vec<String> {
+    first.iter().chain(second.iter().filter(|name| !contains(first, name))).cloned().collect()
 }
 
 pub(crate) fn is_value_column(column: &str) -> bool {
@@ -132,13 +191,12 @@ fn ends_with(column: &str, endings: &[&str]) -> bool {
     words(column).last().is_some_and(|word| endings.contains(&word.as_str()))
 }
 
-fn secret_name(conn: &Connection, table: &str, name: &str, value: &str, rules: NameRules) -> Option<String> {
-    // A real number is a measurement, such as `token_accuracy`.
+/// Returns a secret name among the first rows that meet the SQL `condition`.
+fn secret_name(conn: &Connection, table: &str, name: &str, condition: &str, rules: NameRules) -> Option<String> {
     let sql = format!(
-        "SELECT DISTINCT name FROM (SELECT {} AS name, typeof({}) AS value_type FROM {} LIMIT {SAMPLE_ROWS})
-         WHERE typeof(name) = 'text' AND octet_length(name) <= {MAX_NAME_BYTES} AND value_type <> 'real'",
+        "SELECT DISTINCT name FROM (SELECT {} AS name, {condition} AS counts FROM {} LIMIT {SAMPLE_ROWS})
+         WHERE typeof(name) = 'text' AND octet_length(name) <= {MAX_NAME_BYTES} AND counts",
         quote(name),
-        quote(value),
         quote(table)
     );
     let mut statement = conn.prepare(&sql).ok()?;

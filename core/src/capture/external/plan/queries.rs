@@ -94,9 +94,7 @@ impl<'a> Planner<'a> {
                 self.deferred.push(declared.label());
                 return Err(StoreError::Refused(reason));
             }
-            let table = self.logged_table(&name, former_query, self.secret_rules(&declared.label()))?;
-            admission::check_columns(&compiled, declared, &name, &table.spec)?;
-            logged.push(table);
+            logged.push(self.admit_table(&name, &compiled, declared, former_query)?);
         }
         let scans = TableScan::find_all(self.conn, &compiled)?;
         let is_running = former_query.is_some_and(|query| query.declared.sql == declared.sql);
@@ -110,6 +108,30 @@ impl<'a> Planner<'a> {
         let query = QueryRecord::new(declared, &compiled, logged, scans, rules, former_query);
         self.add_record(query, compiled, previous);
         Ok(())
+    }
+
+    /// Like [`Self::logged_table`], but refuses a query that reads a column which the table does not publish.
+    fn admit_table(
+        &self,
+        name: &str,
+        compiled: &CompiledQuery,
+        declared: &QueryDeclaration,
+        former: Option<&QueryRecord>,
+    ) -> Result<LoggedTable> {
+        let admit = |rules| {
+            let table = self.logged_table(name, former, rules)?;
+            admission::check_columns(compiled, declared, name, &table.spec)?;
+            Ok(table)
+        };
+        let rules = self.secret_rules(&declared.label());
+        match admit(rules) {
+            Err(StoreError::Refused(reason)) if rules == SecretRules::Former && admit(SecretRules::Current).is_ok() => {
+                table::refused(format!(
+                    "the current rules would accept the query, but an earlier release refused it because {reason}"
+                ))
+            }
+            result => result,
+        }
     }
 
     /// If an earlier release has held back documents, the query keeps the rules of that release until its declaration
