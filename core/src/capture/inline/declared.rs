@@ -53,7 +53,10 @@ impl Differences {
         for (name, spec) in recorded {
             let current =
                 if contains(&existing, &name) { name.clone() } else { InstalledTriggers::read(conn, &name)?.table };
+            // A slow rebuild has renamed its captured copy to the name of the original, whose capture continues.
+            let has_replaced = identity::has_temporary_name(&current, &name) && record::find(conn, &current)?.is_some();
             match (&spec.declared, declarations.options_of_captured(&current, &spec)) {
+                (Some(_), _) if has_replaced => differences.tables.push(name),
                 (Some(_), None) => differences.tables.push(name),
                 (Some(applied), Some(declared)) if **applied != declared => {}
                 _ => settled.push(current),

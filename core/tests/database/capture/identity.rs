@@ -234,6 +234,19 @@ fn inline_capture_refuses_a_table_that_may_be_a_restricted_one() {
 }
 
 #[test]
+fn inline_capture_of_a_temporary_table_ends_when_that_replaces_the_original() {
+    let mut file = Kind::Inline.file(&format!("CREATE TABLE people {COLUMNS}"));
+    let create = format!("CREATE TABLE new_people {COLUMNS}");
+    for step in ["", &create, "DROP TABLE people; ALTER TABLE new_people RENAME TO people"] {
+        file.run(step);
+        super::secrets::apply(&mut file, &super::secret_names::all_tables());
+    }
+    file.settle();
+    file.run("INSERT INTO people (id) VALUES (1)");
+    assert_eq!(file.history(), ["people.created 1 1"]);
+}
+
+#[test]
 fn skipped_table_stays_reported_while_the_schema_keeps_changing() {
     let mut file = Kind::External.file("CREATE TABLE logins (token TEXT PRIMARY KEY)");
     file.declare_all();
