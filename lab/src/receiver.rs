@@ -9,6 +9,7 @@ mod signature;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
@@ -94,6 +95,7 @@ impl Receiver {
         self.stop();
         let bind = || std::net::TcpListener::bind(("127.0.0.1", self.port));
         let listener = wait::until(format!("port {} to be free", self.port), BIND_TIMEOUT, bind)?;
+        let socket = std::net::TcpStream::from(OwnedFd::from(listener.try_clone().map_err(cannot("listen"))?));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(cannot("start the receiver's runtime"))?;
         let listener = {
@@ -104,6 +106,8 @@ impl Receiver {
         let (stop, stopped) = oneshot::channel();
         let thread = std::thread::spawn(move || {
             let _ = runtime.block_on(stopped);
+            // Closing is not enough: a child that another thread has forked shares the socket until its exec.
+            let _ = socket.shutdown(std::net::Shutdown::Both);
         });
         self.running = Some((stop, thread));
         Ok(())
