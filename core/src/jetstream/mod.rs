@@ -8,6 +8,7 @@
 //! - [`error_codes`] determines what each JetStream error means for an event.
 //! - [`protocol_limits`] discovers size limits that a server enforces by closing the connection.
 //! - [`search`] finds in-doubt messages in a stream.
+//! - [`first_stored`] is the header of an event that is published again after a loss.
 //! - [`stored_event`] parses events that are read back from a stream.
 //! - [`in_flight`] tracks the requests that are waiting for a reply.
 
@@ -17,6 +18,7 @@ pub mod ack;
 pub mod ack_validation;
 #[cfg(feature = "daemon")]
 pub mod error_codes;
+pub mod first_stored;
 pub mod head;
 #[cfg(feature = "daemon")]
 pub mod in_flight;
