@@ -114,6 +114,9 @@ pub mod publisher;
 pub mod rate_limiter;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
+pub mod refill;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
 pub mod reports;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]

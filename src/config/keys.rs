@@ -457,6 +457,10 @@ keys! {
             "How long the server deduplicates by message ID. It should exceed relay.lease + 2 x relay.ack_wait, so \
              that the server deduplicates an event that is republished after a crash. Otherwise the daemon has to \
              search the stream for the event first.";
+        refill: bool, Bool, "true", Reconnect,
+            "Publish the retained events again if the stream has lost them, for example because it was deleted or the \
+             server is new. If false, the daemon only reports the loss. A work queue or a stream with interest \
+             retention is never refilled.";
     }
 
     [relay] Relay {

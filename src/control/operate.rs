@@ -19,6 +19,7 @@ use crate::database::writer::JobKind;
 use crate::exit::Exit;
 use outboxd_core::capture;
 use outboxd_core::erase::columns;
+use outboxd_core::erase::excluded;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
@@ -124,12 +125,17 @@ pub(crate) fn execute(
             let manner = ReplaySettings { new_id: *new_id, window: millis(*window_ms), now };
             let changed =
                 if *dry_run { replay::would_replay(tx, ids, manner)? } else { replay::replay(tx, actor, ids, manner)? };
+            if !dry_run {
+                excluded::remove_from(tx, &changed.done)?;
+            }
             let mut rows = RowOutcome::list(changed, RowState::Pending, *dry_run);
             webhooks::mention_failures(tx, &mut rows)?;
             Outcome::Rows(rows)
         }
         Request::EventsRepair { rows } => {
-            Outcome::Rows(RowOutcome::list(replay::repair(tx, actor, rows)?, RowState::Repaired, false))
+            let changed = replay::repair(tx, actor, rows)?;
+            excluded::remove_from(tx, &changed.done)?;
+            Outcome::Rows(RowOutcome::list(changed, RowState::Repaired, false))
         }
         Request::InboxRetry { ids } => Outcome::Rows(dead_letters::retry(tx, inboxes, actor, ids, now)?),
         Request::InboxDiscard { ids, reason } => Outcome::Rows(dead_letters::discard(tx, actor, ids, reason)?),

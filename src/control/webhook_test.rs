@@ -320,5 +320,6 @@ fn sample_event(data: &RawValue, now: Millis) -> PendingEvent {
         crashes: 0,
         in_doubt: None,
         replay: 0,
+        refill: None,
     }
 }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Config, ReloadPlan};
+use crate::config::{Config, KeyChange, ReloadPlan};
 use crate::daemon::restore_gate::{RestoreGate, TenantLink};
 use crate::daemon::settings::broker_settings;
 use crate::daemon::{StartError, duplicate_source, fail};
 use crate::database::DatabaseContext;
 use crate::exit::Exit;
-use crate::nats::JetStream;
+use crate::nats::{JetStream, PauseProbe};
 use crate::ports::{Broker, Clock, ConnectionState, StreamEraser};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus};
 
@@ -33,12 +33,13 @@ impl BrokerLink {
         config: &Config,
         status: &SharedProcessStatus,
         clock: &Arc<dyn Clock>,
+        pause: PauseProbe,
     ) -> Result<Self, StartError> {
         if !config.nats.enabled {
             status.update(|status| status.nats.enabled = false);
             return Ok(Self { broker: None, tenant: TenantLink::default() });
         }
-        let broker = JetStream::start(broker_settings(config), clock.clone())
+        let broker = JetStream::start(broker_settings(config), clock.clone(), pause)
             .map_err(|error| fail(Exit::Internal, "cannot start the connection to NATS", &error))?;
         tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone()));
         Ok(Self { broker: Some(Arc::new(broker)), tenant: TenantLink::default() })
@@ -76,6 +77,13 @@ impl BrokerLink {
             return Ok(());
         }
         broker.reconfigure(broker_settings(config)).await.map_err(|error| error.to_string())
+    }
+
+    /// Describes each key that a reload has changed, but whose value the existing stream does not have.
+    pub(super) fn describe_differences(&self, changes: &[KeyChange]) -> Vec<String> {
+        let Some(broker) = &self.broker else { return Vec::new() };
+        let differences = changes.iter().filter_map(|change| broker.difference(&change.key));
+        differences.map(|difference| format!("the existing stream was not changed; its {difference}")).collect()
     }
 
     /// See [`JetStream::throttle_backlogs`].

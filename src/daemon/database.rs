@@ -89,6 +89,9 @@ impl Database {
         let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
         let leadership = is_leader.subscribe();
         let gate = broker.restore_gate(&context, &config).await;
+        if let (Some(gate), Some(_)) = (&gate, paused) {
+            gate.set_paused(true);
+        }
         let args = RootArgs {
             context: context.clone(),
             durability: durability(&config),
@@ -112,7 +115,7 @@ impl Database {
             .map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))?;
         let pause_changed = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
-        if let Some(gate) = gate {
+        if let Some(gate) = gate.clone() {
             tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
             // A tenant's file can be closed at any time, so its resync is left to the operator.
             if has_relay && config.capture.backfill && config.tenant.is_none() {
@@ -129,7 +132,14 @@ impl Database {
             status.phase = if paused.is_some() { DatabasePhase::Paused } else { DatabasePhase::Running };
             status.rate_limit = describe_rate_limit(&config);
         });
-        tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), actors.reconfigure_fn()));
+        let reconfigure = actors.reconfigure_fn();
+        let apply_pause = move |update| {
+            if let (Some(gate), SettingsUpdate::Paused(is_paused)) = (&gate, &update) {
+                gate.set_paused(*is_paused);
+            }
+            reconfigure(update);
+        };
+        tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), apply_pause));
         let mut database = Self {
             store: store.clone(),
             source,
@@ -253,9 +263,13 @@ async fn start_watcher(
 
 /// Copies every change of the connection state that the relay sees to the database status.
 async fn track_relay_connection(mut connection: watch::Receiver<ConnectionState>, shared_status: SharedDatabaseStatus) {
-    connection.mark_changed();
+    let first = connection.borrow_and_update().clone();
+    shared_status.update(|status| status.record_connection_state(first));
     while connection.changed().await.is_ok() {
         let state = connection.borrow_and_update().clone();
-        shared_status.update(|status| status.record_connection_state(state));
+        // The check that follows a pause is no outage.
+        if !state.is_connecting() {
+            shared_status.update(|status| status.record_connection_state(state));
+        }
     }
 }

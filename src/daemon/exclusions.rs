@@ -55,7 +55,9 @@ pub(super) async fn advance(context: &DatabaseContext, deadline: Instant) -> Res
 }
 
 fn log(context: &DatabaseContext, state: Option<Exclusion>) {
-    let Some(Exclusion { aggregate_type, columns, removed_from, still_in, remaining: None }) = state else { return };
+    let Some(Exclusion { aggregate_type, columns, removed_from, still_in, remaining: None, .. }) = state else {
+        return;
+    };
     let tenant = context.shared_status.tenant();
     let columns = columns.join(", ");
     if removed_from > 0 {

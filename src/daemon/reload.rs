@@ -91,7 +91,10 @@ impl<D: Reconfigurable> Daemon<D> {
             Ok(()) => (ReloadOutcome::Ok, format!("{} changed", count(plan.changed.len() as u64, "key"))),
             Err(why) => (ReloadOutcome::Rejected, why),
         };
-        let warnings = self.describe_removed_webhooks(&previous).await;
+        let mut warnings = self.describe_removed_webhooks(&previous).await;
+        if result == ReloadOutcome::Ok {
+            warnings.extend(self.broker.describe_differences(&plan.changed));
+        }
         let mut reloaded = ReloadResult {
             result,
             generation: self.generation,

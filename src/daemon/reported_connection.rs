@@ -15,13 +15,26 @@ pub(super) struct ReportedConnection {
     reported: watch::Sender<ConnectionState>,
     /// The epoch in which this daemon became the leader, or 0.
     epoch: watch::Sender<Epoch>,
+    pause: watch::Sender<PauseState>,
     clock: Arc<dyn Clock>,
+}
+
+/// Whether publishing is paused. Each `resume` gives a new value, because the stream must be checked after it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct PauseState {
+    pub(super) is_paused: bool,
+    pub(super) resumes: u64,
 }
 
 impl ReportedConnection {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
         let state = ConnectionState::connecting(clock.now());
-        Self { reported: watch::Sender::new(state), epoch: watch::Sender::new(0), clock }
+        Self {
+            reported: watch::Sender::new(state),
+            epoch: watch::Sender::new(0),
+            pause: watch::Sender::default(),
+            clock,
+        }
     }
 
     pub(super) fn states(&self) -> watch::Receiver<ConnectionState> {
@@ -44,10 +57,27 @@ impl ReportedConnection {
         });
     }
 
-    /// Reports the broker's state. An `Up` state is withheld unless `compared` is still the current epoch.
-    pub(super) fn forward(&self, state: ConnectionState, compared: Epoch) {
+    pub(super) fn pauses(&self) -> watch::Receiver<PauseState> {
+        self.pause.subscribe()
+    }
+
+    /// Records a pause or its end. The end withdraws the connection, so call this before the relay learns of it.
+    pub(super) fn set_paused(&self, is_paused: bool) {
         self.reported.send_modify(|reported| {
-            if compared == *self.epoch.borrow() || state.capabilities().is_none() {
+            let resumes = self.pause.borrow().resumes + u64::from(!is_paused);
+            self.pause.send_replace(PauseState { is_paused, resumes });
+            if !is_paused && reported.capabilities().is_some() {
+                *reported = ConnectionState::connecting(self.clock.now());
+            }
+        });
+    }
+
+    /// Reports the broker's state. An `Up` state is withheld unless `compared` is still the current epoch, and `resumes`
+    /// is still current too.
+    pub(super) fn forward(&self, state: ConnectionState, compared: Epoch, resumes: u64) {
+        self.reported.send_modify(|reported| {
+            let is_current = compared == *self.epoch.borrow() && resumes == self.pause.borrow().resumes;
+            if is_current || state.capabilities().is_none() {
                 *reported = state;
             }
         });
@@ -96,13 +126,13 @@ mod tests {
     #[test]
     fn connection_is_withheld_until_the_current_epoch_is_compared() {
         let connection = ReportedConnection::new(Arc::new(SystemClock));
-        connection.forward(up(), 0);
+        connection.forward(up(), 0, 0);
         assert!(is_up(&connection), "a standby reports the actual state");
         connection.take_over(7);
         assert!(!is_up(&connection));
-        connection.forward(up(), 0);
+        connection.forward(up(), 0, 0);
         assert!(!is_up(&connection));
-        connection.forward(up(), 7);
+        connection.forward(up(), 7, 0);
         assert!(is_up(&connection));
     }
 
@@ -117,7 +147,7 @@ mod tests {
             let connection = self.connection.clone();
             let (done, finished) = mpsc::channel();
             *self.thread.lock().unwrap() = Some(std::thread::spawn(move || {
-                connection.forward(up(), 7);
+                connection.forward(up(), 7, 0);
                 let _ = done.send(());
             }));
             // Hold up the takeover, so that the other thread overtakes it unless a lock prevents that.

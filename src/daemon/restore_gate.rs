@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::watch;
 
-use super::reported_connection::ReportedConnection;
-use super::stream_loss::LossCheck;
+use super::reported_connection::{PauseState, ReportedConnection};
+use super::stream_loss::LossMonitor;
 use crate::config::Config;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -35,6 +35,7 @@ use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
 use outboxd_core::outbox::subjects;
 use outboxd_core::rate_limiter::SharedRateLimiter;
+use outboxd_core::refill::state_machine::Obstacle;
 use outboxd_core::sqlite::error::{StoreError, chain};
 pub(crate) use outboxd_core::tenants::compared::ComparedMarker;
 use outboxd_core::tenants::types::TenantName;
@@ -101,7 +102,9 @@ impl RestoreGate {
         }
         let mut compared = 0;
         let mut failures = 0_u32;
-        let mut loss = LossCheck::default();
+        let mut loss = LossMonitor::new(&self.broker, &context);
+        let mut pauses = self.connection.pauses();
+        let mut last_pause = PauseState::default();
         loop {
             let state = connection.borrow_and_update().clone();
             let epoch = *epochs.borrow_and_update();
@@ -116,14 +119,43 @@ impl RestoreGate {
                     failures = failures.saturating_add(1);
                 }
             }
-            loss.update(&self.broker, &context, &state, epoch).await;
-            self.connection.forward(state, compared);
+            loss.end_settled_report().await;
+            let pause = *pauses.borrow_and_update();
+            if std::mem::replace(&mut last_pause, pause) != pause {
+                loss.require_check();
+            }
+            // A paused relay sends nothing, and `set_paused` takes the connection back.
+            let checked = if pause.is_paused { Ok(()) } else { loss.update(&state, epoch).await };
+            let is_held_back = match checked {
+                // The epoch fences such a relay.
+                Ok(()) | Err(Obstacle::MayNotPublish) => false,
+                Err(Obstacle::Paused) => true,
+                Err(Obstacle::Replaced) => {
+                    self.broker.check_stream();
+                    true
+                }
+                Err(Obstacle::Unanswered(why)) => {
+                    self.broker.check_stream();
+                    self.connection.block(&format!("the stream cannot be checked for lost events yet: {why}"));
+                    true
+                }
+            };
+            if !is_held_back {
+                self.connection.forward(state, compared, pause.resumes);
+            }
+            let must_retry = (compared != epoch && is_up) || is_held_back;
             tokio::select! {
                 changed = connection.changed() => if changed.is_err() { return },
                 _ = epochs.changed() => {}
-                () = tokio::time::sleep(limits::PROBE_INTERVAL), if (compared != epoch && is_up) || loss.is_reporting() => {}
+                _ = pauses.changed() => {}
+                () = tokio::time::sleep(limits::PROBE_INTERVAL), if must_retry || loss.is_reporting() => {}
             }
         }
+    }
+
+    /// Must be called before the relay learns of a pause or its end.
+    pub(super) fn set_paused(&self, is_paused: bool) {
+        self.connection.set_paused(is_paused);
     }
 
     /// Compares the database with the stream and returns whether publishing may start.

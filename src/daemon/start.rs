@@ -168,7 +168,9 @@ impl Daemon {
         }
         log_capture::refuse_shared_outbox(config, &store).await?;
         log_capture::keep_apart_from_original(config, &store).await?;
-        let broker = BrokerLink::start(config, &shared_status.process, clock)?;
+        let status = shared_status.database.clone();
+        let pause = Arc::new(move || status.snapshot().phase.is_paused());
+        let broker = BrokerLink::start(config, &shared_status.process, clock, pause)?;
         let context = DatabaseContext {
             store: store.clone(),
             writer: Writer::default(),

@@ -1,113 +1,168 @@
-//! Holds back a new connection until the events that the stream has lost are pending again.
+//! Holds back a connection until the stream has been checked for lost events, and reports a loss that remains.
 //!
 //! A stream loses events if it is deleted or its server loses power. Either ends the connection's generation, and the
-//! publishers get the next one only after [`LossCheck::update`]. They then send the lost events of each aggregate before
-//! its newer ones. A loss that cannot be repaired in order is reported until its row is published again or deleted.
-
-mod repair;
+//! publishers get the next one only after [`LossMonitor::update`]. They then send the lost events of each aggregate before
+//! its newer ones. [`LossCheck`] makes the decisions, and this module performs its effects.
 
 use crate::database::DatabaseContext;
-use crate::limits;
+use crate::database::writer::JobKind;
 use crate::nats::JetStream;
-use crate::ports::{Broker, ConnectionState};
+use crate::nats::read::lost_acks::AckChecker;
+use crate::ports::{Broker, ConnectionState, StreamCapabilities};
+use crate::telemetry::shared_status::loss_remedy;
+use outboxd_core::event::time;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::lost_events::Ack;
-use outboxd_core::suggest;
-use repair::{Repair, RepairError};
-
-/// After this many failures in a row the relay publishes anyway, so that an unreadable stream cannot stop it for good.
-const MAX_FAILURES: u32 = 3;
+use outboxd_core::refill::jobs::WriteJob;
+use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, Obstacle};
 
 /// Checks the stream for one database.
-#[derive(Default)]
-pub(super) struct LossCheck {
+pub(super) struct LossMonitor<'a> {
+    broker: &'a JetStream,
+    context: &'a DatabaseContext,
     /// The epoch and the connection's generation at the last check.
     checked: Option<(Epoch, u64)>,
     /// An ack that the stream has lost, and whose event is not pending.
     lost: Option<Ack>,
 }
 
-impl LossCheck {
-    /// Returns whether a loss is being reported. [`Self::update`] must then be called regularly.
+impl<'a> LossMonitor<'a> {
+    pub(super) fn new(broker: &'a JetStream, context: &'a DatabaseContext) -> Self {
+        Self { broker, context, checked: None, lost: None }
+    }
+
+    /// Returns whether a loss is being reported. [`Self::end_settled_report`] must then be called regularly.
     pub(super) fn is_reporting(&self) -> bool {
         self.lost.is_some()
     }
 
-    /// Checks and repairs the stream of a new connection, and ends the report of a loss that has been repaired.
-    pub(super) async fn update(
-        &mut self,
-        broker: &JetStream,
-        context: &DatabaseContext,
-        state: &ConnectionState,
-        epoch: Epoch,
-    ) {
-        if let Some(ack) = &self.lost
-            && !is_recorded(context, ack.clone()).await
-        {
-            self.lost = None;
-            context.shared_status.update(|status| status.problems.stream_lost.clear());
+    /// Has the next [`Self::update`] check the stream even if the connection is the same.
+    pub(super) fn require_check(&mut self) {
+        self.checked = None;
+        self.broker.set_checked(self.context.store.path(), None);
+    }
+
+    /// Ends the report once the lost event has been published again or deleted.
+    pub(super) async fn end_settled_report(&mut self) {
+        let Some(ack) = self.lost.clone() else { return };
+        // Other tasks report a database that cannot be read.
+        if !self.context.store.read(move |conn| ack.is_recorded(conn)).await.unwrap_or(true) {
+            self.end_report();
         }
-        let ConnectionState::Up { generation, capabilities, .. } = state else { return };
+    }
+
+    /// Checks the stream of a new connection. After an error, the publishers must not get that connection.
+    pub(super) async fn update(&mut self, state: &ConnectionState, epoch: Epoch) -> Result<(), Obstacle> {
+        let ConnectionState::Up { generation, capabilities, .. } = state else { return Ok(()) };
         let generation = *generation;
         if epoch == 0 || self.checked == Some((epoch, generation)) {
-            return;
+            return Ok(());
         }
-        let mut repair = Repair { broker, context, capabilities, epoch, generation, requeued: 0, lost: None };
-        let has_ended = tokio::select! {
-            biased;
-            () = connection_ended(broker, generation) => false,
-            has_ended = run_with_retries(&mut repair) => has_ended,
+        let path = self.context.store.path();
+        let settings = CheckSettings {
+            epoch,
+            stream: capabilities.stream.clone(),
+            stream_created: capabilities.created.clone(),
+            may_refill: self.broker.may_refill(),
+            was_checked: self.broker.is_checked(path, generation),
+            is_tenant: self.context.shared_status.tenant().is_some(),
+            reported: self.lost.clone(),
         };
-        if !has_ended {
-            return;
-        }
+        let mut states = self.broker.connection_state();
+        let report = tokio::select! {
+            biased;
+            // An error means that the broker was closed.
+            _ = states.wait_for(|state| !state.is_up_in(generation)) => return Err(Obstacle::Replaced),
+            report = self.check(settings) => report,
+        }?;
         self.checked = Some((epoch, generation));
-        if let Some(ack) = repair.lost
-            && is_recorded(context, ack.clone()).await
-        {
-            self.report(context, &capabilities.stream, ack);
+        if report == CheckReport::default() {
+            self.broker.set_checked(path, Some(generation));
+        }
+        self.report(capabilities, report);
+        Ok(())
+    }
+
+    async fn check(&self, settings: CheckSettings) -> Result<CheckReport, Obstacle> {
+        let DatabaseContext { store, clock, .. } = self.context;
+        let mut checker: Option<AckChecker> = None;
+        let (mut check, mut effect) = LossCheck::start(settings);
+        loop {
+            let input = match effect {
+                CheckEffect::Read(job) => {
+                    store.read(move |conn| job.run(conn)).await.unwrap_or_else(CheckInput::DatabaseFailed)
+                }
+                CheckEffect::Write(job) => self.write(job).await,
+                CheckEffect::ReadHead => match self.broker.ack_checker().await {
+                    Ok(opened) => CheckInput::HeadRead(checker.insert(opened).head()),
+                    Err(error) => CheckInput::Obstructed(Obstacle::Unanswered(error.to_string())),
+                },
+                CheckEffect::ReadIds(sequences) => {
+                    let checker = checker.as_ref().expect("the head is read first");
+                    let ids = checker.read_ids(&sequences).await;
+                    ids.map_or_else(|error| CheckInput::StreamFailed(error.to_string()), CheckInput::IdsRead)
+                }
+                CheckEffect::Wait(delay) => {
+                    tokio::time::sleep(delay).await;
+                    CheckInput::Waited
+                }
+                CheckEffect::Finish(result) => return result,
+            };
+            effect = check.step(input, clock.now());
         }
     }
 
-    fn report(&mut self, context: &DatabaseContext, stream: &str, ack: Ack) {
-        let why = format!("stream {stream} had acknowledged sequence {}, and no longer has that event", ack.stream_seq);
-        let tenant = context.shared_status.tenant();
-        let repair = suggest!(Verify, "--repair");
-        tracing::error!(tenant, why, "the stream has lost events; run `{repair}` to publish them again");
-        context.shared_status.update(|status| status.problems.stream_lost = why);
+    async fn write(&self, job: WriteJob) -> CheckInput {
+        if let WriteJob::Audit { stream, events } = &job {
+            tracing::warn!(
+                tenant = self.context.shared_status.tenant(),
+                %stream,
+                events,
+                "the stream has lost events; republishing the lost events that the outbox still retains, before any \
+                 newer events; if the server's store was restored from a backup, repeat the erasures that were made \
+                 after the backup"
+            );
+        }
+        let kind = match job {
+            WriteJob::PollLeases { .. } | WriteJob::RecordStream { .. } => JobKind::Leadership,
+            WriteJob::RecordLoss { .. } | WriteJob::Audit { .. } => JobKind::Operate,
+        };
+        self.context.writer.write(kind, move |tx| job.run(tx)).await.unwrap_or_else(CheckInput::DatabaseFailed)
+    }
+
+    fn report(&mut self, capabilities: &StreamCapabilities, report: CheckReport) {
+        let CheckReport { lost, may_be_consumed, failure } = report;
+        let tenant = self.context.shared_status.tenant();
+        if let Some(error) = &failure {
+            tracing::warn!(tenant, error, "cannot check the stream for lost events; publishing anyway");
+        }
+        let Some(ack) = lost else {
+            if failure.is_none() {
+                self.end_report();
+            }
+            return;
+        };
+        if self.lost.as_ref() == Some(&ack) {
+            return;
+        }
+        let stream = &capabilities.stream;
+        let when = ack.published_at.map_or(String::new(), |at| format!(" at {}", time::rfc3339(at)));
+        let why =
+            format!("stream {stream} had acknowledged sequence {}{when}, and no longer has that event", ack.stream_seq);
+        tracing::error!(tenant, why, "the stream has lost events; {}", loss_remedy(may_be_consumed));
+        self.context.shared_status.update(|status| {
+            status.problems.stream_lost = why;
+            status.problems.stream_lost_is_queue = may_be_consumed;
+        });
         self.lost = Some(ack);
     }
-}
 
-/// Other tasks report a database that cannot be read.
-async fn is_recorded(context: &DatabaseContext, ack: Ack) -> bool {
-    context.store.read(move |conn| ack.is_recorded(conn)).await.unwrap_or(true)
-}
-
-async fn connection_ended(broker: &JetStream, generation: u64) {
-    let mut states = broker.connection_state();
-    // An error means that the broker was closed.
-    let _ = states.wait_for(|state| !state.is_up_in(generation)).await;
-}
-
-/// Returns false if the check must be repeated before this daemon publishes.
-async fn run_with_retries(repair: &mut Repair<'_>) -> bool {
-    let mut failures = 0;
-    loop {
-        let requeued_before = repair.requeued;
-        match repair.run().await {
-            Ok(()) => return true,
-            Err(RepairError::MayNotPublish) => return false,
-            // No event can be leased either.
-            Err(RepairError::Store(error)) if error.is_outage() => {}
-            Err(_) if repair.requeued > requeued_before => failures = 1,
-            Err(_) if failures + 1 < MAX_FAILURES => failures += 1,
-            Err(error) => {
-                let tenant = repair.context.shared_status.tenant();
-                tracing::warn!(tenant, %error, "cannot check the stream for lost events; publishing anyway");
-                return true;
-            }
+    fn end_report(&mut self) {
+        if self.lost.take().is_some() {
+            self.context.shared_status.update(|status| {
+                status.problems.stream_lost.clear();
+                status.problems.stream_lost_is_queue = false;
+            });
         }
-        tokio::time::sleep(limits::PROBE_INTERVAL).await;
     }
 }

@@ -34,6 +34,11 @@ const KIB: usize = 1_024;
 const DEFAULT_PREFIX: &str = "$JS.API";
 
 const MSG_GET: &str = "STREAM.MSG.GET";
+const INFO: &str = "STREAM.INFO";
+
+/// How long the leader's response may follow that of another replica, and how many replicas a stream can have.
+const LEADER_WAIT: Duration = Duration::from_millis(500);
+const MAX_REPLICAS: usize = 5;
 
 /// A failed API request. `what` names the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +56,8 @@ pub(super) enum RequestError {
     InvalidResponse { what: &'static str, detail: String },
     #[error("the connection was lost ({what}: {detail})")]
     Disconnected { what: &'static str, detail: String },
+    #[error("the stream has no leader at the moment")]
+    NoLeader,
     /// Reading the stream stopped before it had a result.
     #[error("{why}")]
     Incomplete { why: String },
@@ -214,12 +221,29 @@ impl Api {
 
     /// Requests `STREAM.INFO` from the stream's leader.
     pub(super) async fn stream_info(&self) -> Result<StreamInfo, RequestError> {
-        self.stream_request("STREAM.INFO", Bytes::new()).await
+        let info = self.any_stream_info().await?;
+        if info.is_from_leader() { Ok(info) } else { Err(RequestError::NoLeader) }
     }
 
-    /// Requests `STREAM.INFO`, and returns `None` if the stream does not exist.
+    /// Like [`Self::stream_info`], but returns `None` if the stream does not exist.
     pub(super) async fn find_stream(&self) -> Result<Option<StreamInfo>, RequestError> {
         none_if_missing(STREAM_NOT_FOUND, self.stream_info().await)
+    }
+
+    /// Like [`Self::stream_info`], but returns a follower's response if the leader gives none. Its state proves nothing.
+    pub(super) async fn any_stream_info(&self) -> Result<StreamInfo, RequestError> {
+        let first: StreamInfo = self.stream_request(INFO, Bytes::new()).await?;
+        if first.is_from_leader() {
+            return Ok(first);
+        }
+        // A replica that has just joined responds beside the leader, and may be faster every time.
+        let responses = self.send_for_many(INFO, self.subject(INFO), Bytes::new()).await?;
+        let from_leader =
+            responses.take_until(tokio::time::sleep(LEADER_WAIT)).take(MAX_REPLICAS).filter_map(|response| {
+                let info = response.and_then(|response| decode::<StreamInfo>(INFO, &response.payload));
+                std::future::ready(info.ok().filter(StreamInfo::is_from_leader))
+            });
+        Ok(std::pin::pin!(from_leader).next().await.unwrap_or(first))
     }
 
     /// Reads one message from the stream's leader. `request` is the body of `STREAM.MSG.GET`.
@@ -321,6 +345,18 @@ pub(super) struct StreamInfo {
     pub(super) cluster: Cluster,
 }
 
+impl StreamInfo {
+    /// Returns whether the stream's leader has responded. A response lists the replicas other than its sender, so a
+    /// follower's response either lists the leader or names none.
+    pub(super) fn is_from_leader(&self) -> bool {
+        let Cluster { name, leader, replicas } = &self.cluster;
+        if replicas.is_empty() {
+            return name.is_empty() || self.config.num_replicas <= 1;
+        }
+        !leader.is_empty() && replicas.iter().all(|replica| replica.name != *leader)
+    }
+}
+
 /// The servers that host the stream, as seen by the responding server.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -375,12 +411,33 @@ pub(super) struct StreamState {
     pub(super) bytes: u64,
     pub(super) first_seq: u64,
     pub(super) last_seq: u64,
+    /// When the last message was stored, in RFC 3339.
+    pub(super) last_ts: String,
     pub(super) consumer_count: usize,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_leaders_response_is_trusted() {
+        let replicas = |names: &[&str]| Vec::from_iter(names.iter().map(|name| serde_json::json!({ "name": name })));
+        for (cluster, leader, others, num_replicas, expected) in [
+            ("", "", &[][..], 1, true),
+            ("c", "a", &[], 1, true),
+            ("c", "a", &["b", "c"], 3, true),
+            ("c", "a", &["a", "c"], 3, false),
+            ("c", "", &["a", "b", "c"], 3, false),
+            ("c", "a", &[], 3, false),
+        ] {
+            let cluster = serde_json::json!({ "name": cluster, "leader": leader, "replicas": replicas(others) });
+            let info = serde_json::json!({
+                "created": "", "state": {}, "config": { "num_replicas": num_replicas }, "cluster": cluster
+            });
+            assert_eq!(serde_json::from_value::<StreamInfo>(info).unwrap().is_from_leader(), expected, "{cluster}");
+        }
+    }
 
     #[test]
     fn decode_distinguishes_values_errors_and_garbage() {

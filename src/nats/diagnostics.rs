@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nats::PublishSettings;
-use crate::nats::api::{Api, StreamInfo};
+use crate::nats::api::{Api, StreamInfo, none_if_missing};
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::plan::{self, ConsumerInfo};
@@ -26,6 +26,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::event::time;
 use outboxd_core::inbox::types::InboxPosition;
 use outboxd_core::jetstream::ack_validation::is_foreign_domain;
+use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
 
 /// How long to wait for the trace events of a test message, including those from behind a leaf node.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,8 +107,8 @@ impl Inspector {
         settings: &PublishSettings,
     ) -> Result<Option<StreamDiagnostics>, StreamReadError> {
         let api = self.api(settings);
-        let found =
-            api.find_stream().await.map_err(|error| StreamReadError(stream_setup::describe_error(&error, settings)))?;
+        let found = none_if_missing(STREAM_NOT_FOUND, api.any_stream_info().await);
+        let found = found.map_err(|error| StreamReadError(stream_setup::describe_error(&error, settings)))?;
         let Some(info) = found else { return Ok(None) };
         Ok(Some(StreamDiagnostics {
             view: stream_setup::evaluate(&info, settings, &self.server_info(), false),

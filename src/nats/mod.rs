@@ -53,6 +53,9 @@ pub(crate) use stream_setup::{Severity, StreamFinding};
 /// Returns whether a set of stream subjects covers every subject that the relay may publish to.
 pub(crate) type SubjectCoverage = Arc<dyn Fn(&[String]) -> bool + Send + Sync>;
 
+/// Returns whether publishing is paused, or `None` while that is not known yet.
+pub type PauseProbe = Arc<dyn Fn() -> Option<bool> + Send + Sync>;
+
 /// Settings of the publishing connection.
 #[derive(Clone)]
 pub struct PublishSettings {
@@ -85,8 +88,8 @@ pub struct JetStream {
 
 impl JetStream {
     /// Starts connecting in the background, retrying indefinitely. Fails only if the thread cannot be spawned.
-    pub fn start(settings: PublishSettings, clock: Arc<dyn Clock>) -> std::io::Result<Self> {
-        let shared = BrokerState::new(clock);
+    pub fn start(settings: PublishSettings, clock: Arc<dyn Clock>, pause: PauseProbe) -> std::io::Result<Self> {
+        let shared = BrokerState::new(clock, pause);
         let thread = PublishWorker::start(&shared, Arc::new(settings), None)?;
         Ok(Self { shared, worker: Mutex::new(thread), checked: Mutex::default() })
     }
@@ -146,8 +149,23 @@ impl JetStream {
         self.checked.lock().get(database) == Some(&generation)
     }
 
-    pub(crate) fn set_checked(&self, database: &Path, generation: u64) {
-        self.checked.lock().insert(database.to_owned(), generation);
+    pub(crate) fn set_checked(&self, database: &Path, generation: Option<u64>) {
+        let mut checked = self.checked.lock();
+        match generation {
+            Some(generation) => checked.insert(database.to_owned(), generation),
+            None => checked.remove(database),
+        };
+    }
+
+    /// Returns `stream.refill` of the connection that is in use.
+    pub(crate) fn may_refill(&self) -> bool {
+        self.shared.slot().may_refill
+    }
+
+    /// Returns how the stream differs from a key of `[stream]` that applies only when the stream is created.
+    pub(crate) fn difference(&self, key: &str) -> Option<StreamFinding> {
+        let slot = self.shared.slot();
+        slot.differences.iter().find(|(name, _)| *name == key).map(|(_, difference)| difference.clone())
     }
 
     /// Returns the current connection settings.

@@ -3,6 +3,8 @@
 //! Every setting that could invalidate an ack or lose an event yields a [`StreamFinding`]. Fatal findings stop
 //! publishing until a later check finds them fixed. The others are warnings for `doctor` and `status`.
 
+mod differences;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -11,10 +13,12 @@ use serde_json::json;
 
 use crate::config::Manage;
 use crate::limits;
-use crate::nats::PublishSettings;
-use crate::nats::api::{API_TIMEOUT, Api, Cluster, RequestError, StreamConfig, StreamInfo, StreamState, nanos};
+use crate::nats::api::{
+    API_TIMEOUT, Api, Cluster, RequestError, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing,
+};
+use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::StreamCapabilities;
-use outboxd_core::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS};
+use outboxd_core::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS, STREAM_NOT_FOUND};
 
 /// The severity of a [`StreamFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +66,8 @@ impl fmt::Display for StreamFinding {
 pub(crate) struct StreamView {
     pub capabilities: StreamCapabilities,
     pub findings: Vec<StreamFinding>,
+    /// The keys of `[stream]` whose values the stream does not have, because they apply only when it is created.
+    pub differences: Vec<(&'static str, StreamFinding)>,
     /// Why the stream cannot store messages at the moment, if its state shows that.
     pub full: Option<String>,
     /// Used to detect whether the stream has changed since it rejected a message.
@@ -90,7 +96,7 @@ impl StreamView {
     }
 }
 
-/// Checks the stream, creating it first if it is missing and `stream.manage` is `create`.
+/// Checks the stream, creating it first if it is missing, `stream.manage` is `create` and publishing is not paused.
 ///
 /// A session that `is_publishing` must stop first, or its next events would enter the new stream before the lost ones.
 ///
@@ -99,14 +105,23 @@ pub(super) async fn check_stream(
     api: &Api,
     settings: &PublishSettings,
     is_publishing: bool,
+    pause: &PauseProbe,
 ) -> Result<StreamView, String> {
     let name = &settings.stream.name;
     let server = api.client.server_info();
-    if let Some(info) = api.find_stream().await.map_err(|fault| describe_error(&fault, settings))? {
-        return Ok(evaluate(&info, settings, &server, false));
+    let found = none_if_missing(STREAM_NOT_FOUND, api.any_stream_info().await);
+    if let Some(info) = found.map_err(|fault| describe_error(&fault, settings))? {
+        let view = evaluate(&info, settings, &server, false);
+        if info.is_from_leader() {
+            return Ok(view);
+        }
+        return Err(view.blocking_reason().unwrap_or_else(|| describe_error(&RequestError::NoLeader, settings)));
     }
     match settings.stream.manage {
-        Manage::Create if is_publishing => return Err(format!("stream {name} does not exist; creating it again")),
+        Manage::Create if is_publishing => return Err(format!("stream {name} does not exist")),
+        Manage::Create if !is_unpaused(pause).await => {
+            return Err(format!("stream {name} does not exist, and is not created while publishing is paused"));
+        }
         Manage::Create => {}
         Manage::Check | Manage::Off => {
             return Err(format!("stream {name} does not exist: create it, or set stream.manage = \"create\""));
@@ -118,6 +133,16 @@ pub(super) async fn check_stream(
         other => describe_error(&other, settings),
     })?;
     Ok(evaluate(&info, settings, &server, true))
+}
+
+/// Waits briefly for a daemon that is starting to read its pause.
+async fn is_unpaused(pause: &PauseProbe) -> bool {
+    const POLL_INTERVAL: Duration = Duration::from_millis(5);
+    let deadline = tokio::time::Instant::now() + API_TIMEOUT;
+    while pause().is_none() && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    pause() == Some(false)
 }
 
 async fn create(api: &Api, settings: &PublishSettings, version: &str) -> Result<StreamInfo, RequestError> {
@@ -236,8 +261,21 @@ pub(super) fn evaluate(
     }
     add_fatal_findings(config, settings, &mut findings);
     add_warnings(config, settings, version, &mut findings);
+    let differences = differences::find(config, &settings.stream);
+    for (key, difference) in &differences {
+        // The default of no limit leaves the limits to the stream's administrator.
+        let is_set = match *key {
+            differences::MAX_AGE => !settings.stream.max_age.is_zero(),
+            differences::MAX_BYTES => settings.stream.max_bytes > 0,
+            _ => false,
+        };
+        if is_set {
+            findings.push(difference.clone());
+        }
+    }
     StreamView {
         findings,
+        differences,
         full: full_reason(info).or_else(|| no_interest_reason(info)),
         size: StreamSize { messages, bytes, max_msgs: config.max_msgs, max_bytes: config.max_bytes },
         domain: (!just_created).then(|| info.domain.clone()),
@@ -363,16 +401,6 @@ fn add_warnings(config: &StreamConfig, settings: &PublishSettings, version: &str
     if config.max_msgs_per_subject > 0 {
         let fix = format!("nats stream edit {name} --max-msgs-per-subject=-1, unless only the latest events matter");
         warn("max_msgs_per_subject", &config.max_msgs_per_subject.to_string(), "-1", &fix);
-    }
-    let is_unlimited = !limited && config.max_age <= 0 && config.max_msgs_per_subject <= 0;
-    let wants_limit = !settings.stream.max_age.is_zero() || settings.stream.max_bytes > 0;
-    if is_unlimited && wants_limit {
-        let actual = "unlimited, as are max_bytes and max_msgs: the stream grows until the disk is full";
-        let fix = format!(
-            "nats stream edit {name} --max-age=30d, or --max-bytes=...; stream.max_age only applies when outboxd \
-             creates the stream"
-        );
-        warn("max_age", actual, "", &fix);
     }
     let window = duration_from_nanos(config.duplicate_window);
     let needed = settings.lease + 2 * settings.ack_wait;

@@ -25,7 +25,7 @@ use crate::telemetry::heartbeat::LoopStatus;
 pub(crate) use activity::Activity;
 pub(crate) use database::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, DatabaseProblems, LiveDatabaseStatus, LiveWebhookStatus,
-    ParkedAggregate,
+    ParkedAggregate, loss_remedy,
 };
 pub use database::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::event::time;

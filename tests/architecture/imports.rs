@@ -33,6 +33,7 @@ const CORE_LAYERS: Layers = &[
     ("leader", &["event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
     ("copy", &["capture", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text", "webhook"]),
     ("erase", &["capture", "copy", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "text", "webhook"]),
+    ("refill", &["erase", "event", "jetstream", "outbox", "sqlite"]),
     ("reports", &["capture", "copy", "event", "inbox", "outbox", "schema", "sqlite", "webhook"]),
     ("maintenance", &["capture", "erase", "event", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
     ("dev", &["capture", "event", "maintenance", "outbox", "schema", "sqlite", "webhook"]),

@@ -1,5 +1,7 @@
 //! A stream that loses events: the daemon publishes them again, before the newer events of their aggregates.
 
+mod restraint;
+
 use std::path::Path;
 use std::time::Duration;
 

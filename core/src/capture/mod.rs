@@ -21,6 +21,8 @@ pub mod inline;
 #[cfg(feature = "daemon")]
 pub use combined::connection_cost;
 pub use combined::declared_exclusions::DeclaredExclusions;
+#[cfg(feature = "daemon")]
+pub(crate) use combined::hidden_columns::{HiddenColumns, hidden_columns};
 pub use combined::kind::{Captures, application_path, list, overviews, require_inline};
 pub(crate) use combined::unsent_rows::count_if_some_have_no_event;
 pub use common::fault::CaptureFault;

@@ -1,6 +1,6 @@
 //! Removes excluded columns from the captured events that no destination can have yet.
 //!
-//! Any other event stays as it is, because a lookup and `verify` compare its payload with the stream's.
+//! Any other event stays as it is, unless it is [sent again](super::excluded).
 
 use std::time::{Duration, Instant};
 
@@ -61,11 +61,9 @@ impl<'a> Editor<'a> {
     fn new(tx: &'a Transaction<'a>, columns: &[String]) -> Result<Self> {
         let edited = without_columns(columns);
         let select = format!(
-            "SELECT seq, event_type, status = 'published', CASE WHEN aggregate_type = ?3 AND event_type IN
-                    (?3 || '.created', ?3 || '.updated', ?3 || '.deleted', ?3 || '.snapshot')
-                AND json_valid(payload_json)
-                THEN {edited} <> json(payload_json) ELSE 0 END
-             FROM outbox_events WHERE seq > ?1 AND seq <= ?2 ORDER BY seq LIMIT {PAGE_ROWS}"
+            "SELECT seq, event_type, status = 'published', {}
+             FROM outbox_events WHERE seq > ?1 AND seq <= ?2 ORDER BY seq LIMIT {PAGE_ROWS}",
+            has_columns(&edited)
         );
         let update = format!("UPDATE outbox_events SET payload_json = {edited} WHERE seq = ?1");
         Ok(Self { tx, select, update, sent: Sent::read(tx)?, is_unguarded: false })
@@ -90,6 +88,15 @@ impl<'a> Editor<'a> {
         }
         Ok(page.last().map(|(seq, ..)| *seq))
     }
+}
+
+/// Returns a condition for a captured change of the aggregate type `?3` whose payload differs from `edited`.
+pub(super) fn has_columns(edited: &str) -> String {
+    format!(
+        "CASE WHEN aggregate_type = ?3
+            AND event_type IN (?3 || '.created', ?3 || '.updated', ?3 || '.deleted', ?3 || '.snapshot')
+            AND json_valid(payload_json) THEN {edited} <> json(payload_json) ELSE 0 END"
+    )
 }
 
 /// Returns an expression for `payload_json` without these columns.
@@ -125,11 +132,13 @@ impl Sent {
     }
 
     fn may_include(&self, conn: &Connection, seq: Seq, event_type: &str) -> Result<bool> {
-        if self.is_backup
-            || self.leased.binary_search(&seq).is_ok()
-            || conn.exists("SELECT 1 FROM outboxd_suspects WHERE seq = ?1", [seq]).step(STEP)?
-        {
+        const IS_IN_DOUBT: &str = "SELECT floor >= 0 FROM outboxd_suspects WHERE seq = ?1";
+        if self.is_backup || self.leased.binary_search(&seq).is_ok() {
             return Ok(true);
+        }
+        // A row without a lower bound is about to be sent again, which must not repeat the columns.
+        if let Some(is_in_doubt) = conn.fetch_optional(IS_IN_DOUBT, [seq], |row| row.get(0)).step(STEP)? {
+            return Ok(is_in_doubt);
         }
         for webhook in &self.webhooks {
             let state = event_state::at(conn, webhook, seq, event_type)?;

@@ -15,6 +15,7 @@ mod audit_log;
 pub mod columns;
 pub mod custom;
 pub mod deletions;
+pub mod excluded;
 mod inbound;
 mod outbound;
 mod places;

@@ -13,6 +13,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
+use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 /// Milliseconds since the Unix epoch. The core crate represents all system clock times this way.
@@ -114,6 +115,36 @@ pub struct PendingEvent {
     pub in_doubt: Option<Box<InDoubt>>,
     /// The replay number, which gives the event a new message id. 0 if the event has not been replayed.
     pub replay: u64,
+    /// Set if the event is pending again because a stream has lost it.
+    pub refill: Option<Box<Refill>>,
+}
+
+/// What is known about an event that a stream has lost. The lost messages can return, so the event is in doubt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refill {
+    /// Oldest first.
+    pub places: Vec<StoredPlace>,
+    /// Where else the stream may have the event. `None` means anywhere.
+    pub search: Option<SearchLimit>,
+}
+
+/// A place at which a stream has stored an event.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredPlace {
+    /// The creation time of the stream, as its server has written it.
+    pub stream_created: String,
+    pub stream_seq: u64,
+    /// When the relay recorded the ack, converted to the server's clock. That is usually a few milliseconds after the
+    /// message was stored. A stream that has lost its end reuses sequences, and only the time tells them apart.
+    pub acked_at: Millis,
+}
+
+/// The messages of a stream that are older than a refill. The refill's own messages need not be searched for an event
+/// that has not been sent yet, which would take quadratic time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SearchLimit {
+    pub stream_created: String,
+    pub last_seq: u64,
 }
 
 /// Where to look for an event whose publish result is unknown.
@@ -141,6 +172,11 @@ impl PendingEvent {
     /// Returns whether an erasure has read the event back from the stream, for which alone it is meant.
     pub fn is_read_back(&self) -> bool {
         self.headers_json.as_deref() == Some(headers::READ_BACK)
+    }
+
+    /// Returns whether the stream may already have the event.
+    pub(crate) fn needs_lookup(&self) -> bool {
+        self.in_doubt.is_some() || self.refill.is_some()
     }
 
     /// Returns whether an erasure has emptied the event's row.

@@ -213,6 +213,9 @@ pub const ERROR_CODES: &[(RangeInclusive<u32>, Option<ErrorClass>, &str)] = {
     ]
 };
 
+/// The status of a publish to a subject on which no stream listens.
+pub(crate) const NO_RESPONDERS: u32 = 503;
+
 /// Returns the result for a "no responders" reply (status 503).
 ///
 /// `stream_usable` comes from a `STREAM.INFO` request made afterwards. If the stream is healthy, the subject is at
@@ -223,7 +226,7 @@ pub fn no_responders(stream_usable: bool) -> PublishResult {
     } else {
         (ErrorClass::Outage, "no responders on this subject: the stream is unavailable")
     };
-    PublishResult::Rejected { class, code: 503, detail: detail.into() }
+    PublishResult::Rejected { class, code: NO_RESPONDERS, detail: detail.into() }
 }
 
 /// Returns the result for a publish that the user has no permission for.

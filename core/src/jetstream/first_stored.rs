@@ -7,23 +7,11 @@
 //! Outboxd-First-Stored: 2026-03-01T08:00:00.123456789Z 4711 2026-03-02T10:15:00.250Z, 2026-03-03T...
 //! ```
 
-use serde::{Deserialize, Serialize};
-
-use crate::event::{Millis, time};
+pub use crate::event::StoredPlace;
+use crate::event::time;
 use crate::jetstream::inbound::InboundHeaders;
 
 pub const HEADER: &str = "Outboxd-First-Stored";
-
-/// A place at which a stream has stored an event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredPlace {
-    /// The creation time of the stream, as its server has written it.
-    pub stream_created: String,
-    pub stream_seq: u64,
-    /// When the relay recorded the ack, converted to the server's clock. That is usually a few milliseconds after the
-    /// message was stored. A stream that has lost its end reuses sequences, and only the time tells them apart.
-    pub acked_at: Millis,
-}
 
 impl StoredPlace {
     fn parse(text: &str) -> Option<Self> {

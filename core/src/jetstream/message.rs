@@ -15,6 +15,7 @@ use crate::event::PendingEvent;
 use crate::event::envelope::NewEvent;
 use crate::event::headers::{self, HeadersError};
 use crate::event::time::to_rfc3339;
+use crate::jetstream::first_stored;
 use crate::jetstream::head::{InvalidHeader, MessageHead, has_control};
 use crate::jetstream::subject::{SubjectFields, SubjectTemplate, SubjectTooLong};
 use crate::wire::body::{BodyFormat, JSON, encode_body};
@@ -90,6 +91,9 @@ pub(crate) fn build_message(
         FIXED_HEADER_BYTES + variable_len + event.headers_json.as_ref().map_or(0, String::len),
     );
     describe(event, source, time.as_deref(), Some(content_type), &mut head);
+    if let Some(refill) = &event.refill {
+        head.push(first_stored::HEADER, &first_stored::format(&refill.places))?;
+    }
     for (name, value) in &extra {
         head.push(name, value)?;
     }

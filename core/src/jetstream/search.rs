@@ -2,7 +2,8 @@
 //!
 //! A message is identified by its ID and payload, never by its subject. A subject mapping or a stream's subject
 //! transform can store it under any subject, and a client cannot see the server's mappings. A message is therefore
-//! missing only if it is nowhere between its lower bound and the end of the stream.
+//! missing only if it is nowhere between its lower bound and the end of the stream. An event that a stream has lost is
+//! also looked for at its former sequences, and among the messages that are older than its refill.
 //!
 //! The caller reads the stream from [`StreamSearch::next`] on, passes the messages to [`StreamSearch::compare`] and
 //! reports its progress with [`StreamSearch::advance`]. A [`SearchIndex`] lets several searches share one pass over the
@@ -13,12 +14,27 @@ mod index;
 mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use crate::jetstream::ack::payload_difference;
 use crate::jetstream::types::{LookupRequest, LookupResult};
 
 pub use index::{MessageLocation, SearchIndex};
+
+/// The assumed size of the subject and the headers of a message that has not been read.
+const HEADER_BYTES: usize = 1_024;
+
+/// Returns the first sequence that may have a requested message, and the later ones that cannot.
+fn scope(request: &LookupRequest, created: &str, last_seq: u64) -> (u64, Range<u64>) {
+    // A lower bound is invalid if the stream was re-created or has lost its last messages.
+    let is_bound_valid = request.stream_created == created && request.lower_bound <= last_seq;
+    let first = if is_bound_valid { request.lower_bound + 1 } else { 1 };
+    let Some(refill) = &request.refill else { return (first, 0..0) };
+    match refill.search.as_ref().filter(|limit| limit.stream_created == created) {
+        Some(limit) => (1, limit.last_seq.saturating_add(1)..first),
+        None => (1, 0..0),
+    }
+}
 
 /// The state of one search.
 #[derive(Debug)]
@@ -30,6 +46,8 @@ pub struct StreamSearch<'a> {
     first_seqs: Vec<u64>,
     /// For each request, the lowest sequence that no earlier search has ruled out.
     starts: Vec<u64>,
+    /// For each request, sequences above its start that cannot have the message, other than its former ones.
+    skipped: Vec<Range<u64>>,
     /// Positions in `requests` of the messages that are not found yet, by message ID.
     remaining: HashMap<&'a str, Vec<usize>>,
     /// Nothing below this sequence remains to be read.
@@ -53,15 +71,8 @@ pub enum SearchStep {
 impl<'a> StreamSearch<'a> {
     /// Starts a search of the stream that was created at `created` and ends at `last_seq`.
     pub fn new(created: &str, last_seq: u64, requests: &'a [LookupRequest]) -> Self {
-        // A lower bound is invalid if the stream was re-created or has lost its last messages.
-        let start = |request: &LookupRequest| {
-            if request.stream_created == created && request.lower_bound <= last_seq {
-                request.lower_bound + 1
-            } else {
-                1
-            }
-        };
-        let first_seqs: Vec<u64> = requests.iter().map(start).collect();
+        let (first_seqs, skipped): (Vec<u64>, _) =
+            requests.iter().map(|request| scope(request, created, last_seq)).unzip();
         let mut remaining: HashMap<&str, Vec<usize>> = HashMap::new();
         for (position, request) in requests.iter().enumerate() {
             remaining.entry(&request.msg_id).or_default().push(position);
@@ -72,6 +83,7 @@ impl<'a> StreamSearch<'a> {
             last_seq,
             starts: first_seqs.clone(),
             first_seqs,
+            skipped,
             remaining,
             cursor: 1,
             compared: HashSet::new(),
@@ -81,8 +93,11 @@ impl<'a> StreamSearch<'a> {
 
     /// Returns the next sequence to read, or `None` if the result is complete.
     pub fn next(&self) -> Option<u64> {
-        let lowest = self.remaining_positions().map(|position| self.starts[position]).min()?;
-        Some(lowest.max(self.cursor)).filter(|next| *next <= self.last_seq)
+        let next_of = |position: usize| {
+            let next = self.starts[position].max(self.cursor);
+            if self.skipped[position].contains(&next) { self.skipped[position].end } else { next }
+        };
+        self.remaining_positions().map(next_of).min().filter(|next| *next <= self.last_seq)
     }
 
     /// Records that every message from [`StreamSearch::next`] up to, but not including, `next` was compared.
@@ -134,15 +149,34 @@ impl<'a> StreamSearch<'a> {
     /// Decides what to read next, skipping what the index covers.
     pub fn step(&mut self, index: &SearchIndex) -> SearchStep {
         let mut candidates: Vec<MessageLocation> = self.remaining.keys().flat_map(|id| index.locations(id)).collect();
+        candidates.extend(self.former_locations(index));
         candidates.retain(|location| !self.compared.contains(&location.stream_seq));
         if !candidates.is_empty() {
             return SearchStep::Fetch(candidates);
         }
-        let Some(gap) = self.next().and_then(|next| index.first_gap(next, self.last_seq)) else {
-            return SearchStep::Done;
-        };
-        self.advance(*gap.start());
-        SearchStep::Scan(gap)
+        while let Some(gap) = self.next().and_then(|next| index.first_gap(next, self.last_seq)) {
+            self.advance(*gap.start());
+            // The gap may start in a range that is skipped.
+            if self.next() == Some(*gap.start()) {
+                return SearchStep::Scan(gap);
+            }
+        }
+        SearchStep::Done
+    }
+
+    /// Returns the former places of lost events that neither the scan nor the index covers.
+    fn former_locations(&self, index: &SearchIndex) -> Vec<MessageLocation> {
+        let mut locations = Vec::new();
+        for position in self.remaining_positions() {
+            let request = &self.requests[position];
+            let places = request.refill.iter().flat_map(|refill| &refill.places);
+            for stream_seq in places.map(|place| place.stream_seq) {
+                if self.skipped[position].contains(&stream_seq) && index.first_gap(stream_seq, stream_seq).is_some() {
+                    locations.push(MessageLocation { stream_seq, size: request.payload.len() + HEADER_BYTES });
+                }
+            }
+        }
+        locations
     }
 
     /// Saves the progress of an unfinished search, so that it survives when the index runs out of room.

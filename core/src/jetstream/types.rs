@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::event::Millis;
+use crate::event::{Millis, Refill};
 use crate::jetstream::message::WireMessage;
 
 /// A single message, or an atomic batch that is stored completely and in order or not at all.
@@ -124,6 +124,8 @@ pub struct LookupRequest {
     /// The message can only be stored above this sequence, in the stream created at `stream_created`.
     pub lower_bound: u64,
     pub stream_created: String,
+    /// Where it can also be, if a stream has lost it before.
+    pub refill: Option<Box<Refill>>,
 }
 
 /// The result of a [`LookupRequest`].

@@ -21,6 +21,7 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 use crate::event::Millis;
 use crate::maintenance::upgrade;
 use crate::outbox::audit;
+use crate::outbox::lost_places;
 use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
@@ -301,6 +302,7 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
     }
     if class == RetentionClass::Published && removed.deleted > 0 {
         outcomes::prune(tx, ids[0], ids[removed.processed - 1])?;
+        lost_places::prune(tx, &ids[..removed.processed])?;
     }
     Ok(removed)
 }

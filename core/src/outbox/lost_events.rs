@@ -7,14 +7,12 @@
 //! - An erased event is never requeued, and neither is one that went to the private stream of `dev`.
 
 use rusqlite::{Connection, Row, Transaction};
-use serde::{Deserialize, Serialize};
 
-use super::lease::{self, Epoch, Fenced};
-use super::repeats::mark_in_doubt;
-use super::replay::{RESET_TO_PENDING, SEARCH_WHOLE_STREAM, is_erased};
-use super::{generation, private_stream, reconcile, rows};
-use crate::event::{Millis, Seq};
-use crate::schema::{meta_get, meta_set_json};
+use super::lost_places::LostPlaces;
+use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
+use super::replay::{RESET_TO_PENDING, is_erased};
+use super::{generation, private_stream, rows};
+use crate::event::{Millis, SearchLimit, Seq, StoredPlace};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
@@ -24,32 +22,8 @@ const STEP: &str = "look for events that the stream has lost";
 /// The number of acks in a page, and at each end of a sample.
 const PAGE_ROWS: i64 = 256;
 
-/// What the last check for a loss has recorded in `outboxd_meta`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckedStream {
-    /// The creation time of the stream.
-    pub created: String,
-    /// The rows up to this one were missing at the database's first check, and are left to `verify --repair`. Nothing
-    /// shows that they were meant for this server.
-    pub unconfirmed_until: Seq,
-}
-
-impl CheckedStream {
-    pub(super) const KEY: &str = "checked_stream";
-
-    pub fn read(conn: &Connection) -> Result<Option<Self>> {
-        Ok(meta_get(conn, Self::KEY)?.and_then(|json| serde_json::from_str(&json).ok()))
-    }
-
-    pub fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        meta_set_json(tx, Self::KEY, Some(self))
-    }
-}
-
-/// Returns whether the relay of `epoch` is still the leader, and has no restore to reconcile first.
-pub fn may_check(conn: &Connection, epoch: Epoch) -> Result<bool> {
-    Ok(lease::is_current_epoch(conn, epoch)? && !reconcile::is_unreconciled_backup(conn)?)
-}
+/// The end of the year 9999, for an ack whose time is invalid. No consumer has passed such a place.
+const UNKNOWN_TIME: Millis = 253_402_300_799_000;
 
 /// A row's record that a stream has stored its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,15 +54,36 @@ impl Ack {
 }
 
 /// Selects acks by their rows and their stream sequences.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AckRange {
     pub after: Seq,
     pub until: Seq,
     pub above_stream_seq: u64,
 }
 
+impl AckRange {
+    pub(crate) fn after(after: Seq) -> Self {
+        Self { after, until: Seq::MAX, above_stream_seq: 0 }
+    }
+}
+
+/// An ack, with the sequences at which earlier streams had its event.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AckHistory {
+    pub ack: Ack,
+    pub former_seqs: Vec<u64>,
+}
+
 /// Returns the newest acks of `stream` in a range, newest first.
-pub fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
+pub(crate) fn read_history(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<AckHistory>> {
+    let add_history = |ack: Ack| {
+        let former_seqs = LostPlaces::read(conn, ack.seq, &ack.event_id).step(STEP)?.stream_seqs();
+        Ok(AckHistory { ack, former_seqs })
+    };
+    read_page(conn, stream, range)?.into_iter().map(add_history).collect()
+}
+
+fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
     const SQL: &str = concat!(
         "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
         WHERE seq > ?2 AND seq <= ?3 AND status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer'
@@ -126,42 +121,76 @@ fn last_before_backlog(conn: &Connection) -> Result<Seq> {
     Ok(last)
 }
 
-/// An ack whose message is not at its sequence.
-#[derive(Clone, Debug)]
+/// What to do about an ack whose message is not at its sequence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Make the event pending. The stream may have it at another sequence within this limit.
+    Requeue(SearchLimit),
+    /// The stream has the event at this sequence.
+    Correct(u64),
+    Leave,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostAck {
     pub ack: Ack,
-    /// The stream may have the event at another sequence, so the publisher must look it up.
-    pub may_have_moved: bool,
+    pub remedy: Remedy,
 }
 
-/// The result of [`requeue`].
+/// Lost acks, newest first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// The creation time of the stream that gave the acks.
+    pub stream_created: String,
+    /// The server's clock minus ours.
+    pub clock_offset: Millis,
+    pub acks: Vec<LostAck>,
+}
+
+/// The result of [`record`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requeued {
-    pub events: u64,
-    /// One of the lost events that stay published, because the stream has a later event of their aggregate.
-    pub overtaken: Option<Ack>,
+    /// The events that have become pending.
+    pub event_ids: Vec<String>,
+    /// The rows that no longer have their lost ack.
+    pub settled: Vec<Seq>,
+    /// The first lost event that stays published.
+    pub left: Option<Ack>,
 }
 
-/// Makes lost events pending. The caller must pass all lost acks, newest first, before anything is published.
-pub fn requeue(tx: &Transaction<'_>, epoch: Epoch, lost: &[LostAck]) -> Result<Fenced<Requeued>> {
-    if !lease::is_current_epoch(tx, epoch)? {
-        return Ok(Fenced::Lost);
-    }
+/// Records where the lost events were, and applies their remedies. The caller must pass all lost acks, newest first,
+/// before anything is published.
+pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
+    const CORRECT: &str = "UPDATE outbox_events SET stream_seq = ?2 WHERE seq = ?1";
     let mut requeued = Requeued::default();
-    for LostAck { ack, may_have_moved } in lost {
-        if is_overtaken(tx, ack.seq)? {
-            requeued.overtaken = Some(ack.clone());
+    for LostAck { ack, remedy } in &loss.acks {
+        if !ack.is_recorded(tx)? {
+            requeued.settled.push(ack.seq);
             continue;
         }
-        if tx.execute_cached(RESET_TO_PENDING, (&ack.event_id, sql_seq(ack.stream_seq))).step(STEP)? == 0 {
-            continue;
+        let mut places = LostPlaces::read(tx, ack.seq, &ack.event_id).step(STEP)?;
+        let acked_at = ack.published_at.map_or(UNKNOWN_TIME, |at| at.saturating_add(loss.clock_offset));
+        let place = StoredPlace { stream_created: loss.stream_created.clone(), stream_seq: ack.stream_seq, acked_at };
+        places.add(place, ack.published_at);
+        match remedy {
+            Remedy::Requeue(search) if !is_overtaken(tx, ack.seq)? => {
+                if tx.execute_cached(RESET_TO_PENDING, (&ack.event_id, sql_seq(ack.stream_seq))).step(STEP)? > 0 {
+                    // The entry makes the relay read the places. It gets a lower bound once the event has been sent.
+                    mark_in_doubt(tx, &ack.event_id, 0, SKIP_LOOKUP)?;
+                    places.search = Some(search.clone());
+                    requeued.event_ids.push(ack.event_id.clone());
+                }
+                requeued.settled.push(ack.seq);
+            }
+            Remedy::Correct(stream_seq) => {
+                tx.execute_cached(CORRECT, (ack.seq, sql_seq(*stream_seq))).step(STEP)?;
+                requeued.settled.push(ack.seq);
+            }
+            Remedy::Requeue(_) | Remedy::Leave => _ = requeued.left.get_or_insert_with(|| ack.clone()),
         }
-        if *may_have_moved {
-            mark_in_doubt(tx, &ack.event_id, 0, SEARCH_WHOLE_STREAM)?;
-        }
-        requeued.events += 1;
+        places.write(tx, ack.seq)?;
     }
-    Ok(Fenced::Applied(requeued))
+    Ok(requeued)
 }
 
 /// Returns whether the next event of the row's aggregate is published. One that was published first does not count,

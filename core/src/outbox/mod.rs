@@ -8,9 +8,11 @@
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
 //! [`private_stream`] tells whether that was the stream of `outboxd dev`. [`lost_events`] requeues the events that a
-//! stream has lost, and [`stream_gaps`] remembers the aggregate types whose earlier events the stream lacks.
+//! stream has lost, and `lost_places` remembers where they were. [`checked_stream`] is the stream that the acks refer
+//! to, and [`stream_gaps`] remembers the aggregate types whose earlier events the stream lacks.
 
 pub mod audit;
+pub mod checked_stream;
 pub(crate) mod commit_times;
 #[cfg(feature = "daemon")]
 pub(crate) mod destinations;
@@ -19,6 +21,7 @@ pub mod insert;
 pub mod lease;
 #[cfg(feature = "daemon")]
 pub mod lost_events;
+pub(crate) mod lost_places;
 #[cfg(feature = "daemon")]
 pub mod operations;
 #[cfg(feature = "daemon")]

@@ -79,9 +79,9 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
 /// afterwards, so that the reconciliation looks only for later events.
 #[cfg(feature = "daemon")]
 pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
-    use super::{lost_events::CheckedStream, private_stream, stream_gaps};
+    use super::{checked_stream::CheckedStream, lost_places, private_stream, stream_gaps};
     let own = [BACKUP_KEY, RECONCILED_KEY, STREAM_KEY, RESYNC_DUE_KEY, ADOPTED_KEY];
-    let others = [stored_ids::KEY, stream_gaps::KEY, private_stream::KEY, CheckedStream::KEY];
+    let others = [stored_ids::KEY, stream_gaps::KEY, private_stream::KEY, CheckedStream::KEY, lost_places::KEY];
     for key in own.into_iter().chain(others) {
         schema::meta_take(tx, replaced, key)?;
     }

@@ -126,7 +126,7 @@ pub(super) fn is_renumbered(conn: &Connection, event_id: &str, published: i64) -
     Ok(has_emit_state(conn)? && conn.exists(SQL, (event_id, published)).step(STEP)?)
 }
 
-/// The lower bound for a row with a new message ID, which the relay publishes without a lookup.
+/// The lower bound for a row that has not been sent under its message ID since it became pending.
 pub(super) const SKIP_LOOKUP: i64 = -1;
 
 /// Adds a row to `outboxd_suspects`. `number` is the replay number if the row gets a new message ID, and zero

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
-use crate::outbox::{lease, rows};
+use crate::outbox::{lease, lost_places, rows};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -217,6 +217,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
         tx.execute_cached(RESET_TO_PENDING, (id, None::<i64>)).step(STEP)?;
+        lost_places::forget(tx, id)?;
         match number {
             Some(number) => mark_in_doubt(tx, id, number, SKIP_LOOKUP)?,
             // Without an in-doubt record, the event is published as if for the first time.
@@ -307,6 +308,7 @@ pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
         published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL, holds = 1
         WHERE seq = ?1 RETURNING event_id";
     let event_id: String = tx.fetch_one(RESET, [seq], |row| row.get(0)).step("replay events")?;
+    lost_places::forget(tx, &event_id)?;
     mark_in_doubt(tx, &event_id, next_replay_number(tx)?, SKIP_LOOKUP)
 }
 
@@ -318,7 +320,7 @@ fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
 }
 
 /// The lower bound for a row that is looked up from the stream's first message.
-pub(super) const SEARCH_WHOLE_STREAM: i64 = 0;
+const SEARCH_WHOLE_STREAM: i64 = 0;
 
 #[cfg(test)]
 mod tests {

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
+use super::lost_places;
 use crate::event::time;
 use crate::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
@@ -443,12 +444,14 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
         crashes: 0,
         in_doubt: None,
         replay: 0,
+        refill: None,
     });
     if row.as_ref().column_count() == COLUMNS {
         return Ok(PendingRow { event, blocked: false, modification_id: 0 });
     }
     if integer(row, 13)? == Some(1) {
         read_in_doubt_state(conn, &mut event)?;
+        event.refill = lost_places::read_refill(conn, event.seq, &event.event_id)?;
     }
     Ok(PendingRow { event, blocked: integer(row, 14)? == Some(1), modification_id: integer(row, 15)?.unwrap_or(0) })
 }
@@ -462,7 +465,7 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
         let subjects = text(row, 4)?.into_owned();
         event.crashes = count(row, 0)?;
         event.replay = unsigned(1)?.unwrap_or(0);
-        // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
+        // A negative lower bound marks a row that has not been sent since it became pending again.
         event.in_doubt = unsigned(2)?.map(|lower_bound| Box::new(InDoubt { lower_bound, stream_created, subjects }));
         Ok(())
     })

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
+use crate::jetstream::error_codes::NO_RESPONDERS;
 use crate::jetstream::types::RequestId;
 use crate::jetstream::types::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
 use crate::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
@@ -100,7 +101,7 @@ impl PublisherStateMachine {
 
     /// Buffers the update of a leased row.
     fn buffer_update(&mut self, row: &LeasedEvent, update: RowUpdate) {
-        let in_doubt = row.event.in_doubt.is_some() || row.event.replay > 0;
+        let in_doubt = row.event.needs_lookup() || row.event.replay > 0;
         self.results.add(LeasedUpdate { token: row.token, seq: row.event.seq, update, in_doubt });
         self.finish_leased_row(row.token);
     }
@@ -114,6 +115,10 @@ impl PublisherStateMachine {
             return self.split_batch(request);
         }
         let Some(head) = request.rows.first() else { return };
+        if head.event.refill.is_some() && matches!(result, PublishResult::Rejected { code: NO_RESPONDERS, .. }) {
+            // A stream that accepts nothing may be filling from a backup.
+            self.queues.repeat_lookups();
+        }
         let PendingEvent { seq, attempt_count: attempts, failing_since, .. } = *head.event;
         let times_parked = self.queues.times_parked(&request.key);
         let history = AttemptHistory { attempts, failing_since, times_parked };

@@ -447,7 +447,7 @@ impl PublisherStateMachine {
         let mut to_release = Vec::new();
         for PendingRow { event, .. } in rows {
             if let Some((_, token)) = granted.next_if(|(seq, _)| *seq == event.seq) {
-                let lookup = if event.in_doubt.is_some() { LookupState::Needed } else { LookupState::NotNeeded };
+                let lookup = if event.needs_lookup() { LookupState::Needed } else { LookupState::NotNeeded };
                 to_release.extend(self.queues.lease_granted(LeasedEvent {
                     event,
                     token,

@@ -283,7 +283,8 @@ impl PublisherStateMachine {
             let payload = row.event.payload.clone();
             let subjects = settings.possible_subjects(&row.event);
             let msg_id = message::msg_id_of(&row.event, &settings.source);
-            lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created });
+            let refill = row.event.refill.clone();
+            lookups.push(LookupRequest { subjects, msg_id, payload, lower_bound, stream_created, refill });
         }
     }
 }

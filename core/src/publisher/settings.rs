@@ -183,6 +183,7 @@ pub(crate) mod tests {
             crashes: 0,
             in_doubt: None,
             replay: 0,
+            refill: None,
         };
         assert_eq!(settings.possible_subjects(&event), ["events.v3.7", "events.v2.new", "events.7"]);
         settings.add_previous_templates((0..20).map(|n| template(&format!("events.{n}"))));

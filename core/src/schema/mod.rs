@@ -285,6 +285,14 @@ pub fn meta_get(conn: &Connection, key: &str) -> Result<Option<String>> {
     conn.fetch_optional(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read outboxd_meta")
 }
 
+/// Reads a record that [`meta_set_json`] has written. Returns `None` if it is missing or cannot be decoded.
+pub(crate) fn meta_json<T: serde::de::DeserializeOwned>(conn: &Connection, key: &str) -> rusqlite::Result<Option<T>> {
+    const SQL: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1";
+    let decode =
+        |row: &rusqlite::Row<'_>| Ok(row.get_ref(0)?.as_str().ok().and_then(|json| serde_json::from_str(json).ok()));
+    conn.fetch_optional(SQL, [key], decode).map(Option::flatten)
+}
+
 /// Reads a value from `outboxd_meta` as an integer.
 pub(crate) fn meta_number(conn: &Connection, key: &str) -> Result<Option<i64>> {
     const SQL: &str = "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1";

@@ -1,6 +1,7 @@
 //! The body of an event, as the stored envelope or as a structured CloudEvent.
 
 use bytes::Bytes;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::headers::SPEC_VERSION;
@@ -46,7 +47,24 @@ pub(crate) fn encode_body<'a>(
 /// because the relay's settings may have changed since the first one was published.
 pub fn contains_payload(body: &[u8], payload: &[u8]) -> bool {
     let as_data = || body.strip_suffix(b"}")?.strip_suffix(payload)?.strip_suffix(b",\"data\":");
-    body == payload || (body.starts_with(b"{\"specversion\":") && as_data().is_some())
+    let is_structured = body.starts_with(b"{\"specversion\":");
+    body == payload || (is_structured && as_data().is_some()) || differs_in_columns_only(body, is_structured, payload)
+}
+
+/// Returns whether both are the same captured change, and one lacks columns of the other. An event loses its excluded
+/// columns when it is sent again, while the stream may keep the original.
+fn differs_in_columns_only(body: &[u8], is_structured: bool, payload: &[u8]) -> bool {
+    let (Ok(body), Ok(ours)) = (serde_json::from_slice::<Value>(body), serde_json::from_slice::<Value>(payload)) else {
+        return false;
+    };
+    let theirs = if is_structured { &body["data"] } else { &body };
+    let is_captured = |event: &Value| event["capture"].is_object() && event["event_id"].is_string();
+    is_captured(&ours) && is_captured(theirs) && (has_members_of(theirs, &ours) || has_members_of(&ours, theirs))
+}
+
+fn has_members_of(whole: &Value, part: &Value) -> bool {
+    let (Value::Object(whole), Value::Object(part)) = (whole, part) else { return whole == part };
+    part.iter().all(|(name, value)| whole.get(name).is_some_and(|other| has_members_of(other, value)))
 }
 
 /// Serializes the event as a structured CloudEvent. Extension attributes have lower-case names without separators

@@ -158,6 +158,7 @@ impl Model {
                 .contains(&seq)
                 .then(|| Box::new(InDoubt { lower_bound: 0, stream_created: String::new(), subjects: String::new() })),
             replay: 0,
+            refill: None,
         };
         Some((event, blocked))
     }

@@ -3,12 +3,15 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use outboxd_core::event::SearchLimit;
 use outboxd_core::event::{Seq, time};
 use outboxd_core::maintenance;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
-use outboxd_core::outbox::lost_events::{self, LostAck};
+use outboxd_core::outbox::lost_events::{self, Loss, LostAck, Remedy};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
+use outboxd_core::refill::jobs::WriteJob;
+use outboxd_core::refill::state_machine::{CheckInput, Obstacle};
 use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
@@ -228,18 +231,23 @@ fn verifiable_rows_are_read_with_payloads_in_bounded_pages() {
 fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
     let mut db = TestDb::new();
     let epoch = db.write(|tx| lease::take_over(tx, false)).unwrap();
+    let remedy = Remedy::Requeue(SearchLimit { stream_created: "new".into(), last_seq: 0 });
     let remaining = |db: &TestDb| {
         let acks = lost_events::sample(&db.conn, "EVENTS").unwrap();
-        Vec::from_iter(acks.into_iter().map(|ack| LostAck { ack, may_have_moved: false }))
+        Vec::from_iter(acks.into_iter().map(|ack| LostAck { ack, remedy: remedy.clone() }))
+    };
+    let requeue = |db: &mut TestDb, epoch, acks: &[LostAck]| {
+        let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks: acks.to_vec() };
+        db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone() }.run(tx)).unwrap()
     };
     let lost = remaining(&db);
-    assert_eq!(db.write(|tx| lost_events::requeue(tx, epoch + 1, &lost)).unwrap(), Fenced::Lost);
-    db.write(|tx| lost_events::requeue(tx, epoch, &lost[1..])).unwrap();
+    assert!(matches!(requeue(&mut db, epoch + 1, &lost), CheckInput::Obstructed(Obstacle::MayNotPublish)));
+    requeue(&mut db, epoch, &lost[1..]);
     assert_eq!(remaining(&db).len(), 4, "no event may follow the newest, which stays published");
 
-    db.write(|tx| lost_events::requeue(tx, epoch, &lost[..2])).unwrap();
+    requeue(&mut db, epoch, &lost[..2]);
     let rest = remaining(&db);
     assert_eq!(Vec::from_iter(rest.iter().map(|lost| lost.ack.seq)), [2, 1]);
-    db.write(|tx| lost_events::requeue(tx, epoch, &rest)).unwrap();
+    requeue(&mut db, epoch, &rest);
     assert!(remaining(&db).is_empty());
 }

@@ -6,6 +6,7 @@ use rusqlite::{Connection, Transaction};
 use super::outcome::RemovalProgress;
 use super::{Outcome, Resumed, RowOutcome, RowState, millis, paused};
 use crate::control::protocol::WebhookAction;
+use outboxd_core::erase::excluded;
 use outboxd_core::event::Millis;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::error::Result;
@@ -70,7 +71,9 @@ pub(super) fn replay(
     let changed = if dry_run {
         operations::would_replay(tx, webhook, ids)?
     } else {
-        operations::replay(tx, actor, webhook, ids, now)?
+        let changed = operations::replay(tx, actor, webhook, ids, now)?;
+        excluded::remove_from(tx, &changed.done)?;
+        changed
     };
     Ok(Outcome::Rows(RowOutcome::list(changed, RowState::Pending, dry_run)))
 }

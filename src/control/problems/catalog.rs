@@ -11,6 +11,7 @@ use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, Web
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{
     ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
+    loss_remedy,
 };
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::{TableVerification, count_captures};
@@ -69,7 +70,7 @@ catalog! {
         "locked_long", Locked, FAIL, Check::new("write lock", Warn), Some(Stalled);
     NatsUnavailable { nats: &'a NatsStatus } =>
         "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
-    StreamLostEvents { why: &'a str } =>
+    StreamLostEvents { why: &'a str, is_queue: bool } =>
         "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
     DiskLow { disk: Disk<'a>, free: u64 } =>
         "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
@@ -375,7 +376,8 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
             found.extend(full_in.map(|seconds| Problem::DiskFilling { disk, seconds }));
         }
     }
-    found.extend(present(&problems.stream_lost).map(|why| Problem::StreamLostEvents { why }));
+    let is_queue = problems.stream_lost_is_queue;
+    found.extend(present(&problems.stream_lost).map(|why| Problem::StreamLostEvents { why, is_queue }));
     found.extend(present(&problems.wal_kept).map(|why| Problem::WalKept { why }));
     let (described, others) = if problems.uncaptured.is_empty() || problems.omits_missed_changes {
         (&[][..], missed)
@@ -557,18 +559,19 @@ impl Problem<'_> {
                     if nats.connected { "NATS is connected, but publishing is blocked" } else { "NATS is unreachable" };
                 let reason = present(&nats.reason).map_or(String::new(), |reason| format!(" ({reason})"));
                 let since = since(nats.since.as_deref());
+                let fix = if nats.connected {
+                    "the daemon reaches NATS, so remove the cause that it names"
+                } else {
+                    "compare the daemon's [nats] and environment with this shell's"
+                };
                 Description::new(headline, format!("{since}Events are kept and will be published in order.{reason}"))
                     .in_doctor(
                         format!("the daemon cannot publish{reason}"),
-                        "compare the daemon's [nats] and environment with this shell's; the daemon retries \
-                         automatically",
+                        format!("{fix}; the daemon retries automatically"),
                     )
             }
-            Self::StreamLostEvents { why } => {
-                let fix = format!(
-                    "run `{}` to publish them again, after any newer events of their aggregates",
-                    suggest!(Verify, "--repair")
-                );
+            Self::StreamLostEvents { why, is_queue } => {
+                let fix = loss_remedy(is_queue);
                 let lost = format!("the stream has lost events: {why}");
                 Description::new("The stream has lost events", format!("The {why}; {fix}."))
                     .in_list(format!("{lost}; {fix}"))

@@ -67,6 +67,19 @@ impl TenantTable {
         entry.condition = condition;
     }
 
+    /// Returns whether every tenant is paused, or `None` until the files have been read.
+    pub(crate) fn is_paused(&self, now: Millis) -> Option<bool> {
+        let tenants = self.lock();
+        let mut readings = tenants.entries.values().filter_map(|entry| entry.reading.as_ref()).peekable();
+        let has_readings = readings.peek().is_some();
+        if readings.any(|reading| reading.paused_until(now).is_none()) {
+            return Some(false);
+        }
+        let is_unread = |entry: &Entry| entry.condition == Condition::Unknown && entry.reading.is_none();
+        let is_known = tenants.is_listing_complete && !tenants.entries.values().any(is_unread);
+        is_known.then_some(has_readings)
+    }
+
     pub(crate) fn remove(&self, name: &str) {
         let mut tenants = self.lock();
         tenants.entries.remove(name);

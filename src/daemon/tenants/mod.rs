@@ -88,7 +88,13 @@ impl Daemon<Tenants> {
     ) -> Result<Self, StartError> {
         let startup = Startup::new(loaded, options, environment)?;
         let Startup { config, shared_status, clock, .. } = &startup;
-        let broker = BrokerLink::start(config, &shared_status.process, clock)?;
+        let table = TenantTable::default();
+        let pause = {
+            let table = table.clone();
+            let clock = clock.clone();
+            Arc::new(move || table.is_paused(clock.now()))
+        };
+        let broker = BrokerLink::start(config, &shared_status.process, clock, pause)?;
         let status = shared_status.database.clone();
         status.update(|status| {
             status.phase = DatabasePhase::Running;
@@ -96,7 +102,6 @@ impl Daemon<Tenants> {
             status.rate_limit = describe_rate_limit(config);
         });
         let (runner, messages) = mpsc::unbounded_channel();
-        let table = TenantTable::default();
         let shutdown = Shutdown::default();
         let services =
             TenantServices { pattern: pattern.clone(), table: table.clone(), open: open_tenant(runner.clone()) };

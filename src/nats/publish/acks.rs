@@ -100,10 +100,16 @@ impl PublishSession {
         let is_outage = matches!(result, PublishResult::Rejected { class: ErrorClass::Outage, .. });
         self.pipeline.complete(id, result);
         if is_outage {
+            let name = &self.settings.stream.name;
+            let mut reason = format!("stream {name} rejects all messages: {error}");
             if error.is_out_of_storage() {
                 self.health.on_rejection(Instant::now());
+                reason += &format!(
+                    "; make room with a limit such as `nats stream edit {name} --max-age=30d`, or raise the stream's \
+                     max_bytes, the account's limit or the server's max_file_store"
+                );
             }
-            self.set_unusable(format!("stream {} rejects all messages: {error}", self.settings.stream.name));
+            self.set_unusable(reason);
         }
     }
 

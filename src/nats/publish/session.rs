@@ -416,8 +416,9 @@ impl PublishSession {
         let is_publishing = self.state == SessionState::Up;
         let api = self.api.clone();
         let settings = self.settings.clone();
+        let pause = self.reporter.pause_probe();
         self.tasks.push(Box::pin(async move {
-            let result = stream_setup::check_stream(&api, &settings, is_publishing).await;
+            let result = stream_setup::check_stream(&api, &settings, is_publishing, &pause).await;
             TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
         }));
     }

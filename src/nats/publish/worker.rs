@@ -14,11 +14,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Nats;
-use crate::nats::PublishSettings;
 use crate::nats::connect::{ClientEvents, probe};
 use crate::nats::publish::session::{PublishSession, SessionCommand, SessionInputs};
 use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
 use crate::nats::stream_setup::{StreamFinding, StreamView};
+use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::{Clock, ConnectionState, StreamCapabilities};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::protocol_limits::ProtocolLimits;
@@ -30,6 +30,7 @@ pub(in crate::nats) type TakeoverSender = oneshot::Sender<Result<(), String>>;
 pub(in crate::nats) struct BrokerState {
     pub(in crate::nats) connection_state: watch::Sender<ConnectionState>,
     clock: Arc<dyn Clock>,
+    pause: PauseProbe,
     generation: AtomicU64,
     next_worker_id: AtomicU64,
     slot: Mutex<ActiveWorker>,
@@ -41,6 +42,9 @@ pub(in crate::nats) struct ActiveWorker {
     worker_id: u64,
     session: Option<mpsc::UnboundedSender<SessionCommand>>,
     pub(in crate::nats) findings: Vec<StreamFinding>,
+    /// See [`StreamView::differences`].
+    pub(in crate::nats) differences: Vec<(&'static str, StreamFinding)>,
+    pub(in crate::nats) may_refill: bool,
     /// `None` while publishing works.
     outage: Option<OngoingOutage>,
     /// Publish requests that have timed out since startup.
@@ -63,7 +67,7 @@ pub(super) const STOPPED: &str = "stopped";
 const MAX_LOGGED_REASONS: usize = 8;
 
 impl BrokerState {
-    pub(in crate::nats) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(in crate::nats) fn new(clock: Arc<dyn Clock>, pause: PauseProbe) -> Arc<Self> {
         let since = clock.now();
         let connection_state = watch::Sender::new(ConnectionState::connecting(since));
         let outage = Some(OngoingOutage { since, logged: Vec::new(), resumed_at: None });
@@ -71,6 +75,7 @@ impl BrokerState {
         Arc::new(Self {
             connection_state,
             clock,
+            pause,
             generation: AtomicU64::new(0),
             next_worker_id: AtomicU64::new(1),
             slot,
@@ -118,6 +123,8 @@ pub(super) struct StateReporter {
     /// The generation of the session's connection.
     pub(super) generation: u64,
     session: mpsc::UnboundedSender<SessionCommand>,
+    /// `stream.refill`, which must take effect together with the worker's first connection.
+    may_refill: bool,
     /// Present until the first stream check of a worker that is trying to take over.
     takeover: Arc<Mutex<Option<TakeoverSender>>>,
 }
@@ -152,6 +159,8 @@ impl StateReporter {
         }
         slot.session = Some(self.session.clone());
         slot.findings = view.findings;
+        slot.differences = view.differences;
+        slot.may_refill = self.may_refill;
         if self.is_unchanged(&view.capabilities) {
             return;
         }
@@ -257,6 +266,10 @@ impl StateReporter {
         });
     }
 
+    pub(super) fn pause_probe(&self) -> PauseProbe {
+        self.shared.pause.clone()
+    }
+
     pub(super) fn count_ack_timeouts(&self, count: usize) {
         self.shared.slot().ack_timeouts += count as u64;
     }
@@ -288,7 +301,9 @@ impl PublishWorker {
         let thread = Self { settings: settings.clone(), abort: stop.clone() };
         let (session, _) = mpsc::unbounded_channel();
         let takeover = Arc::new(Mutex::new(takeover));
-        let reporter = StateReporter { shared: shared.clone(), worker_id, generation: 0, session, takeover };
+        let may_refill = settings.stream.refill;
+        let reporter =
+            StateReporter { shared: shared.clone(), worker_id, generation: 0, session, may_refill, takeover };
         let mut handler =
             PublishHandler { reporter, settings, drain: stop.drain.clone(), limits: ProtocolLimits::default() };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {

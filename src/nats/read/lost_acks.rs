@@ -1,7 +1,4 @@
-//! Finds the acks that a stream has lost.
-//!
-//! A stream never reuses a sequence and never ends earlier than before, unless it has lost messages. A sequence that
-//! is merely empty is no loss: its message was purged, erased, consumed from a work queue, or removed by a limit.
+//! Reads what a check for lost events needs from the stream.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -13,10 +10,9 @@ use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::StreamReadError;
 use crate::nats::read::{StreamEntry, StreamReader, msg_id};
-use outboxd_core::event::Millis;
+use outboxd_core::event::time;
 use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::message::is_msg_id_of;
-use outboxd_core::outbox::lost_events::Ack;
+use outboxd_core::refill::stream::{MessageIds, StreamHead};
 
 /// Gaps of up to this many sequences between two acks are read through rather than skipped with another request.
 const MAX_GAP: u64 = 2;
@@ -59,37 +55,30 @@ impl JetStream {
 }
 
 impl AckChecker {
-    pub(crate) fn last_seq(&self) -> u64 {
-        self.reader.info.state.last_seq
+    pub(crate) fn head(&self) -> StreamHead {
+        let info = &self.reader.info;
+        StreamHead {
+            created: info.created.clone(),
+            last_seq: info.state.last_seq,
+            last_stored_at: time::parse(&info.state.last_ts).filter(|_| info.state.messages > 0),
+            max_age: info.config.max_age / 1_000_000,
+            is_queue: info.config.retention != "limits",
+            server_time: time::parse(&info.ts),
+        }
     }
 
-    /// Returns whether the stream's `max_age` would have removed the event by now.
-    pub(crate) fn has_expired(&self, ack: &Ack, now: Millis) -> bool {
-        let max_age = self.reader.info.config.max_age / 1_000_000;
-        max_age > 0 && ack.published_at.is_some_and(|at| at.saturating_add(max_age) < now)
+    /// Reads the messages at these ascending sequences, and possibly some in between.
+    pub(crate) async fn read_ids(&self, sequences: &[u64]) -> Result<MessageIds, StreamReadError> {
+        let is_limited = self.reader.is_limited();
+        let concurrency = if is_limited { 1 } else { self.reader.concurrency() };
+        let gap = if is_limited { MAX_LEAF_GAP } else { MAX_GAP };
+        let runs = sequences.chunk_by(|one, next| next - one <= gap);
+        let ranges = Vec::from_iter(runs.map(|run| run[0]..=run[run.len() - 1]));
+        let reads = stream::iter(ranges).map(|range| self.read_range(range));
+        Ok(reads.buffer_unordered(concurrency).try_concat().await?)
     }
 
-    /// Returns the lost acks in their given order.
-    pub(crate) async fn find_lost(&self, mut acks: Vec<Ack>) -> Result<Vec<Ack>, StreamReadError> {
-        let concurrency = if self.reader.is_limited() { 1 } else { self.reader.concurrency() };
-        let reads = stream::iter(self.ranges(&acks)).map(|range| self.read_ids(range));
-        let ids: HashMap<u64, String> = reads.buffer_unordered(concurrency).try_concat().await?;
-        let is_replaced = |ack: &Ack| ids.get(&ack.stream_seq).is_some_and(|id| !is_msg_id_of(id, &ack.event_id));
-        acks.retain(|ack| ack.stream_seq > self.last_seq() || is_replaced(ack));
-        Ok(acks)
-    }
-
-    /// Returns the parts of the stream that have the sequences of these acks.
-    fn ranges(&self, acks: &[Ack]) -> Vec<RangeInclusive<u64>> {
-        let gap = if self.reader.is_limited() { MAX_LEAF_GAP } else { MAX_GAP };
-        let mut sequences = Vec::from_iter(acks.iter().map(|ack| ack.stream_seq));
-        sequences.retain(|seq| *seq <= self.last_seq());
-        sequences.sort_unstable();
-        sequences.chunk_by(|one, next| next - one <= gap).map(|run| run[0]..=run[run.len() - 1]).collect()
-    }
-
-    /// Returns the message ID at each sequence. The ID is empty if the message has none.
-    async fn read_ids(&self, range: RangeInclusive<u64>) -> Result<HashMap<u64, String>, RequestError> {
+    async fn read_range(&self, range: RangeInclusive<u64>) -> Result<MessageIds, RequestError> {
         if range.start() == range.end()
             && let Some(id) = self.reader.context.recent_ids.take(*range.start())
         {

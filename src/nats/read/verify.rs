@@ -156,6 +156,7 @@ impl StreamVerifier {
         let requests = lost.iter().map(|(index, _)| {
             let event = &events[*index];
             LookupRequest {
+                refill: None,
                 subjects: event.subjects.clone(),
                 msg_id: event.msg_id.clone(),
                 payload: event.payload.clone(),

@@ -19,6 +19,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::Retries;
+use outboxd_core::suggest;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 
@@ -34,6 +35,13 @@ pub enum DatabasePhase {
     Maintenance,
     /// The actors were stopped because the database is corrupt.
     Halted,
+}
+
+impl DatabasePhase {
+    /// Returns whether publishing is held back, or `None` until the database has been read.
+    pub(crate) fn is_paused(self) -> Option<bool> {
+        (self != Self::Starting).then_some(self != Self::Running)
+    }
 }
 
 /// The role of this daemon's relay in the leader election.
@@ -192,6 +200,9 @@ pub struct DatabaseProblems {
     /// Why the stream must have lost events that it acknowledged. Absent if there is no sign of that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_lost: String,
+    /// Whether consumers may have finished the lost events, because the stream removes what they acknowledge.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stream_lost_is_queue: bool,
     /// Changes to captured tables that have no event.
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
@@ -359,6 +370,21 @@ impl LiveDatabaseStatus {
     pub(crate) fn application_disk_full_in(&self, now: Millis) -> Option<f64> {
         self.application_disk_full_at.map(|at| seconds_until(at, now))
     }
+}
+
+/// Says what to do about events that the stream has lost, and that the daemon does not publish again by itself.
+pub(crate) fn loss_remedy(may_be_consumed: bool) -> String {
+    const END: &str = "this report ends once that event is published again, or is older than retention.published";
+    if may_be_consumed {
+        let replay = suggest!(EventsReplay, "--from", "TIME");
+        return format!(
+            "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
+             `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
+             finished; {END}"
+        );
+    }
+    let repair = suggest!(Verify, "--repair");
+    format!("run `{repair}` to publish them again, after any newer events of their aggregates; {END}")
 }
 
 fn seconds_until(at: Millis, now: Millis) -> f64 {

@@ -60,7 +60,7 @@ pub(crate) struct TestBroker {
 
 impl TestBroker {
     pub(crate) fn start(settings: PublishSettings) -> Self {
-        let broker = JetStream::start(settings, Arc::new(SystemClock)).expect("a thread");
+        let broker = JetStream::start(settings, Arc::new(SystemClock), Arc::new(|| Some(false))).expect("a thread");
         let (sink, completions) = mpsc::unbounded_channel();
         let sender = broker.sender(Arc::new(move |completions| drop(sink.send(completions))));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -254,6 +254,7 @@ pub(crate) fn message(aggregate: &str, id: &str, payload: &str) -> Message {
 
 pub(crate) fn lookup_request(message: &Message, lower_bound: u64) -> LookupRequest {
     LookupRequest {
+        refill: None,
         subjects: vec![message.head.subject().to_owned()],
         msg_id: message.head.msg_id().to_owned(),
         payload: message.event.clone(),

@@ -2,10 +2,9 @@
 
 use rusqlite::{Connection, Transaction};
 
+use super::hidden_columns::recorded_specs;
 use crate::capture::common::declared::Declarations;
 use crate::capture::common::exclusion::{about_to_be_hidden, begin_for};
-use crate::capture::external::store::State;
-use crate::capture::inline::record;
 use crate::sqlite::error::Result;
 
 /// The columns that declarations will hide once they are applied, by aggregate type.
@@ -20,10 +19,8 @@ impl DeclaredExclusions {
         if declarations.options.is_empty() {
             return Ok(Self::default());
         }
-        let external = State::read(conn, None)?.into_iter().flat_map(|state| state.records.into_values());
-        let records = record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec)));
         let mut exclusions = Vec::new();
-        for (table, spec) in records {
+        for (table, spec) in recorded_specs(conn)? {
             let columns = about_to_be_hidden(&spec, &table, declarations);
             if !columns.is_empty() {
                 exclusions.push((spec.aggregate_type, columns));

@@ -36,6 +36,9 @@ pub struct Exclusion {
     /// The range of `seq` that has yet to be examined. The range excludes its start and includes its end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remaining: Option<(Seq, Seq)>,
+    /// The last event that can have the columns. Earlier releases did not record it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<Seq>,
 }
 
 impl Exclusion {
@@ -49,10 +52,13 @@ impl Exclusion {
 
     /// Returns an exclusion that still has events to examine.
     pub fn unfinished(conn: &Connection) -> Result<Option<Self>> {
+        Ok(Self::read_all(conn)?.into_iter().find(|exclusion| exclusion.remaining.is_some()))
+    }
+
+    pub(crate) fn read_all(conn: &Connection) -> Result<Vec<Self>> {
         const SQL: &str = "SELECT value FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || char(1114111)";
         let all: Vec<String> = conn.fetch_all(SQL, [KEY], |row| row.get(0)).step(STEP)?;
-        let mut exclusions = all.iter().filter_map(|json| serde_json::from_str::<Self>(json).ok());
-        Ok(exclusions.find(|exclusion| exclusion.remaining.is_some()))
+        Ok(all.iter().filter_map(|json| serde_json::from_str(json).ok()).collect())
     }
 }
 
@@ -106,6 +112,8 @@ pub(crate) fn begin_for(tx: &Transaction<'_>, aggregate_type: &str, mut columns:
         columns.sort();
         columns.dedup();
     }
-    let remaining = Some((0, generation::highest_seq(tx)?));
-    Exclusion { aggregate_type: aggregate_type.into(), columns, remaining, ..Exclusion::default() }.write(tx)
+    let until = generation::highest_seq(tx)?;
+    let remaining = Some((0, until));
+    Exclusion { aggregate_type: aggregate_type.into(), columns, remaining, until: Some(until), ..Exclusion::default() }
+        .write(tx)
 }

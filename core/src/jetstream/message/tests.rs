@@ -30,6 +30,7 @@ fn event() -> PendingEvent {
         crashes: 0,
         in_doubt: None,
         replay: 0,
+        refill: None,
     }
 }
 
@@ -309,4 +310,20 @@ proptest! {
             prop_assert_eq!(parsed.aggregate_version, Some(version));
         }
     }
+}
+
+#[test]
+fn captured_change_is_the_same_event_without_its_excluded_columns() {
+    let change = |data: &str| format!(r#"{{"event_id":"e1","data":{data},"capture":{{"table":"people"}}}}"#);
+    let whole = change(r#"{"id":1,"phone":"555"}"#);
+    let reduced = change(r#"{"id":1}"#);
+    let structured = format!(r#"{{"specversion":"1.0","data":{whole}}}"#);
+    for (body, payload) in [(&whole, &reduced), (&reduced, &whole), (&structured, &reduced)] {
+        assert!(contains_payload(body.as_bytes(), payload.as_bytes()), "{body}");
+    }
+    assert!(!contains_payload(whole.as_bytes(), change(r#"{"id":2}"#).as_bytes()));
+    assert!(
+        !contains_payload(br#"{"event_id":"e1","data":{"id":1}}"#, br#"{"event_id":"e1","data":{}}"#),
+        "not captured"
+    );
 }

@@ -1,16 +1,59 @@
 use super::index::CAPACITY;
 use super::*;
+use crate::event::{Refill, SearchLimit, StoredPlace};
 
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
 fn lookup(id: &str, lower_bound: u64) -> LookupRequest {
     let subjects = vec!["events.a".into()];
     let stream_created = CREATED.into();
-    LookupRequest { subjects, msg_id: format!("s:{id}"), payload: "{}".into(), lower_bound, stream_created }
+    LookupRequest {
+        subjects,
+        msg_id: format!("s:{id}"),
+        payload: "{}".into(),
+        refill: None,
+        lower_bound,
+        stream_created,
+    }
 }
 
 fn at(stream_seq: u64) -> MessageLocation {
     MessageLocation { stream_seq, size: 2 }
+}
+
+/// Runs a search of a stream of 1,000 messages that has ours at `stored_at`. Returns the result and the messages read.
+fn search_refilled(search: Option<(&str, u64)>, stored_at: u64) -> (LookupResult, u64) {
+    let place = StoredPlace { stream_created: "lost".into(), stream_seq: 500, acked_at: 0 };
+    let search = search.map(|(created, last_seq)| SearchLimit { stream_created: created.into(), last_seq });
+    let requests =
+        [LookupRequest { refill: Some(Box::new(Refill { places: vec![place], search })), ..lookup("a", 990) }];
+    let mut index = SearchIndex::new(CREATED, &requests);
+    let mut search = StreamSearch::new(CREATED, 1_000, &requests);
+    let mut reads = 0;
+    loop {
+        let stream_seq = match search.step(&index) {
+            SearchStep::Done => return (search.into_results().remove(0), reads),
+            SearchStep::Fetch(locations) => locations[0].stream_seq,
+            SearchStep::Scan(gap) => {
+                index.cover(*gap.start()..gap.start() + 1);
+                *gap.start()
+            }
+        };
+        reads += 1;
+        search.compare(stream_seq, if stream_seq == stored_at { "s:a" } else { "s:other" }, b"{}");
+        search.dismiss(stream_seq);
+    }
+}
+
+#[test]
+fn lost_event_is_searched_everywhere_but_in_the_messages_of_the_refill() {
+    for stream_seq in [7, 500, 995] {
+        assert_eq!(search_refilled(Some((CREATED, 20)), stream_seq).0, LookupResult::Stored { stream_seq });
+    }
+    assert_eq!(search_refilled(Some((CREATED, 20)), 0), (LookupResult::Missing, 20 + 1 + 10));
+    for search in [None, Some(("another stream", 20))] {
+        assert_eq!(search_refilled(search, 700).0, LookupResult::Stored { stream_seq: 700 });
+    }
 }
 
 #[test]

@@ -112,6 +112,14 @@ impl AggregateQueues {
         Some((request_id, self.requests.get(request_id)?))
     }
 
+    /// Discards the results of earlier lookups for the rows that are ready.
+    pub(crate) fn repeat_lookups(&mut self) {
+        let ready = self.queues.values_mut().flat_map(|queue| &mut queue.ready);
+        for row in ready.filter(|row| row.lookup != LookupState::NotNeeded) {
+            row.lookup = LookupState::Needed;
+        }
+    }
+
     /// Returns the number of queues that are ready or in flight, which is how many messages can be pipelined.
     pub(crate) fn active_queues(&self) -> usize {
         self.send_order.len() + self.requests.len()

@@ -27,6 +27,7 @@ fn row(seq: Seq, crashes: u32, due_at: Option<Millis>) -> PendingEvent {
         in_doubt: (crashes > 0)
             .then(|| Box::new(InDoubt { lower_bound: 0, stream_created: String::new(), subjects: String::new() })),
         replay: 0,
+        refill: None,
         oversize: None,
         invalid_utf8: None,
     }

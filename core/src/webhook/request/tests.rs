@@ -32,6 +32,7 @@ fn event() -> PendingEvent {
         crashes: 0,
         in_doubt: None,
         replay: 0,
+        refill: None,
     }
 }
 

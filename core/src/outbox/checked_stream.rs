@@ -1,0 +1,39 @@
+//! What the last check for lost events has recorded about the stream.
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::event::Seq;
+use crate::schema::{meta_json, meta_set_json};
+use crate::sqlite::error::Result;
+
+/// The stream to which the outbox's acks refer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CheckedStream {
+    /// The creation time of the stream.
+    pub created: String,
+    /// The rows up to this one are never requeued, and are left to the operator. They were missing at the database's
+    /// first check, or were lost while a refill was not allowed.
+    pub unconfirmed_until: Seq,
+    /// Whether consumers may have removed the events of those rows from the stream.
+    #[serde(default)]
+    pub are_unconfirmed_consumable: bool,
+    /// Whether the stream removes a message once it is consumed. The stream that replaces it may have another retention.
+    #[serde(default)]
+    pub is_queue: bool,
+    /// The stream's last sequence before this database published to it.
+    #[serde(default)]
+    pub first_seen_seq: Option<u64>,
+}
+
+impl CheckedStream {
+    pub(super) const KEY: &str = "checked_stream";
+
+    pub fn read(conn: &Connection) -> rusqlite::Result<Option<Self>> {
+        meta_json(conn, Self::KEY)
+    }
+
+    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+        meta_set_json(tx, Self::KEY, Some(self))
+    }
+}

@@ -1,0 +1,119 @@
+//! The transactions of a check for lost events, as values. Each returns the next input of the state machine.
+
+use std::sync::Arc;
+
+use rusqlite::{Connection, Transaction};
+
+use super::state_machine::{CheckInput, Obstacle};
+use crate::erase::excluded;
+use crate::outbox::checked_stream::CheckedStream;
+use crate::outbox::lease::{self, Epoch};
+use crate::outbox::lost_events::{self, AckRange, Loss};
+use crate::outbox::{audit, lost_places, pause, reconcile, stream_gaps};
+use crate::sqlite::error::{Result, Step};
+
+/// What the database says at the start of a check.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OutboxState {
+    pub previous: Option<CheckedStream>,
+    /// Whether the publishers hold a lease.
+    pub is_leased: bool,
+    /// Whether an earlier check has found a loss of events that are still in the outbox.
+    pub has_had_loss: bool,
+}
+
+/// A job for a read-only connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadJob {
+    Begin { epoch: Epoch },
+    Sample { stream: Arc<str> },
+    Page { stream: Arc<str>, range: AckRange },
+}
+
+impl ReadJob {
+    pub fn run(&self, conn: &Connection) -> Result<CheckInput> {
+        Ok(match self {
+            Self::Begin { epoch } => match find_obstacle(conn, *epoch)? {
+                Some(obstacle) => CheckInput::Obstructed(obstacle),
+                None => CheckInput::Begun(OutboxState {
+                    previous: CheckedStream::read(conn).step("read the record of the stream")?,
+                    is_leased: lease::any_of_epoch(conn, *epoch)?,
+                    has_had_loss: lost_places::exist(conn)?,
+                }),
+            },
+            Self::Sample { stream } => CheckInput::Sampled(lost_events::sample(conn, stream)?),
+            Self::Page { stream, range } => CheckInput::PageRead(lost_events::read_history(conn, stream, *range)?),
+        })
+    }
+}
+
+/// A job for the writer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WriteJob {
+    /// Writes nothing. At the writer, a poll waits for the write lock as long as the publishers do.
+    PollLeases {
+        epoch: Epoch,
+    },
+    RecordLoss {
+        epoch: Epoch,
+        loss: Loss,
+    },
+    /// Records the number of events that have become pending.
+    Audit {
+        stream: Arc<str>,
+        events: u64,
+    },
+    RecordStream {
+        epoch: Epoch,
+        checked: CheckedStream,
+        change: StreamChange,
+    },
+}
+
+/// How a stream relates to the one that was checked before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StreamChange {
+    /// It has the messages of its predecessor, or has no predecessor.
+    Continued,
+    /// It lacks the events that retention has deleted from the outbox, and those that have expired if there are any.
+    Replaced { has_expired: bool },
+}
+
+impl WriteJob {
+    pub fn run(&self, tx: &Transaction<'_>) -> Result<CheckInput> {
+        if let Self::RecordLoss { epoch, .. } | Self::RecordStream { epoch, .. } = self
+            && let Some(obstacle) = find_obstacle(tx, *epoch)?
+        {
+            return Ok(CheckInput::Obstructed(obstacle));
+        }
+        match self {
+            Self::PollLeases { epoch } => Ok(CheckInput::LeasesPolled { is_leased: lease::any_of_epoch(tx, *epoch)? }),
+            Self::RecordLoss { loss, .. } => {
+                let requeued = lost_events::record(tx, loss)?;
+                excluded::remove_from(tx, &requeued.event_ids)?;
+                Ok(CheckInput::LossRecorded(requeued))
+            }
+            Self::Audit { stream, events } => {
+                let detail = if *events == 1 { "1 event".into() } else { format!("{events} events") };
+                audit::write(tx, "outboxd", "republish", stream, &detail)?;
+                Ok(CheckInput::Audited)
+            }
+            Self::RecordStream { checked, change, .. } => {
+                if let StreamChange::Replaced { has_expired } = *change
+                    && (has_expired || !stream_gaps::retains_all_events(tx)?)
+                {
+                    stream_gaps::record(tx)?;
+                }
+                checked.write(tx)?;
+                Ok(CheckInput::StreamRecorded)
+            }
+        }
+    }
+}
+
+fn find_obstacle(conn: &Connection, epoch: Epoch) -> Result<Option<Obstacle>> {
+    if !lease::is_current_epoch(conn, epoch)? || reconcile::is_unreconciled_backup(conn)? {
+        return Ok(Some(Obstacle::MayNotPublish));
+    }
+    Ok(pause::is_paused(conn)?.then_some(Obstacle::Paused))
+}
