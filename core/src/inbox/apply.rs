@@ -35,7 +35,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::{limits, text};
 
 /// Messages from a stream, in delivery order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct InboundBatch {
     pub stream: Arc<str>,
     /// The creation time of the stream.

@@ -5,6 +5,7 @@
 //! the [`waiting`] table, and one that can never be applied becomes a dead letter.
 
 pub mod apply;
+pub mod consumer;
 pub mod copier;
 pub(crate) mod dedupe;
 pub mod deliveries;

@@ -16,6 +16,7 @@ use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::apply::{self, CompletedDelivery};
+use outboxd_core::inbox::consumer::ConsumerInput;
 use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
 use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::sqlite::error::{Result, chain};
@@ -44,8 +45,6 @@ pub(super) struct HttpDeliveries {
     is_reading: bool,
     /// Dropping the consumer aborts these requests.
     tasks: JoinSet<()>,
-    /// Results that are not committed yet. Some of them may already be with the writer.
-    pub(super) completed: Vec<CompletedDelivery>,
     /// When the timer that ends the current backoff fires.
     wake_at: Option<Instant>,
     /// Set during shutdown, when no new delivery starts. Notified once all results are committed.
@@ -58,10 +57,9 @@ impl HttpDeliveries {
         self.has_more = true;
     }
 
-    /// Aborts all deliveries and discards their results, after this daemon has lost leadership.
+    /// Aborts all deliveries, after this daemon has lost leadership.
     pub(super) fn reset(&mut self) {
         (self.tasks, self.endpoint) = Default::default();
-        self.completed.clear();
         self.has_more = true;
     }
 
@@ -70,17 +68,8 @@ impl HttpDeliveries {
         self.drained.get_or_insert_default().clone()
     }
 
-    pub(super) fn is_draining(&self) -> bool {
+    fn is_draining(&self) -> bool {
         self.drained.is_some()
-    }
-
-    pub(super) fn notify_if_drained(&self) {
-        if let Some(ending) = &self.drained
-            && self.endpoint.is_idle()
-            && self.completed.is_empty()
-        {
-            ending.notify_one();
-        }
     }
 
     /// Returns why some events are to be sent again, if that is for failures that did not count.
@@ -96,6 +85,15 @@ impl HttpDeliveries {
 }
 
 impl ConsumerState {
+    pub(super) fn notify_if_drained(&self) {
+        if let Some(ending) = &self.http.drained
+            && self.http.endpoint.is_idle()
+            && self.machine.unrecorded_deliveries().is_empty()
+        {
+            ending.notify_one();
+        }
+    }
+
     /// Starts as many deliveries as the limits allow.
     pub(super) fn start_deliveries(&mut self) {
         let posts = &mut self.http;
@@ -105,7 +103,7 @@ impl ConsumerState {
         while posts.tasks.try_join_next().is_some() {}
         let now = Instant::now();
         let std_now = now.into_std();
-        while self.http.completed.len() < MAX_UNRECORDED
+        while self.machine.unrecorded_deliveries().len() < MAX_UNRECORDED
             && let Some(id) = self.http.endpoint.start_next(std_now)
         {
             self.spawn_delivery(id);
@@ -142,7 +140,8 @@ impl ConsumerState {
         posts.is_reading = false;
         match result {
             Ok(ids) => {
-                let is_completed = |id: &i64| posts.completed.iter().any(|posted| posted.id == *id);
+                let completed = self.machine.unrecorded_deliveries();
+                let is_completed = |id: &i64| completed.iter().any(|posted| posted.id == *id);
                 posts.endpoint.offer(ids.into_iter().filter(|id| !is_completed(id)));
             }
             // The next retry of waiting events sets `has_more` again.
@@ -184,7 +183,7 @@ impl ConsumerState {
                 result
             }
         };
-        self.http.completed.push(CompletedDelivery { id, result });
+        self.step(ConsumerInput::Delivered(CompletedDelivery { id, result }));
     }
 
     fn report_endpoint_state(&mut self, was_unavailable: bool) {

@@ -1,0 +1,131 @@
+//! When and how the waiting events are retried. All times are values of [`ConsumerEnv::uptime`].
+
+use std::time::Duration;
+
+use super::{ConsumerEnv, ConsumerJob, MAX_BACKOFF, is_caused_by_message};
+use crate::event::Millis;
+use crate::inbox::apply::{ApplyResult, CompletedDelivery};
+use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
+use crate::sqlite::error::{StoreError, chain};
+use crate::sqlite::writes::pacer::Pacer;
+
+/// The minimum time between two retries of waiting events, which lets a new batch in between.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// The same after a retry in which no event made progress.
+const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The maximum number of waiting events retried in one transaction.
+const RETRY_BATCH: usize = 256;
+
+/// How many waiting events are retried per transaction.
+#[derive(Debug, Default)]
+enum RetryMode {
+    #[default]
+    Batch,
+    /// A batch was rejected, so events are retried singly to find the cause.
+    Single,
+    /// Records `reason` as a failure of the next event: the first completed delivery if `is_delivery`, and otherwise
+    /// the first event that is due.
+    FailNext { reason: String, is_delivery: bool },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RetrySchedule {
+    /// The time of the next retry, or `None` if no event is waiting.
+    next_at: Option<Duration>,
+    not_before: Duration,
+    /// The last retry failed, so completed deliveries also wait until `next_at`.
+    has_failed: bool,
+    mode: RetryMode,
+    /// When the last retry was submitted.
+    began_at: Duration,
+    /// Paces the retries that continue a sweep.
+    sweep_pacer: Pacer,
+}
+
+impl RetrySchedule {
+    pub(super) fn next_at(&self) -> Option<Duration> {
+        self.next_at
+    }
+
+    pub(super) fn make_due(&mut self, env: ConsumerEnv) {
+        self.next_at = Some(env.uptime);
+    }
+
+    pub(super) fn is_due(&self, env: ConsumerEnv) -> bool {
+        self.next_at.is_some_and(|at| at <= env.uptime)
+    }
+
+    /// Returns whether completed HTTP deliveries should be recorded now. They are recorded immediately, except that
+    /// queued batches get a turn in between.
+    pub(super) fn can_record_deliveries(&self, has_batch: bool, env: ConsumerEnv) -> bool {
+        !self.has_failed && (!has_batch || self.not_before <= env.uptime)
+    }
+
+    /// Returns the job for a retry, and the number of `completed` deliveries that it records.
+    pub(super) fn begin(&mut self, completed: &[CompletedDelivery], env: ConsumerEnv) -> (ConsumerJob, usize) {
+        self.began_at = env.uptime;
+        let (limit, max_deliveries, forced_failure) = match &self.mode {
+            RetryMode::Batch => (RETRY_BATCH, RETRY_BATCH, None),
+            RetryMode::Single => (1, 1, None),
+            // A delivery that completed after the failure cannot have caused it.
+            RetryMode::FailNext { reason, is_delivery } => (1, usize::from(*is_delivery), Some(reason.clone())),
+        };
+        let deliveries = completed.len().min(max_deliveries);
+        let completed = completed[..deliveries].to_vec();
+        (ConsumerJob::RetryWaiting { completed, limit, forced_failure }, deliveries)
+    }
+
+    pub(super) fn on_committed(&mut self, result: &ApplyResult, env: ConsumerEnv) {
+        self.has_failed = false;
+        let is_still_searching = matches!(self.mode, RetryMode::Single) && !result.dispositions.is_empty();
+        if !is_still_searching {
+            self.mode = RetryMode::Batch;
+        }
+        self.not_before = env.uptime + self.pause_after(result, env);
+        self.schedule(result, env);
+    }
+
+    pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, env: ConsumerEnv) {
+        self.has_failed = true;
+        if is_caused_by_message(error) {
+            self.mode = match self.mode {
+                RetryMode::Batch => RetryMode::Single,
+                RetryMode::Single | RetryMode::FailNext { .. } => {
+                    RetryMode::FailNext { reason: chain(error), is_delivery: had_deliveries }
+                }
+            };
+        }
+        self.schedule_in(MAX_BACKOFF, env);
+    }
+
+    /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
+    /// events at any time. A retry also continues the sweep of a resync.
+    pub(super) fn schedule(&mut self, result: &ApplyResult, env: ConsumerEnv) {
+        if result.is_sweeping {
+            return self.schedule_in(Duration::ZERO, env);
+        }
+        if result.waiting.events == 0 {
+            self.next_at = None;
+            return;
+        }
+        let remaining = result.waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(env.now));
+        let wait = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
+        self.schedule_in(wait.min(RECHECK_INTERVAL), env);
+    }
+
+    fn schedule_in(&mut self, wait: Duration, env: ConsumerEnv) {
+        self.next_at = Some((env.uptime + wait).max(self.not_before));
+    }
+
+    /// Returns the minimum time between a retry with this result and the next one.
+    fn pause_after(&mut self, result: &ApplyResult, env: ConsumerEnv) -> Duration {
+        if result.is_sweeping {
+            let held = env.uptime.saturating_sub(self.began_at);
+            return self.sweep_pacer.pause_after(held).max(RETRY_INTERVAL);
+        }
+        let made_progress =
+            result.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
+        if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
+    }
+}
