@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, watch};
 
 use outboxd_core::erase::related::{References, RelatedRows};
 use outboxd_core::event::{AggregateKey, Millis, Seq};
-use outboxd_core::inbox::types::{AckAction, InboxPosition};
+use outboxd_core::inbox::start::Progress;
+use outboxd_core::inbox::types::{AckAction, Backlog};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::publisher::batch_tuner::Tuning;
@@ -200,6 +201,7 @@ pub struct Delivery {
     pub previous_seq: u64,
     /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
     pub unfiltered: bool,
+    pub backlog: Backlog,
     pub messages: Vec<InboundMessage>,
     pub receipt: DeliveryReceipt,
 }
@@ -238,10 +240,10 @@ impl Drop for DeliveryReceipt {
 /// The inbox, as seen by a [`MessageSource`].
 pub trait DeliverySink: Send + Sync + 'static {
     /// Returns the recorded position of the consumer. On error, report the message and try again.
-    fn position(&self) -> BoxFuture<'static, Result<Option<InboxPosition>, String>>;
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>>;
 
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
-    fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>>;
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>>;
 
     /// Says that the stream no longer has the message after the position.
     fn report_loss(&self) {}

@@ -32,7 +32,8 @@ use outboxd_core::inbox::apply::{ApplyResult, InboundBatch};
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
 use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::inbox::position;
-use outboxd_core::inbox::types::{Disposition, InboxPosition};
+use outboxd_core::inbox::start::Progress;
+use outboxd_core::inbox::types::Disposition;
 use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
@@ -59,9 +60,9 @@ pub enum ConsumerMsg {
     /// The HTTP delivery of a row has finished.
     DeliveryFinished(i64, DeliveryAttempt),
     /// Reads the recorded position at the start of a session.
-    ReadPosition(RpcReplyPort<Result<Option<InboxPosition>, String>>),
+    ReadPosition(RpcReplyPort<Result<Option<Progress>, String>>),
     /// Overwrites the recorded position.
-    ResetPosition(InboxPosition, RpcReplyPort<Result<(), String>>),
+    ResetPosition(Progress, RpcReplyPort<Result<(), String>>),
     /// The stream no longer has the message after the recorded position.
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
@@ -140,7 +141,7 @@ impl Actor for Consumer {
             ConsumerMsg::Prefetched(result) => state.on_prefetched(result),
             ConsumerMsg::DeliveryFinished(id, attempt) => state.on_delivery_finished(id, attempt),
             ConsumerMsg::ReadPosition(reply) => state.read_position(reply),
-            ConsumerMsg::ResetPosition(position, reply) => state.reset_position(position, reply),
+            ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(progress, reply),
             ConsumerMsg::StreamLoss => state.record_loss(),
             ConsumerMsg::Reconfigure(inbox) => state.args.inbox = inbox,
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
@@ -190,9 +191,9 @@ impl ConsumerState {
     }
 
     fn on_inbound(&mut self, delivery: Delivery) {
-        let Delivery { stream, stream_created, previous_seq, unfiltered, messages, receipt } = delivery;
+        let Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt } = delivery;
         let messages = Arc::new(messages);
-        let batch = InboundBatch { stream, stream_created, previous_seq, is_unfiltered: unfiltered, messages };
+        let batch = InboundBatch { stream, stream_created, previous_seq, is_unfiltered: unfiltered, backlog, messages };
         self.step(ConsumerInput::Batch(batch, receipt));
     }
 
@@ -214,21 +215,21 @@ impl ConsumerState {
         }
     }
 
-    fn read_position(&self, reply: RpcReplyPort<Result<Option<InboxPosition>, String>>) {
+    fn read_position(&self, reply: RpcReplyPort<Result<Option<Progress>, String>>) {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let result = store.read(move |conn| position::read(conn, &inbox.settings.durable)).await;
+            let result = store.read(move |conn| position::read_progress(conn, &inbox.settings.durable)).await;
             // The session may have ended.
             let _ = reply.send(result.map_err(|error| chain(&error)));
         });
     }
 
-    fn reset_position(&self, position: InboxPosition, reply: RpcReplyPort<Result<(), String>>) {
+    fn reset_position(&self, progress: Progress, reply: RpcReplyPort<Result<(), String>>) {
         let writer = self.args.context.writer.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::reset(tx, &inbox, &position);
+            let job = move |tx: &rusqlite::Transaction<'_>| position::write_progress(tx, &inbox, &progress);
             let written = writer.write(JobKind::Apply, job).await;
             let _ = reply.send(written.map_err(|error| chain(&error)));
         });
@@ -432,15 +433,15 @@ struct ConsumerSink(ActorRef<ConsumerMsg>);
 const STOPPED: &str = "the consumer has stopped";
 
 impl DeliverySink for ConsumerSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<InboxPosition>, String>> {
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>> {
         let actor = self.0.clone();
         Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadPosition).unwrap_or_else(|_| Err(STOPPED.into())) })
     }
 
-    fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>> {
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>> {
         let actor = self.0.clone();
         Box::pin(async move {
-            ractor::call!(actor, ConsumerMsg::ResetPosition, position).unwrap_or_else(|_| Err(STOPPED.into()))
+            ractor::call!(actor, ConsumerMsg::ResetPosition, progress).unwrap_or_else(|_| Err(STOPPED.into()))
         })
     }
 

@@ -13,8 +13,8 @@ use crate::copy::handler;
 use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
 use crate::inbound::identity::{InboundEvent, identify};
-use crate::inbox::messages;
 use crate::inbox::waiting::{self, BEHIND};
+use crate::inbox::{given_up, messages};
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
@@ -185,6 +185,7 @@ pub(super) fn erase_stored(eraser: &Eraser<'_>, id: i64) -> Result<bool> {
         }
         Treatment::Delete | Treatment::DeleteByForce => {
             row.give_up(tx)?;
+            given_up::record_dead_letter(tx, id)?;
             tx.execute_cached(if eraser.is_inbox_referenced { EMPTY } else { DELETE }, [id]).step(ERASE)?;
             waiting::unblock(tx, id)?;
         }

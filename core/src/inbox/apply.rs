@@ -8,7 +8,11 @@
 //! - Messages are processed in stream order. A batch changes nothing if it belongs to another stream or does not
 //!   continue from the recorded position.
 //! - An event waits as long as an earlier event of its aggregate is waiting.
+//! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
 
+mod progress;
+
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,19 +24,22 @@ use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::copier::{self, CopyNotice, CopyTransaction, Gap};
 use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::given_up::{self, Fingerprint};
 use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, HttpHandler};
 use crate::inbox::inboxes::Inbox;
 use crate::inbox::messages::{self, RetainedContent};
 use crate::inbox::position;
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{
-    Disposition, HandlerAction, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL, TableTarget, UnmatchedPolicy,
+    Backlog, Disposition, HandlerAction, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL, TableTarget, UnmatchedPolicy,
 };
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
+use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::{limits, text};
+use progress::BatchProgress;
 
 /// Messages from a stream, in delivery order.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +52,7 @@ pub struct InboundBatch {
     /// Whether the consumer receives every message of the stream. If so, a gap in the sequences means that the stream
     /// dropped messages.
     pub is_unfiltered: bool,
+    pub backlog: Backlog,
     pub messages: Arc<Vec<InboundMessage>>,
 }
 
@@ -86,7 +94,8 @@ pub fn apply(
     now: Millis,
 ) -> Result<ApplyResult> {
     let settings = &inbox.settings;
-    let mut acked = position::acked_seq(tx, &settings.durable, &batch.stream_created)?;
+    let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
+    let mut acked = recorded.acked_seq;
     let previous =
         batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
     if previous > acked {
@@ -98,33 +107,36 @@ pub fn apply(
         return Err(StoreError::Conflict(message));
     }
     let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;
-    let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable)?;
+    let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable, &recorded)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     let mut dispositions = Vec::with_capacity(range.len());
-    let mut seen = MessageMarker::default();
+    let mut progress = BatchProgress::new(tx, &settings.durable, batch, recorded.last_seen);
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
             dispositions.push(Disposition::Duplicate);
             continue;
         }
-        if batch.is_unfiltered && seq - acked > 1 {
+        let marker = MessageMarker::of(message);
+        let is_passed = progress.has_passed_message(marker)?;
+        if batch.is_unfiltered && seq - acked > 1 && !is_passed {
             job.count_missed(seq - acked - 1)?;
         }
         let is_expired =
             seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
-        let is_repeat = is_expired || dead.contains(message);
+        let is_repeat = is_passed || is_expired || dead.contains(message) || progress.has_passed_place(message)?;
         dispositions.push(if is_repeat {
             Disposition::Duplicate
         } else {
             job.process(message, None, forced_failure.map(Err))?
         });
+        progress.advance(acked, marker)?;
         acked = seq;
-        seen = MessageMarker { stream_seq: seq, stored_at: message.stored_at };
         if job.is_over_budget() {
             break;
         }
     }
+    let seen = progress.finish()?;
     position::advance(tx, settings, &batch.stream_created, acked, seen)?;
     job.finish(dispositions)
 }
@@ -234,6 +246,8 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
+    /// The result of [`given_up::listed`], which is read for the first event that was published again.
+    listed: Option<HashSet<Fingerprint>>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -271,6 +285,7 @@ impl<'a> ApplyJob<'a> {
             enforcement: EnforcementGuard::new(tx),
             is_copy: inbox.settings.is_copy(),
             copies,
+            listed: None,
             result: ApplyResult::default(),
         })
     }
@@ -352,6 +367,7 @@ impl<'a> ApplyJob<'a> {
         let result = match &event {
             Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
+            Ok(event) if known != Some(Ok(())) && self.was_given_up(message, event)? => Ok(Disposition::Duplicate),
             Ok(event) => match self.route(event, message)? {
                 Err(disposition) => Ok(disposition),
                 Ok(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
@@ -423,6 +439,24 @@ impl<'a> ApplyJob<'a> {
             self.result.versions.push((aggregate, version));
         }
         Ok(disposition)
+    }
+
+    /// Returns whether the sender has published the event again because a stream had lost it, and this consumer has
+    /// given the event up. A replay is not recognized, because an operator has asked for it.
+    fn was_given_up(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<bool> {
+        if !message.headers.contains(first_stored::HEADER) {
+            return Ok(false);
+        }
+        let settings = &self.inbox.settings;
+        if self.listed.is_none() {
+            let began = Instant::now();
+            self.listed = Some(given_up::listed(self.tx, settings)?);
+            // A long list must not use up the budget of every transaction.
+            self.started += began.elapsed();
+        }
+        let event = Fingerprint::of(event);
+        let is_listed = self.listed.as_ref().is_some_and(|listed| listed.contains(&event));
+        Ok(is_listed || given_up::is_recorded(self.tx, &settings.durable, event)?)
     }
 
     /// Returns the handler for an event, or its disposition if no handler should run.
@@ -595,6 +629,13 @@ impl<'a> ApplyJob<'a> {
         let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);
+        if let Some(event) = event.map(Fingerprint::of) {
+            if is_emptied {
+                given_up::record(self.tx, &self.inbox.settings.durable, event)?;
+            } else if let Some(listed) = &mut self.listed {
+                listed.insert(event);
+            }
+        }
         if is_emptied
             && self.is_copy
             && let Some(event) = event

@@ -17,6 +17,7 @@ use crate::event::{Millis, time};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::apply::ApplyJob;
 use crate::inbox::copier::{Copier, Gap};
+use crate::inbox::given_up;
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::inboxes::{Inbox, Inboxes};
 use crate::inbox::position;
@@ -425,6 +426,7 @@ pub fn discard(tx: &Transaction<'_>, copier: &dyn Copier, id: i64) -> Result<Mes
             "inbound message {id} is {state}; only dead letters can be discarded"
         )));
     }
+    given_up::record_dead_letter(tx, id)?;
     tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
     let source = details.row.source.as_deref();
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;

@@ -8,6 +8,8 @@ use rusqlite::{Connection, Transaction};
 use crate::event::Millis;
 use crate::inbox::copier::Gap;
 use crate::inbox::inboxes::Inbox;
+use crate::inbox::passed::Passed;
+use crate::inbox::start::Progress;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
@@ -27,6 +29,18 @@ pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
         Ok(InboxPosition { stream: row.get(0)?, stream_created: row.get(1)?, acked_seq, last_seen })
     };
     conn.fetch_optional(SQL, [durable], read).step("read the position of the inbox")
+}
+
+/// Returns the recorded position of a durable consumer and what it has passed, or `None` if it is new.
+pub fn read_progress(conn: &Connection, durable: &str) -> Result<Option<Progress>> {
+    let Some(position) = read(conn, durable)? else { return Ok(None) };
+    Ok(Some(Progress { position, passed: Passed::read(conn, durable)? }))
+}
+
+/// Records where a session [starts](crate::inbox::start).
+pub fn write_progress(tx: &Transaction<'_>, inbox: &Inbox, progress: &Progress) -> Result<()> {
+    reset(tx, inbox, &progress.position)?;
+    progress.passed.write(tx, &inbox.settings.durable)
 }
 
 /// Returns the index of the inbox whose dedupe keys are unprefixed (see [`unprefixed_index`]).
@@ -71,7 +85,11 @@ pub fn record_loss(tx: &Transaction<'_>, inbox: &Inbox) -> Result<()> {
 
 /// Returns whether an inbox that continues at `next` may never get some of the events that were published.
 fn may_skip_events(conn: &Connection, settings: &InboxSettings, next: &InboxPosition) -> Result<bool> {
-    let is_same_stream = |position: &InboxPosition| position.stream_created == next.stream_created;
+    // A stream that was restored from a backup has another creation time, but the same messages.
+    let is_same_stream = |position: &InboxPosition| {
+        let has_same_message = next.last_seen.stream_seq > 0 && position.last_seen == next.last_seen;
+        position.stream_created == next.stream_created || has_same_message
+    };
     Ok(match (read(conn, &settings.durable)?, read(conn, &settings.name)?) {
         (Some(own), _) => !is_same_stream(&own) || own.acked_seq != next.acked_seq,
         (None, Some(former)) => !is_same_stream(&former) || former.acked_seq < next.acked_seq,
@@ -79,13 +97,13 @@ fn may_skip_events(conn: &Connection, settings: &InboxSettings, next: &InboxPosi
     })
 }
 
-/// Returns the acknowledged stream sequence of a durable consumer.
+/// Returns the position of a durable consumer in the stream with this creation time.
 ///
 /// # Errors
 /// Returns [`StoreError::Conflict`] if the recorded position is missing or belongs to another stream.
-pub(crate) fn acked_seq(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<u64> {
+pub(crate) fn read_in_stream(tx: &Transaction<'_>, durable: &str, stream_created: &str) -> Result<InboxPosition> {
     match read(tx, durable)? {
-        Some(position) if position.stream_created == stream_created => Ok(position.acked_seq),
+        Some(position) if position.stream_created == stream_created => Ok(position),
         Some(_) => Err(StoreError::Conflict(format!("the durable consumer {durable} has moved to another stream"))),
         None => Err(StoreError::Conflict(format!(
             "the position of the durable consumer {durable} is not recorded in the database"
@@ -165,20 +183,15 @@ pub(crate) struct DeadBeforeUpgrade {
 }
 
 impl DeadBeforeUpgrade {
-    pub(crate) fn read(conn: &Connection, durable: &str) -> Result<Self> {
+    pub(crate) fn read(conn: &Connection, durable: &str, position: &InboxPosition) -> Result<Self> {
         const SQL: &str =
             "SELECT stream_seq FROM outboxd_inbox_failures WHERE durable = ?1 AND failures < 0 ORDER BY 1";
-        match read(conn, durable)? {
-            Some(InboxPosition { acked_seq, last_seen, .. })
-                if last_seen.stream_seq > acked_seq
-                    && schema::stored_sql(conn, "outboxd_inbox_failures")?.is_some() =>
-            {
-                let seqs =
-                    conn.fetch_all(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
-                Ok(Self { seqs, stored_until: last_seen.stored_at })
-            }
-            _ => Ok(Self::default()),
+        let has_seen_more = position.last_seen.stream_seq > position.acked_seq;
+        if !has_seen_more || schema::stored_sql(conn, "outboxd_inbox_failures")?.is_none() {
+            return Ok(Self::default());
         }
+        let seqs = conn.fetch_all(SQL, [durable], |row| row.get(0)).step("read the dead letters of schema 5")?;
+        Ok(Self { seqs, stored_until: position.last_seen.stored_at })
     }
 
     pub(crate) fn contains(&self, message: &InboundMessage) -> bool {

@@ -8,7 +8,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use crate::inbound::identity::DeadLetterCause;
+use crate::jetstream::inbound::InboundMessage;
 use crate::text;
 
 /// What the inbox did with a message.
@@ -18,7 +21,7 @@ pub enum Disposition {
     Applied,
     /// The message was stored in `inbox_events` for the application, and the dedupe record was written.
     Stored,
-    /// The message had already been processed.
+    /// The event had already been processed or passed over.
     Duplicate,
     /// A newer version had already been applied. Only the dedupe record was written.
     Stale,
@@ -180,12 +183,25 @@ pub struct InboxPosition {
 ///
 /// The sequence alone is not enough, because a server that has lost its latest writes reuses their sequences. If the
 /// stream still has the last seen message, it is the same stream that was consumed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageMarker {
     /// 0 if there is no such message.
     pub stream_seq: u64,
     /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
+}
+
+impl MessageMarker {
+    pub fn of(message: &InboundMessage) -> Self {
+        Self { stream_seq: message.stream_seq, stored_at: message.stored_at }
+    }
+}
+
+/// The sequences that a stream had when a session began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    pub first_seq: u64,
+    pub last_seq: u64,
 }
 
 /// Returns the index of the inbox whose dedupe keys are unprefixed, if any.

@@ -39,6 +39,15 @@ impl InboundHeaders {
         })
     }
 
+    /// Returns whether a header has exactly this name.
+    pub fn contains(&self, name: &str) -> bool {
+        let mut start = 0;
+        self.ends.iter().any(|&(name_end, end)| {
+            let name_start = std::mem::replace(&mut start, end);
+            name_end - name_start == name.len() && self.text[name_start..name_end] == *name
+        })
+    }
+
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }

@@ -9,6 +9,7 @@
 mod batch_size;
 mod batches;
 pub(crate) mod durable;
+mod expiry_warning;
 pub(crate) mod plan;
 mod pull;
 mod session;

@@ -1,9 +1,7 @@
 //! Decides where a durable consumer starts, given the state of the database and the server. Performs no I/O.
 //!
-//! - The position recorded in the database is authoritative. A consumer at any other position is re-created just after
-//!   it, so that messages that were in flight are redelivered immediately and in order.
-//! - A re-created stream is consumed from its beginning regardless of `inbox.deliver`, because it may have received
-//!   messages in the meantime.
+//! - [`start`] decides the position. A consumer at any other position is re-created just after it, so that messages
+//!   that were in flight are redelivered immediately and in order.
 //! - A consumer belongs to one database. A copy that was deleted and made again replaces that of its predecessor.
 //! - Settings that the server can update are updated. Other changes are rejected with the field and both values.
 //! - Limits and pauses belong to the consumer's administrator, and survive updates and re-creation.
@@ -20,7 +18,9 @@ use crate::config::{Deliver, Inbox};
 use crate::nats::api::{StreamInfo, nanos};
 use consumer_limits::{ACK_PENDING_KEY, DEFAULT_ACK_PENDING};
 pub(super) use consumer_limits::{PullLimits, lower_to_limit};
-use outboxd_core::inbox::types::{InboxPosition, MessageMarker};
+use outboxd_core::event::time;
+use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_core::inbox::types::{Backlog, InboxPosition};
 use outboxd_core::jetstream::subject::matches;
 
 /// The consumer metadata key that records the original `inbox.deliver`.
@@ -52,6 +52,10 @@ impl Owner<'_> {
 impl StreamInfo {
     fn is_work_queue(&self) -> bool {
         self.config.retention == "workqueue"
+    }
+
+    pub(super) fn backlog(&self) -> Backlog {
+        Backlog { first_seq: self.state.first_seq, last_seq: self.state.last_seq }
     }
 
     /// Returns whether these filters match every message of the stream. If so, a sequence that is not delivered must
@@ -157,8 +161,12 @@ impl ConsumerInfo {
 /// What to do before the first pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::nats) struct StartPlan {
-    /// The position to record in the database before anything else.
-    pub(super) new_position: Option<InboxPosition>,
+    /// The progress to record in the database before anything else.
+    pub(super) new_progress: Option<Progress>,
+    /// See [`Start::wanted_read`].
+    pub(super) wanted_read: Option<u64>,
+    /// The sequences that the stream has removed before an inbox with a filter reached them.
+    pub(super) maybe_expired: Option<RangeInclusive<u64>>,
     /// The last processed sequence. A new consumer starts after it.
     pub(in crate::nats) start_after: u64,
     /// The consumer is at another position and must be deleted and re-created. A consumer that is kept has its unacked
@@ -213,7 +221,7 @@ fn deliver_name(deliver: Deliver) -> &'static str {
     }
 }
 
-/// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
+/// Like [`plan_session`], without reading any message of the stream.
 pub(in crate::nats) fn plan_start(
     inbox: &Inbox,
     owner: Owner<'_>,
@@ -221,6 +229,20 @@ pub(in crate::nats) fn plan_start(
     position: Option<&InboxPosition>,
     consumer: Option<&ConsumerInfo>,
 ) -> Result<StartPlan, String> {
+    let recorded = position.cloned().map(Progress::from);
+    plan_session(inbox, owner, stream, &StreamReads::new(), recorded.as_ref(), consumer)
+}
+
+/// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
+pub(super) fn plan_session(
+    inbox: &Inbox,
+    owner: Owner<'_>,
+    stream: &StreamInfo,
+    reads: &StreamReads,
+    recorded: Option<&Progress>,
+    consumer: Option<&ConsumerInfo>,
+) -> Result<StartPlan, String> {
+    let position = recorded.map(|recorded| &recorded.position);
     if stream.is_work_queue() && inbox.deliver == Deliver::New {
         return Err(format!(
             "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it; set it \
@@ -254,49 +276,71 @@ pub(in crate::nats) fn plan_start(
             Some(_) | None => update.push("metadata"),
         }
     }
-    let known = position.filter(|p| p.stream == inbox.stream);
-    let (ack_floor, warning) = match (known, consumer) {
-        (Some(p), _) if p.stream_created != stream.created => (
-            0,
-            Some(format!(
-                "stream {} was re-created ({}, previously {}); starting at its beginning",
-                inbox.stream, stream.created, p.stream_created
-            )),
-        ),
-        (Some(p), _) if p.acked_seq > stream.state.last_seq => (
-            stream.state.last_seq,
-            Some(format!(
-                "stream {} was rolled back to sequence {}, but {} was already processed; continuing after its last \
-                 message",
-                inbox.stream, stream.state.last_seq, p.acked_seq
-            )),
-        ),
-        (Some(p), _) => (p.acked_seq, None),
-        (None, Some(consumer)) => (
-            consumer.ack_floor.stream_seq,
-            Some(format!(
-                "durable {} is new to this database; continuing at its position on the server, sequence {}",
-                inbox.durable, consumer.ack_floor.stream_seq
-            )),
-        ),
-        (None, None) => match inbox.deliver {
-            Deliver::All => (stream.state.first_seq.saturating_sub(1), None),
-            Deliver::New => (stream.state.last_seq, None),
-        },
+    let facts = StreamFacts {
+        name: &inbox.stream,
+        created: &stream.created,
+        first_seq: stream.state.first_seq,
+        last_seq: stream.state.last_seq,
+        now: time::parse(&stream.ts),
+        reads,
     };
-    let last_seen =
-        known.filter(|p| p.stream_created == stream.created).map_or_else(MessageMarker::default, |p| p.last_seen);
-    let target = InboxPosition {
-        stream: inbox.stream.clone(),
-        stream_created: stream.created.clone(),
-        acked_seq: ack_floor,
-        last_seen,
+    let policy = StartPolicy {
+        is_only_new: inbox.deliver == Deliver::New,
+        server_position: consumer.map(|consumer| consumer.ack_floor.stream_seq),
     };
-    let new_position = (position != Some(&target)).then_some(target);
+    let start = start::decide(recorded, facts, policy);
+    let start_after = start.progress.position.acked_seq;
     let is_at_position =
-        |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == ack_floor;
-    let recreate = consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.has_interest_retention());
-    Ok(StartPlan { new_position, start_after: ack_floor, recreate, fields_to_update: update, warning })
+        |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == start_after;
+    // An inbox without a filter counts what it has missed, and other streams remove messages in their ordinary course.
+    let misses_silently = !stream.is_covered_by(&inbox.filter_subjects) && !stream.retains_until_acked();
+    Ok(StartPlan {
+        start_after,
+        recreate: consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.has_interest_retention()),
+        fields_to_update: update,
+        warning: start_warning(inbox, stream, position, &start),
+        wanted_read: start.wanted_read,
+        maybe_expired: start.removed_unread(stream.state.first_seq).filter(|_| misses_silently),
+        new_progress: (recorded != Some(&start.progress)).then_some(start.progress),
+    })
+}
+
+/// Tells the operator why the consumer does not simply continue at the `recorded` position.
+fn start_warning(inbox: &Inbox, info: &StreamInfo, recorded: Option<&InboxPosition>, start: &Start) -> Option<String> {
+    let Inbox { durable, stream, .. } = inbox;
+    let created = &info.created;
+    let after = start.progress.position.acked_seq;
+    Some(match start.reason {
+        StartReason::New | StartReason::Continued => return None,
+        StartReason::Adopted => format!(
+            "durable {durable} is new to this database; continuing at its position on the server, sequence {after}"
+        ),
+        StartReason::Recreated => {
+            let previous = &recorded?.stream_created;
+            format!("stream {stream} was re-created ({created}, previously {previous}); starting at its beginning")
+        }
+        StartReason::Recognized => {
+            let previous = &recorded?.stream_created;
+            format!(
+                "stream {stream} was restored ({created}, previously {previous}); continuing after sequence {after}, \
+                 which this inbox has already seen"
+            )
+        }
+        StartReason::RolledBack if after < info.state.last_seq => {
+            let acked = recorded?.acked_seq;
+            format!(
+                "the stream has lost messages and reused their sequence numbers; {acked} was already processed, \
+                 continuing after sequence {after} of stream {stream}"
+            )
+        }
+        StartReason::RolledBack => {
+            let acked = recorded?.acked_seq;
+            format!(
+                "stream {stream} was rolled back to sequence {after}, but {acked} was already processed; continuing \
+                 after its last message"
+            )
+        }
+    })
 }
 
 /// Returns the settings of the existing consumer that need an update, or the reason why it cannot be used.
@@ -354,6 +398,14 @@ mod tests {
     use crate::config::Config;
     use crate::nats::api::{Cluster, StreamConfig, StreamState};
 
+    use outboxd_core::inbox::types::MessageMarker;
+
+    impl StartPlan {
+        fn new_position(&self) -> Option<InboxPosition> {
+            self.new_progress.as_ref().map(|progress| progress.position.clone())
+        }
+    }
+
     const HUB: Owner<'_> = Owner { source: "hub", copy_file: None };
     const OTHER: Owner<'_> = Owner { source: "other", copy_file: None };
 
@@ -394,10 +446,10 @@ mod tests {
     #[test]
     fn new_consumer_starts_at_deliver_policy_and_records_it() {
         let all = plan_start(&inbox(), HUB, &stream(100), None, None).unwrap();
-        assert_eq!((all.start_after, all.new_position), (4, Some(at(4))));
+        assert_eq!((all.start_after, all.new_position()), (4, Some(at(4))));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
         let new = plan_start(&new, HUB, &stream(100), None, None).unwrap();
-        assert_eq!((new.start_after, new.new_position), (100, Some(at(100))));
+        assert_eq!((new.start_after, new.new_position()), (100, Some(at(100))));
     }
 
     #[test]
@@ -405,7 +457,7 @@ mod tests {
         for deliver in [Deliver::All, Deliver::New] {
             let inbox = Inbox { deliver, ..inbox() };
             let p = plan_start(&inbox, HUB, &stream(100), Some(&at(42)), None).unwrap();
-            assert_eq!((p.start_after, p.new_position, p.warning), (42, None, None));
+            assert_eq!((p.start_after, p.new_position(), p.warning), (42, None, None));
         }
     }
 
@@ -429,17 +481,17 @@ mod tests {
             let inbox = Inbox { deliver, ..inbox() };
             let p = plan_start(&inbox, HUB, &recreated, Some(&at(42)), None).unwrap();
             assert_eq!(p.start_after, 0);
-            assert_eq!(p.new_position.map(|e| (e.stream_created, e.acked_seq)), Some(("t2".into(), 0)));
+            assert_eq!(p.new_position().map(|e| (e.stream_created, e.acked_seq)), Some(("t2".into(), 0)));
             assert!(p.warning.is_some_and(|n| n.contains("re-created")));
         }
         let rolled_back = plan_start(&inbox(), HUB, &stream(30), Some(&at(42)), None).unwrap();
-        assert_eq!((rolled_back.start_after, rolled_back.new_position), (30, Some(at(30))));
+        assert_eq!((rolled_back.start_after, rolled_back.new_position()), (30, Some(at(30))));
     }
 
     #[test]
     fn consumer_unknown_to_the_database_keeps_its_position() {
         let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
-        assert_eq!((p.start_after, p.recreate, p.new_position), (60, false, Some(at(60))));
+        assert_eq!((p.start_after, p.recreate, p.new_position()), (60, false, Some(at(60))));
         let moved = InboxPosition { stream: "OTHER".into(), ..at(7) };
         assert_eq!(plan_start(&inbox(), HUB, &stream(100), Some(&moved), None).unwrap().start_after, 4);
     }
@@ -458,6 +510,21 @@ mod tests {
         assert_eq!((&config["deliver_policy"], config.get("opt_start_seq")), (&json!("all"), None));
         let new = Inbox { deliver: Deliver::New, ..inbox() };
         assert!(plan_start(&new, HUB, &queue, None, None).unwrap_err().contains("work queue"));
+    }
+
+    #[test]
+    fn only_an_inbox_with_a_filter_is_warned_of_removed_sequences() {
+        let filtered = Inbox { filter_subjects: vec!["events.a.>".into()], ..inbox() };
+        let expired = |inbox: &Inbox, stream: &StreamInfo, position: Option<InboxPosition>| {
+            plan_start(inbox, HUB, stream, position.as_ref(), None).unwrap().maybe_expired
+        };
+        assert_eq!(expired(&filtered, &stream(100), Some(at(2))), Some(3..=4));
+        assert_eq!(expired(&filtered, &stream(100), Some(at(4))), None, "it had read all that has expired");
+        assert_eq!(expired(&filtered, &stream(100), None), None, "a new inbox has missed nothing");
+        assert_eq!(expired(&inbox(), &stream(100), Some(at(2))), None, "these are counted as missed");
+        let mut queue = stream(100);
+        queue.config.retention = "workqueue".into();
+        assert_eq!(expired(&filtered, &queue, Some(at(2))), None, "other consumers have taken them");
     }
 
     #[test]

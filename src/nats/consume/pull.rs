@@ -347,6 +347,7 @@ impl<'a> PullSession<'a> {
                 stream_created: Arc::clone(&ready.stream_created),
                 previous_seq: std::mem::replace(&mut ready.after, last),
                 unfiltered: ready.covers_stream,
+                backlog: ready.backlog,
                 messages,
                 receipt,
             });

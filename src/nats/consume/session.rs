@@ -16,6 +16,7 @@ use crate::limits;
 use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::durable::DurableConsumer;
+use crate::nats::consume::expiry_warning::ExpiryWarning;
 use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, StartPlan};
 use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
@@ -24,7 +25,8 @@ use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::{Delivery, DeliveryReceipt};
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::deliveries::DeliveryTracker;
-use outboxd_core::inbox::types::{InboxPosition, MessageMarker};
+use outboxd_core::inbox::start::StreamReads;
+use outboxd_core::inbox::types::{Backlog, InboxPosition, MessageMarker};
 use outboxd_core::jetstream::inbound::InboundMessage;
 
 /// How long to wait for the results of open batches after the connection was lost.
@@ -41,6 +43,7 @@ pub(super) struct SessionHistory {
     pub(super) direct_read_error: String,
     /// The configuration of a consumer that was deleted for re-creation, kept until its replacement exists.
     replaced: Option<ConsumerConfig>,
+    expiry_warning: ExpiryWarning,
 }
 
 /// Runs one session to its end.
@@ -83,6 +86,7 @@ pub(super) struct SessionStart {
     pub(super) after: u64,
     /// See [`StreamInfo::is_covered_by`].
     pub(super) covers_stream: bool,
+    pub(super) backlog: Backlog,
     pub(super) deliveries: DeliveryTracker,
     /// The consumer's creation time.
     pub(super) consumer_created: String,
@@ -145,8 +149,12 @@ impl SessionSetup<'_> {
         if let Some(note) = &plan.warning {
             tracing::warn!(durable = self.settings.inbox.durable, "inbox: {note}");
         }
-        if let Some(position) = plan.new_position {
-            self.context.sink.set_position(position).await.map_err(position_error)?;
+        if let Some(removed) = &plan.maybe_expired {
+            let inbox = &self.settings.inbox;
+            self.history.expiry_warning.report(&inbox.durable, &inbox.stream, removed);
+        }
+        if let Some(progress) = plan.new_progress {
+            self.context.sink.set_position(progress).await.map_err(position_error)?;
         }
         let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         if covers_stream && self.lacks_next(&stream, plan.start_after).await {
@@ -185,6 +193,7 @@ impl SessionSetup<'_> {
         }
         Ok(SessionStart {
             stream: self.settings.inbox.stream.as_str().into(),
+            backlog: stream.backlog(),
             stream_created: stream.created.into(),
             after: plan.start_after,
             covers_stream,
@@ -199,20 +208,8 @@ impl SessionSetup<'_> {
     async fn wait_for_plan(&self) -> Result<(StreamInfo, Option<ConsumerInfo>, StartPlan), SessionEnd> {
         loop {
             let stream = self.stream_info().await?;
-            let recorded = self.context.sink.position().await.map_err(position_error)?;
-            let position = match recorded.clone() {
-                Some(position) => Some(self.validate_position(&stream, position).await?),
-                None => None,
-            };
-            let consumer = self.durable.info().await?;
-            let PullSettings { inbox, is_leader, .. } = self.settings;
-            let mut plan =
-                plan::plan_start(inbox, self.settings.owner(), &stream, position.as_ref(), consumer.as_ref())
-                    .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
-            if *is_leader || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
-                // A position that was moved back must be recorded too.
-                plan.new_position =
-                    plan.new_position.or(position.filter(|position| recorded.as_ref() != Some(position)));
+            let (consumer, plan) = self.plan(&stream).await?;
+            if self.settings.is_leader || consumer.as_ref().is_none_or(|consumer| consumer.num_waiting == 0) {
                 return Ok((stream, consumer, plan));
             }
             self.context.report_state(
@@ -243,51 +240,28 @@ impl SessionSetup<'_> {
         found.ok_or_else(|| failed(format!("stream {} does not exist", self.settings.inbox.stream)))
     }
 
-    /// Returns the position, moved back if the stream has lost processed messages and reused their sequences. This
-    /// happens when a server that syncs lazily loses power, or when it is restored from a backup.
-    async fn validate_position(
-        &self,
-        stream: &StreamInfo,
-        mut position: InboxPosition,
-    ) -> Result<InboxPosition, SessionEnd> {
-        let MessageMarker { stream_seq: seen, stored_at } = position.last_seen;
-        if seen == 0 || position.stream != self.settings.inbox.stream || position.stream_created != stream.created {
-            return Ok(position);
-        }
+    /// Returns the consumer and the start plan, after reading the messages that the plan depends on.
+    async fn plan(&self, stream: &StreamInfo) -> Result<(Option<ConsumerInfo>, StartPlan), SessionEnd> {
+        let recorded = self.context.sink.position().await.map_err(position_error)?;
+        let consumer = self.durable.info().await?;
+        let inbox = &self.settings.inbox;
+        let owner = self.settings.owner();
         let reader = StreamReader::new(self.read_context.clone(), stream.clone());
-        match reader.first(seen, ">").await.map(|found| found.map(|entry| entry.message)) {
-            // Either this is the same message, or that one has expired and this is a later one.
-            Ok(Some(next)) if next.stream_seq != seen || next.stored_at == stored_at => return Ok(position),
-            Ok(None) if stream.state.last_seq >= seen => return Ok(position),
-            Ok(Some(_) | None) => {}
-            Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
-            Err(fault) => {
-                tracing::debug!(%fault, "inbox: cannot check whether the stream has lost messages");
-                return Ok(position);
-            }
+        let mut reads = StreamReads::new();
+        loop {
+            let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())
+                .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
+            let Some(seq) = plan.wanted_read else { return Ok((consumer, plan)) };
+            match reader.first(seq, ">").await {
+                Ok(found) => reads.insert(seq, found.map(|entry| MessageMarker::of(&entry.message))),
+                // This user may be unable to read the stream.
+                Err(fault) if reads.is_empty() && !matches!(fault, RequestError::Disconnected { .. }) => {
+                    tracing::debug!(%fault, "inbox: cannot check whether the stream has lost messages");
+                    return Ok((consumer, plan));
+                }
+                Err(fault) => return Err(fault.into()),
+            };
         }
-        // Binary search for the first message that is newer than the newest one seen.
-        let mut low = stream.state.first_seq.max(1);
-        let mut high = stream.state.last_seq.saturating_add(1);
-        while low < high {
-            let middle = low + (high - low) / 2;
-            match reader.first(middle, ">").await?.map(|entry| entry.message) {
-                Some(next) if next.stored_at <= stored_at => low = next.stream_seq.saturating_add(1),
-                Some(_) | None => high = middle,
-            }
-        }
-        let last_old = low.saturating_sub(1);
-        if last_old < position.acked_seq {
-            tracing::warn!(
-                stream = self.settings.inbox.stream,
-                settled = position.acked_seq,
-                going_on_after = last_old,
-                "inbox: the stream has lost messages and reused their sequence numbers"
-            );
-            position.acked_seq = last_old;
-        }
-        position.last_seen = MessageMarker::default();
-        Ok(position)
     }
 
     /// After a lost connection, reads batches directly from the stream until one contains no unparsable message.
@@ -323,7 +297,8 @@ impl SessionSetup<'_> {
     /// Returns the sequence up to which this stream is processed. Returns `None` if the database has no position for
     /// it, which the start plan handles.
     async fn acked_position(&self, stream: &StreamInfo) -> Result<Option<u64>, SessionEnd> {
-        let position = self.context.sink.position().await.map_err(position_error)?;
+        let progress = self.context.sink.position().await.map_err(position_error)?;
+        let position = progress.map(|progress| progress.position);
         let is_same_stream =
             |p: &InboxPosition| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
         Ok(position.filter(is_same_stream).map(|position| position.acked_seq))
@@ -382,6 +357,7 @@ impl SessionSetup<'_> {
             stream_created: stream.created.as_str().into(),
             previous_seq,
             unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
+            backlog: stream.backlog(),
             messages,
             receipt: DeliveryReceipt::new(0, sender),
         });

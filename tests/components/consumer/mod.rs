@@ -5,6 +5,7 @@ mod backpressure;
 mod fixture;
 mod malformed;
 mod recovery;
+mod returning;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,7 +16,7 @@ use fixture::*;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use outboxd::ports::{Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource};
-use outboxd_core::inbox::types::InboxPosition;
+use outboxd_core::inbox::start::Progress;
 use tokio::sync::mpsc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -105,12 +106,12 @@ impl MessageSource for AckDroppingSource {
 }
 
 impl DeliverySink for AckDroppingSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<InboxPosition>, String>> {
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>> {
         self.inner.position()
     }
 
-    fn set_position(&self, position: InboxPosition) -> BoxFuture<'static, Result<(), String>> {
-        self.inner.set_position(position)
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>> {
+        self.inner.set_position(progress)
     }
 
     fn deliver(&self, delivery: Delivery) {
@@ -118,9 +119,10 @@ impl DeliverySink for AckDroppingSink {
             return self.inner.deliver(delivery);
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        let Delivery { stream, stream_created, previous_seq, unfiltered, messages, receipt: original } = delivery;
+        let Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt: original } =
+            delivery;
         let receipt = DeliveryReceipt::new(0, sender);
-        self.inner.deliver(Delivery { stream, stream_created, previous_seq, unfiltered, messages, receipt });
+        self.inner.deliver(Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt });
         self.receivers.lock().unwrap().push(receiver);
         // The session sees the batch as lost, although it is committed.
         drop(original);

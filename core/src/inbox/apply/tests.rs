@@ -1,5 +1,7 @@
 //! Tests for applying inbound messages to a real database file.
 
+mod returning;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -77,6 +79,7 @@ impl Fixture {
             stream_created: "t1".into(),
             previous_seq,
             is_unfiltered: false,
+            backlog: Backlog::default(),
             messages,
         }
     }

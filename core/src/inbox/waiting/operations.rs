@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::event::Millis;
 use crate::inbox::apply;
 use crate::inbox::copier::{Copier, Gap};
+use crate::inbox::given_up::{self, Fingerprint};
 use crate::inbox::inboxes::Inboxes;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
@@ -94,6 +95,9 @@ pub fn discard(
         waiting::remove(tx, id.0)?;
     }
     let source = details.row.source.as_deref();
+    if let (Some(inbox), Some(event_id)) = (inboxes.by_stored_name(&details.row.inbox), &details.row.event_id) {
+        given_up::record(tx, &inbox.settings.durable, Fingerprint::new(source.unwrap_or_default(), event_id))?;
+    }
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
     Ok(details)
 }

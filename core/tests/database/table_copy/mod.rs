@@ -205,6 +205,7 @@ impl Receiver {
     fn apply_after(&mut self, seq: u64, messages: &[InboundMessage]) -> Vec<Disposition> {
         let numbered = messages.iter().zip(seq + 1..);
         let batch = InboundBatch {
+            backlog: Default::default(),
             stream: "EVENTS".into(),
             stream_created: "t".into(),
             previous_seq: self.seq,

@@ -1,0 +1,95 @@
+//! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::passed) before, and
+//! extends its trail.
+
+use rusqlite::Transaction;
+
+use super::InboundBatch;
+use crate::event::{Millis, time};
+use crate::inbox::passed::{self, Passed};
+use crate::inbox::types::MessageMarker;
+use crate::jetstream::first_stored;
+use crate::jetstream::inbound::InboundMessage;
+use crate::sqlite::error::Result;
+
+pub(super) struct BatchProgress<'a> {
+    tx: &'a Transaction<'a>,
+    durable: &'a str,
+    batch: &'a InboundBatch,
+    stream_created: Option<Millis>,
+    /// The newest message that the consumer has seen.
+    last_seen: MessageMarker,
+    /// Read on first use. An ordinary message that arrives while the consumer is connected does not need it.
+    passed: Option<Passed>,
+    has_changed: bool,
+}
+
+impl<'a> BatchProgress<'a> {
+    pub(super) fn new(
+        tx: &'a Transaction<'a>,
+        durable: &'a str,
+        batch: &'a InboundBatch,
+        last_seen: MessageMarker,
+    ) -> Self {
+        let stream_created = time::parse(&batch.stream_created);
+        Self { tx, durable, batch, stream_created, last_seen, passed: None, has_changed: false }
+    }
+
+    /// Returns whether the consumer has passed this very message in an earlier life of the stream.
+    pub(super) fn has_passed_message(&mut self, message: MessageMarker) -> Result<bool> {
+        let batch = self.batch;
+        // A stream is visible while it is restored, so old messages can also arrive after the session has begun.
+        let may_be_old =
+            message.stream_seq <= batch.backlog.last_seq || passed::is_restored(message, self.stream_created);
+        Ok(may_be_old && self.passed()?.has_message(&batch.stream_created, message))
+    }
+
+    /// Returns whether the message was published again, and the consumer has passed one of its earlier places.
+    pub(super) fn has_passed_place(&mut self, message: &InboundMessage) -> Result<bool> {
+        if !message.headers.contains(first_stored::HEADER) {
+            return Ok(false);
+        }
+        let batch = self.batch;
+        let passed = self.passed()?;
+        let carrier = MessageMarker::of(message);
+        Ok(first_stored::read(&message.headers).any(|place| passed.has_place(&place, &batch.stream_created, carrier)))
+    }
+
+    /// Moves from the sequence `acked` to the next message.
+    pub(super) fn advance(&mut self, acked: u64, message: MessageMarker) -> Result<()> {
+        let batch = self.batch;
+        // A filter also skips sequences, so only those before the stream's first message are known to be removed.
+        let next_kept =
+            if batch.is_unfiltered { message.stream_seq } else { batch.backlog.first_seq.min(message.stream_seq) };
+        if next_kept > acked + 1 {
+            self.passed()?.trail.add_gap(acked + 1..=next_kept - 1);
+            self.has_changed = true;
+        }
+        // A rollback ends the session, so the first message after a rollback is in the backlog or follows it.
+        let last_seen = self.last_seen;
+        if acked <= batch.backlog.last_seq && passed::is_pause(last_seen, message) {
+            let trail = &mut self.passed()?.trail;
+            trail.add_marker(last_seen);
+            trail.add_marker(message);
+            self.has_changed = true;
+        }
+        self.last_seen = message;
+        Ok(())
+    }
+
+    /// Stores the trail, and returns the newest message that the consumer has seen.
+    pub(super) fn finish(self) -> Result<MessageMarker> {
+        if self.has_changed
+            && let Some(passed) = &self.passed
+        {
+            passed.write(self.tx, self.durable)?;
+        }
+        Ok(self.last_seen)
+    }
+
+    fn passed(&mut self) -> Result<&mut Passed> {
+        if self.passed.is_none() {
+            self.passed = Some(Passed::read(self.tx, self.durable)?);
+        }
+        Ok(self.passed.get_or_insert_default())
+    }
+}

@@ -1,0 +1,492 @@
+//! Tests for events that return with a refilled, rolled-back or restored stream.
+
+use super::*;
+use crate::inbox::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
+use crate::inbox::waiting::browse::WaitingId;
+use crate::jetstream::first_stored::StoredPlace;
+
+const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
+const MINUTE: Millis = 60_000;
+const ALL: StartPolicy = StartPolicy { is_only_new: false, server_position: None };
+const NEW: StartPolicy = StartPolicy { is_only_new: true, server_position: None };
+
+/// An inbox and its stream. The inbox has no handler at first, so no dedupe record hides a second pass.
+struct Site {
+    db: Fixture,
+    policy: StartPolicy,
+    is_unfiltered: bool,
+    now: Millis,
+    stream: Stream,
+    /// The place at which each event was first stored.
+    places: Vec<(String, StoredPlace)>,
+}
+
+#[derive(Clone)]
+struct Stream {
+    created: String,
+    last_seq: u64,
+    messages: Vec<InboundMessage>,
+}
+
+impl Site {
+    fn new(policy: StartPolicy) -> Self {
+        let db = Fixture::new(inbox_settings(&[]));
+        db.conn.execute("DELETE FROM outboxd_inbox_position", []).unwrap();
+        let stream = Stream { created: time::rfc3339(NOW), last_seq: 0, messages: Vec::new() };
+        Self { db, policy, is_unfiltered: true, now: NOW, stream, places: Vec::new() }
+    }
+
+    fn add_handler(&mut self) {
+        let settings = InboxSettings { retry: HandlerRetryPolicy::new(1), ..inbox_settings(&[("*", sql(RECORD))]) };
+        self.configure(settings);
+    }
+
+    fn configure(&mut self, settings: InboxSettings) {
+        self.db.inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
+    }
+
+    fn store(&mut self, message: InboundMessage) -> StoredPlace {
+        self.now += 10;
+        self.stream.last_seq += 1;
+        let stream_seq = self.stream.last_seq;
+        self.stream.messages.push(InboundMessage { stream_seq, stored_at: self.now * 1_000_000, ..message });
+        StoredPlace { stream_created: self.stream.created.clone(), stream_seq, acked_at: self.now + 3 }
+    }
+
+    /// Publishes one event for each letter. The handler rejects the events of capital letters.
+    fn publish(&mut self, ids: &str) {
+        for id in ids.chars() {
+            let place = self.store(lettered(id));
+            self.places.push((id.into(), place));
+        }
+    }
+
+    fn refill(&mut self, ids: &str) {
+        for id in ids.chars() {
+            let places = self.places.iter().filter(|(event, _)| event.starts_with(id));
+            let header = first_stored::format(&Vec::from_iter(places.map(|(_, place)| place.clone())));
+            let mut message = lettered(id);
+            message.headers.push(first_stored::HEADER, &header);
+            let place = self.store(message);
+            self.places.push((id.into(), place));
+        }
+    }
+
+    /// Replaces the stream by an empty one, and returns the old one.
+    fn lose_stream(&mut self) -> Stream {
+        self.now += MINUTE;
+        let empty = Stream { created: time::rfc3339(self.now), last_seq: 0, messages: Vec::new() };
+        std::mem::replace(&mut self.stream, empty)
+    }
+
+    fn roll_back(&mut self, last_seq: u64, outage: Millis) {
+        self.now += outage;
+        self.stream.last_seq = last_seq;
+        self.stream.messages.retain(|message| message.stream_seq <= last_seq);
+    }
+
+    /// Makes the time of every ack useless, as it is after a crash of the sender.
+    fn delay_acks(&mut self) {
+        self.places.iter_mut().for_each(|(_, place)| place.acked_at += 60 * MINUTE);
+    }
+
+    fn backlog(&self) -> Backlog {
+        let Stream { last_seq, messages, .. } = &self.stream;
+        Backlog { first_seq: messages.first().map_or(last_seq + 1, |first| first.stream_seq), last_seq: *last_seq }
+    }
+
+    fn connect(&mut self) -> StartReason {
+        let recorded = position::read_progress(&self.db.conn, &self.db.inbox.settings.durable).unwrap();
+        let Backlog { first_seq, last_seq } = self.backlog();
+        let created = &self.stream.created;
+        let mut reads = StreamReads::new();
+        let start = loop {
+            let stream =
+                StreamFacts { name: "EVENTS", created, first_seq, last_seq, now: Some(self.now), reads: &reads };
+            let start = start::decide(recorded.as_ref(), stream, self.policy);
+            let Some(seq) = start.wanted_read else { break start };
+            let found = self.stream.messages.iter().find(|message| message.stream_seq >= seq);
+            reads.insert(seq, found.map(MessageMarker::of));
+        };
+        let tx = self.db.conn.transaction().unwrap();
+        position::write_progress(&tx, &self.db.inbox, &start.progress).unwrap();
+        tx.commit().unwrap();
+        start.reason
+    }
+
+    /// Applies the messages after the position, and returns the ids of those that had an effect.
+    fn pull(&mut self, backlog: Backlog) -> String {
+        let before = self.db.int("SELECT count(*) FROM stock");
+        loop {
+            let acked = position::read(&self.db.conn, &self.db.inbox.settings.durable).unwrap().unwrap().acked_seq;
+            let messages = Vec::from_iter(self.stream.messages.iter().filter(|m| m.stream_seq > acked).cloned());
+            if messages.is_empty() {
+                break;
+            }
+            let batch = InboundBatch {
+                stream: "EVENTS".into(),
+                stream_created: self.stream.created.as_str().into(),
+                previous_seq: acked,
+                is_unfiltered: self.is_unfiltered,
+                backlog,
+                messages: Arc::new(messages),
+            };
+            self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now)).unwrap();
+        }
+        self.db.text(&format!("SELECT coalesce(group_concat(id, ''), '') FROM stock WHERE rowid > {before}"))
+    }
+
+    /// Runs one session.
+    fn consume(&mut self) -> String {
+        self.connect();
+        self.pull(self.backlog())
+    }
+
+    fn repair_table(&mut self) {
+        self.db.conn.execute_batch("DROP TABLE stock; CREATE TABLE stock (id, n)").unwrap();
+    }
+
+    fn dead_letters(&self) -> i64 {
+        self.db.int("SELECT count(*) FROM inbox_events WHERE state = 'dead'")
+    }
+
+    fn operate<T>(&mut self, work: impl FnOnce(&Transaction<'_>, &Inboxes) -> Result<T>) -> T {
+        let inbox = Inbox::new(self.db.inbox.settings.clone(), &Handlers::new(), &TableCopier);
+        let tx = self.db.conn.transaction().unwrap();
+        let result = work(&tx, &Inboxes(vec![Arc::new(inbox)])).unwrap();
+        tx.commit().unwrap();
+        result
+    }
+}
+
+fn lettered(id: char) -> InboundMessage {
+    let version = if id.is_uppercase() { 100 } else { 1 };
+    named(0, &id.to_string(), "asset.updated", &id.to_lowercase().to_string(), version)
+}
+
+/// Returns an inbox that has passed `ids` without a handler, and has a handler now.
+fn having_passed(ids: &str) -> Site {
+    let mut site = Site::new(ALL);
+    site.publish(ids);
+    site.consume();
+    site.add_handler();
+    site
+}
+
+/// Returns an inbox that has begun with `deliver = "new"` after `ids`.
+fn having_begun_after(ids: &str) -> Site {
+    let mut site = Site::new(NEW);
+    site.add_handler();
+    site.publish(ids);
+    assert_eq!(site.consume(), "");
+    site
+}
+
+#[test]
+fn refill_brings_only_what_was_not_passed() {
+    let mut site = having_passed("ab");
+    site.publish("cd");
+    site.lose_stream();
+    site.refill("abcd");
+    assert_eq!(site.consume(), "cd");
+    site.publish("a");
+    assert_eq!(site.consume(), "a", "a replay has no header");
+}
+
+#[test]
+fn second_loss_changes_nothing_whether_or_not_the_first_refill_was_read() {
+    for reads_first_refill in [false, true] {
+        let mut site = having_passed("ab");
+        site.publish("c");
+        site.lose_stream();
+        site.refill("abc");
+        let mut applied = if reads_first_refill { site.consume() } else { String::new() };
+        site.publish("d");
+        site.lose_stream();
+        site.refill("abcd");
+        applied += &site.consume();
+        assert_eq!(applied, "cd");
+    }
+}
+
+#[test]
+fn new_durable_gets_all_of_a_refill() {
+    let mut site = having_passed("a");
+    site.publish("B");
+    site.consume();
+    site.repair_table();
+    site.lose_stream();
+    site.refill("aB");
+    site.configure(InboxSettings { durable: "hub-2".into(), ..site.db.inbox.settings.clone() });
+    assert_eq!(site.consume(), "aB");
+}
+
+#[test]
+fn reused_sequence_is_not_mistaken_for_a_passed_one() {
+    for (outage, notices) in [(MINUTE, false), (MINUTE, true), (50, true)] {
+        let mut site = having_passed("abc");
+        site.roll_back(1, outage);
+        site.publish("x");
+        if notices {
+            assert_eq!(site.connect(), StartReason::RolledBack);
+        }
+        site.lose_stream();
+        site.refill("abcx");
+        assert_eq!(site.consume(), "x", "{outage} {notices}");
+    }
+}
+
+#[test]
+fn refill_of_a_lost_end_brings_only_what_was_not_passed() {
+    let mut site = having_passed("abc");
+    site.publish("d");
+    site.roll_back(1, MINUTE);
+    site.refill("bcd");
+    assert_eq!(site.consume(), "d");
+}
+
+#[test]
+fn event_that_was_rolled_back_ahead_of_the_consumer_is_applied() {
+    for loses_stream in [false, true] {
+        let mut site = having_passed("a");
+        site.publish("bc");
+        site.roll_back(2, MINUTE);
+        site.publish("xy");
+        assert_eq!(site.consume(), "bxy");
+        if loses_stream {
+            site.lose_stream();
+            site.refill("ab");
+        }
+        site.refill("c");
+        assert_eq!(site.consume(), "c");
+    }
+}
+
+#[test]
+fn event_that_was_removed_unread_is_applied() {
+    for (is_unfiltered, is_new) in [(true, false), (false, false), (true, true)] {
+        let mut site = if is_new { Site::new(ALL) } else { having_passed("a") };
+        site.is_unfiltered = is_unfiltered;
+        site.add_handler();
+        site.publish("bc");
+        site.stream.messages.drain(..site.stream.messages.len() - 1);
+        assert_eq!(site.consume(), "c");
+        site.lose_stream();
+        site.refill("bc");
+        assert_eq!(site.consume(), "b");
+    }
+}
+
+#[test]
+fn sequences_that_a_filter_skips_are_no_gap() {
+    let mut site = Site::new(ALL);
+    site.is_unfiltered = false;
+    site.publish("abc");
+    site.stream.messages.remove(1);
+    site.consume();
+    site.add_handler();
+    site.lose_stream();
+    site.refill("ac");
+    assert_eq!(site.consume(), "");
+}
+
+#[test]
+fn deliver_new_skips_only_what_precedes_its_beginning() {
+    for is_from_earlier_release in [false, true] {
+        let mut site = having_begun_after("ab");
+        if is_from_earlier_release {
+            site.db.conn.execute("DELETE FROM outboxd_meta WHERE key = 'inbox_passed:hub'", []).unwrap();
+        }
+        site.publish("c");
+        site.lose_stream();
+        site.refill("abc");
+        assert_eq!(site.consume(), "c");
+    }
+}
+
+#[test]
+fn deliver_new_that_begins_during_a_refill_skips_the_rest_of_it() {
+    let mut site = Site::new(NEW);
+    site.add_handler();
+    site.publish("abc");
+    site.lose_stream();
+    site.refill("a");
+    site.consume();
+    site.refill("bc");
+    site.publish("d");
+    assert_eq!(site.consume(), "d");
+}
+
+#[test]
+fn clock_of_a_new_server_does_not_hide_an_event_from_deliver_new() {
+    let mut site = having_begun_after("a");
+    site.publish("b");
+    site.lose_stream();
+    site.places.iter_mut().for_each(|(_, place)| place.acked_at -= MINUTE / 2);
+    site.refill("ab");
+    assert_eq!(site.consume(), "b");
+}
+
+#[test]
+fn unreadable_record_skips_nothing() {
+    let mut site = having_passed("a");
+    site.lose_stream();
+    site.connect();
+    site.db.conn.execute("UPDATE outboxd_meta SET value = '{' WHERE key = 'inbox_passed:hub'", []).unwrap();
+    site.refill("a");
+    assert_eq!(site.consume(), "a");
+}
+
+#[test]
+fn record_is_bounded() {
+    let mut site = having_passed("a");
+    for _ in 0..2 * limits::INBOX_PASSED_RANGES {
+        site.lose_stream();
+        site.refill("a");
+        assert_eq!(site.consume(), "");
+    }
+    let ranges = "SELECT json_array_length(value, '$.ranges') FROM outboxd_meta WHERE key = 'inbox_passed:hub'";
+    assert_eq!(site.db.int(ranges), limits::INBOX_PASSED_RANGES as i64);
+}
+
+#[test]
+fn waiting_event_is_applied_once() {
+    for has_late_acks in [false, true] {
+        let mut site = having_passed("");
+        site.configure(inbox_settings(&[("*", sql("INSERT INTO later VALUES (:event_id)"))]));
+        site.publish("a");
+        site.consume();
+        site.lose_stream();
+        if has_late_acks {
+            site.delay_acks();
+        }
+        site.refill("a");
+        site.consume();
+        site.db.conn.execute_batch("CREATE TABLE later (id)").unwrap();
+        site.db.after(MAX_RETRY_DELAY);
+        assert_eq!(site.db.text("SELECT group_concat(id) FROM later"), "a");
+    }
+}
+
+#[test]
+fn dead_letters_are_recognized_by_source_and_id() {
+    for block_on_dead in [false, true] {
+        let mut site = having_passed("");
+        site.configure(InboxSettings { block_on_dead, ..site.db.inbox.settings.clone() });
+        site.publish("ABC");
+        site.consume();
+        site.operate(|tx, _| messages::discard(tx, &TableCopier, 2));
+        // An earlier release left only an entry in the audit log.
+        let discard = "INSERT INTO outboxd_audit (at, actor, verb, target, detail)
+            VALUES (datetime(), 'root', 'inbox discard', '3',
+            '{\"reason\":\"\",\"message\":{\"source\":\"plant\",\"event_id\":\"C\",\"durable\":\"hub\"}}');
+            DELETE FROM inbox_events WHERE id = 3";
+        site.db.conn.execute_batch(discard).unwrap();
+        site.repair_table();
+        site.publish("D");
+        site.lose_stream();
+        site.delay_acks();
+        site.refill("ABCD");
+        assert_eq!(site.consume(), "D");
+        assert_eq!(site.db.after(MAX_RETRY_DELAY), []);
+        assert_eq!(site.dead_letters(), 1);
+        assert_eq!(site.operate(|tx, inboxes| messages::retry(tx, inboxes, 1, NOW)).detail, "applied");
+        site.publish("B");
+        assert_eq!(site.consume(), "B", "a replay applies a discarded event");
+    }
+}
+
+#[test]
+fn refilled_event_becomes_one_dead_letter() {
+    let mut site = having_passed("");
+    site.publish("A");
+    site.lose_stream();
+    site.refill("AA");
+    site.consume();
+    assert_eq!(site.dead_letters(), 1);
+}
+
+#[test]
+fn dead_letter_over_the_quota_is_recognized() {
+    let mut site = having_passed("");
+    let filler = "INSERT INTO inbox_events (subject, payload, state) VALUES ('x', zeroblob(?1), 'dead')";
+    site.db.conn.execute(filler, [sql_seq(limits::DEAD_LETTER_BYTES)]).unwrap();
+    site.publish("A");
+    site.consume();
+    site.repair_table();
+    site.refill("A");
+    assert_eq!(site.consume(), "");
+}
+
+#[test]
+fn discarded_waiting_event_is_recognized() {
+    let mut site = having_passed("");
+    site.configure(inbox_settings(&[("*", sql(RECORD))]));
+    site.publish("A");
+    site.consume();
+    site.operate(|tx, inboxes| waiting::operations::discard(tx, inboxes, &TableCopier, WaitingId(1), NOW));
+    site.repair_table();
+    site.refill("A");
+    assert_eq!(site.consume(), "");
+}
+
+#[test]
+fn store_that_returns_is_continued() {
+    let mut site = having_passed("ab");
+    site.publish("c");
+    let original = site.lose_stream();
+    site.publish("x");
+    assert_eq!(site.consume(), "x");
+    site.stream = original;
+    assert_eq!(site.connect(), StartReason::Recognized);
+    assert_eq!(site.consume(), "c");
+}
+
+#[test]
+fn store_that_returns_brings_nothing_from_before_deliver_new() {
+    let mut site = having_begun_after("ab");
+    site.publish("c");
+    let original = site.lose_stream();
+    site.consume();
+    site.stream = original;
+    assert_eq!(site.consume(), "c");
+}
+
+#[test]
+fn restored_backup_brings_only_what_was_not_passed_however_much_is_visible() {
+    for visible in 0..=4 {
+        let mut site = having_passed("abc");
+        site.publish("d");
+        let backup = site.lose_stream();
+        site.stream.messages = backup.messages[..visible].to_vec();
+        site.stream.last_seq = visible as u64;
+        assert_eq!(site.connect(), if visible < 3 { StartReason::Recreated } else { StartReason::Recognized });
+        let backlog = site.backlog();
+        site.stream.messages = backup.messages;
+        assert_eq!(site.pull(backlog), "d");
+    }
+}
+
+#[test]
+fn new_messages_after_an_old_backup_are_applied() {
+    let mut site = having_passed("abc");
+    let backup = site.lose_stream();
+    site.stream.messages = backup.messages[..1].to_vec();
+    site.stream.last_seq = 1;
+    site.publish("xyz");
+    assert_eq!(site.consume(), "xyz");
+}
+
+#[test]
+fn backup_of_another_stream_is_applied() {
+    let mut site = having_passed("a");
+    let original = site.lose_stream();
+    site.publish("xy");
+    let backup = site.lose_stream();
+    site.stream = original;
+    site.publish("bc");
+    assert_eq!(site.consume(), "bc");
+    site.lose_stream();
+    site.stream = Stream { created: site.stream.created.clone(), ..backup };
+    assert_eq!(site.consume(), "xy");
+}

@@ -1,0 +1,166 @@
+//! What a durable consumer has passed in streams that were later replaced or rolled back.
+//!
+//! Dedupe records cover only the events that were applied. An inbox also passes over events: those without a handler,
+//! dead letters, and those before the start of `deliver = "new"`. Such an event returns in one of two ways:
+//!
+//! - Its sender publishes it again, with the [places](crate::jetstream::first_stored) at which it was stored before.
+//! - The original message returns, with its sequence and timestamp, because a store or a backup has come back.
+//!
+//! A wrong skip loses an event, so whatever is unknown or forgotten here counts as not passed. All times are those of
+//! the server.
+
+mod trail;
+
+use rusqlite::{Connection, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::event::{Millis, time};
+use crate::inbox::types::MessageMarker;
+use crate::jetstream::first_stored::StoredPlace;
+use crate::sqlite::error::Result;
+use crate::{limits, schema};
+pub(super) use trail::{Trail, is_pause};
+
+const NANOS_PER_MILLI: i64 = 1_000_000;
+
+/// How far the time of an ack may be from the time at which its message was stored.
+const ACK_SLACK: Millis = 2_000;
+
+/// The record of one durable consumer, in `outboxd_meta`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Passed {
+    /// Set if the consumer was told to take only new events.
+    pub(super) beginning: Option<Beginning>,
+    /// Oldest first.
+    pub(super) ranges: Vec<PassedRange>,
+    /// The trail up to the current position. The position itself is no range, because its stream may have reused
+    /// sequences unnoticed, and a repair brings messages that were deleted before they were read.
+    pub(super) trail: Trail,
+}
+
+/// Where and when a consumer with `deliver = "new"` began.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Beginning {
+    pub stream_created: String,
+    pub at: Millis,
+}
+
+/// The messages of one stream up to a position.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct PassedRange {
+    pub stream_created: String,
+    /// The last message. If the consumer has not received it, the time is an upper bound.
+    pub last: MessageMarker,
+    /// A place with a later ack belongs to a message that has reused its sequence.
+    acked_until: Millis,
+    is_rolled_back: bool,
+    pub trail: Trail,
+}
+
+impl PassedRange {
+    fn has_place(&self, place: &StoredPlace) -> bool {
+        place.stream_created == self.stream_created
+            && place.stream_seq <= self.last.stream_seq
+            && place.acked_at <= self.acked_until
+            && self.trail.admits_place(place)
+    }
+
+    /// Returns whether this is one of the range's own messages, in the same stream or in one restored from its backup.
+    fn has_message(&self, stream_created: &str, message: MessageMarker) -> bool {
+        let is_within = message.stream_seq <= self.last.stream_seq && message.stored_at <= self.last.stored_at;
+        if !is_within || !self.trail.admits_message(message) {
+            return false;
+        }
+        if stream_created == self.stream_created {
+            // After a rollback, the times of new messages look old if the server's clock went back as well.
+            return !self.is_rolled_back;
+        }
+        let has_lived_then = time::parse(&self.stream_created).is_some_and(|created| created <= millis(message));
+        has_lived_then && is_restored(message, time::parse(stream_created))
+    }
+}
+
+impl Passed {
+    /// Reads the record of a durable consumer. An unreadable record counts as empty.
+    pub(super) fn read(conn: &Connection, durable: &str) -> Result<Self> {
+        let Some(json) = schema::meta_get(conn, &key(durable))? else { return Ok(Self::default()) };
+        Ok(serde_json::from_str(&json).unwrap_or_default())
+    }
+
+    pub(super) fn write(&self, tx: &Transaction<'_>, durable: &str) -> Result<()> {
+        let is_empty = *self == Self::default();
+        schema::meta_set_json(tx, &key(durable), (!is_empty).then_some(self))
+    }
+
+    /// Records that the consumer has passed a stream up to `last`, along the current trail.
+    pub(super) fn add_range(&mut self, stream_created: &str, last: MessageMarker) {
+        if last.stream_seq == 0 {
+            return;
+        }
+        if self.ranges.len() >= limits::INBOX_PASSED_RANGES {
+            self.ranges.remove(0);
+        }
+        self.ranges.push(PassedRange {
+            stream_created: stream_created.to_owned(),
+            last,
+            acked_until: millis(last).saturating_add(ACK_SLACK),
+            is_rolled_back: false,
+            trail: self.trail.clone(),
+        });
+    }
+
+    /// Records that a stream has lost its messages after `last_kept`, and reuses their sequences since `reused_at`.
+    pub(super) fn roll_back(&mut self, stream_created: &str, last_kept: u64, reused_at: Option<Millis>) {
+        self.trail.truncate(last_kept);
+        for range in self.ranges.iter_mut().filter(|range| range.stream_created == stream_created) {
+            range.is_rolled_back = true;
+            if let Some(reused_at) = reused_at {
+                // The server may have come back within the slack.
+                let between = millis(range.last).midpoint(reused_at).min(reused_at - 1);
+                range.acked_until = range.acked_until.min(between);
+            }
+        }
+    }
+
+    /// Returns whether the consumer has passed a place, or was told to begin after it. `carrier` is the message that
+    /// names the place, in the stream that was created at `stream_created`.
+    pub(super) fn has_place(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> bool {
+        self.ranges.iter().any(|range| range.has_place(place))
+            || self.beginning.as_ref().is_some_and(|beginning| beginning.follows(place, stream_created, carrier))
+    }
+
+    /// Returns whether the consumer has passed this very message before.
+    pub(super) fn has_message(&self, stream_created: &str, message: MessageMarker) -> bool {
+        self.ranges.iter().any(|range| range.has_message(stream_created, message))
+    }
+}
+
+impl Beginning {
+    /// Returns whether the place was clearly stored before the consumer began.
+    fn follows(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> bool {
+        // The time of a place is on the clock of the carrier's server, which may be behind that of an earlier server.
+        // For the first stream, the sequence is the better evidence then.
+        let is_clock_behind = millis(carrier) < self.at;
+        let has_outlived_its_stream =
+            place.stream_created == self.stream_created && stream_created != self.stream_created;
+        !is_clock_behind && !has_outlived_its_stream && place.acked_at.saturating_add(ACK_SLACK) < self.at
+    }
+}
+
+/// Returns whether a message is older than its stream, as it is after the restore of a backup.
+pub(super) fn is_restored(message: MessageMarker, stream_created: Option<Millis>) -> bool {
+    stream_created.is_some_and(|created| millis(message) < created)
+}
+
+/// Returns the marker for a message that was stored no later than during the millisecond `at`.
+pub(super) fn stored_by(stream_seq: u64, at: Millis) -> MessageMarker {
+    MessageMarker { stream_seq, stored_at: at.saturating_add(1).saturating_mul(NANOS_PER_MILLI) - 1 }
+}
+
+pub(super) fn millis(message: MessageMarker) -> Millis {
+    message.stored_at / NANOS_PER_MILLI
+}
+
+fn key(durable: &str) -> String {
+    format!("inbox_passed:{durable}")
+}
