@@ -294,3 +294,33 @@ fn full_store_gets_the_advice_to_set_a_limit() {
         if is_advised { Ok(()) } else { Err(report) }
     });
 }
+
+/// A subscriber on the API's subject stands in for a replica that has rejoined with an empty disk. A real one answers
+/// beside the leader for less than a second.
+#[test]
+fn answer_of_an_empty_replica_is_no_loss() {
+    let mut site = Site::start(World::new(), 20, short_window);
+    site.node.stop(s(30)).expect("stop daemon");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let client = runtime.block_on(async_nats::connect(site.world.nats.url())).expect("connect");
+    let mut info = runtime.block_on(request(&client, "$JS.API.STREAM.INFO.EVENTS", Vec::new()));
+    info["state"] = json!({ "messages": 0, "first_seq": 0, "last_seq": 0 });
+    info["cluster"] = json!({ "name": "c", "leader": "a", "replicas": [{ "name": "a" }, { "name": "b" }] });
+    info["ts"] = json!("2999-01-01T00:00:00Z");
+    let mut requests = runtime.block_on(client.subscribe("$JS.API.STREAM.INFO.EVENTS")).expect("subscribe");
+    runtime.block_on(client.flush()).expect("flush");
+    runtime.spawn(async move {
+        while let Some(async_nats::Message { reply: Some(reply), .. }) = requests.next().await {
+            client.publish(reply, info.to_string().into()).await.expect("answer");
+        }
+    });
+    // The replica is not always faster than the leader.
+    for _ in 0..10 {
+        site.node.start().expect("start daemon");
+        site.publish(1);
+        site.node.stop(s(30)).expect("stop daemon");
+    }
+    drop(runtime);
+    assert_eq!(count_rows(&site.node, "outboxd_audit WHERE actor = 'outboxd'"), 0);
+    assert_delivered(&site.world);
+}
