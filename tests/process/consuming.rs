@@ -54,6 +54,25 @@ fn consumer_resumes_after_every_server_restart() {
     assert_eq!(application::query_i64(&node.database(), distinct).expect("query"), 150, "each event is applied once");
 }
 
+#[test]
+fn inbox_with_a_filter_warns_of_messages_that_may_have_expired_unread() {
+    const WARNING: &str = "messages may have expired unread";
+    let world = World::new();
+    let mut node = consumer(&world);
+    node.set("inbox.filter_subjects", vec!["events.asset.>"]);
+    node.write_config().expect("write config");
+    world.client().create_stream("EVENTS", &["events.>"], |config| config.max_messages = 2).expect("create stream");
+    let mut events = EventGenerator::new("asset", 3);
+    // Each round begins while the daemon is stopped. The stream keeps two messages, so only the last round loses one.
+    for (published, effects, warns) in [(3, 2, false), (2, 4, false), (3, 6, true)] {
+        publish(&world, &mut events, published);
+        node.start().expect("start daemon");
+        await_effects(&node, effects, "the messages that are left");
+        node.stop(s(20)).expect("stop daemon");
+        assert_eq!(node.log().contains(WARNING), warns, "{}", node.log());
+    }
+}
+
 /// Publishes each event twice, like a producer that retries after a lost ack.
 fn publish_twice(world: &World, events: &mut EventGenerator, count: usize) {
     let client = world.client();

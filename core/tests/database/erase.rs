@@ -355,6 +355,15 @@ fn unprocessed_inbound_deletion_still_takes_effect() {
 }
 
 #[test]
+fn erased_dead_letter_leaves_only_a_hash_by_which_a_refill_is_recognized() {
+    let db = TestDb::new();
+    db.receive(&change("p1", MARK, "updated"), "dead");
+    db.receive(&change("p1", "e2", "updated"), "stored");
+    assert_eq!((db.erase(false), db.tables_with(MARK)), (0, vec![]));
+    assert_eq!(db.texts("SELECT substr(event_id, 1, 9) FROM processed_events"), ["given up\t"]);
+}
+
+#[test]
 fn restore_repeats_the_erasures_that_the_backup_predates() {
     let mut db = TestDb::new();
     let backups = ["before.db", "after.db"].map(|name| db.path.with_file_name(name));
