@@ -10,6 +10,7 @@
 //! - An event waits as long as an earlier event of its aggregate is waiting.
 //! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
 
+mod dedupe_records;
 mod progress;
 
 use std::collections::HashSet;
@@ -39,6 +40,7 @@ use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::{limits, text};
+use dedupe_records::DedupeRecords;
 use progress::BatchProgress;
 
 /// Messages from a stream, in delivery order.
@@ -243,6 +245,7 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether a handler's failure brings its event closer to becoming a dead letter.
     counts_failures: bool,
     enforcement: EnforcementGuard<'a>,
+    dedupe: DedupeRecords<'a>,
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
@@ -283,6 +286,7 @@ impl<'a> ApplyJob<'a> {
             has_triggers,
             counts_failures: true,
             enforcement: EnforcementGuard::new(tx),
+            dedupe: DedupeRecords::new(tx),
             is_copy: inbox.settings.is_copy(),
             copies,
             listed: None,
@@ -601,16 +605,12 @@ impl<'a> ApplyJob<'a> {
     /// Writes the dedupe record. Returns `false` if the event is a duplicate.
     ///
     /// Two older key formats also count as duplicates: the bare id that a classic consumer wrote, and the key with an
-    /// unescaped source. A current record of a different event can have the same key. Current records are recognized by
-    /// their timestamp, which ends in `Z` but has no `T`.
+    /// unescaped source. A current record of a different event can have the same key.
     fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
-        const OLDER: &str = "SELECT 1 FROM processed_events WHERE event_id = ?1
-            AND processed_at NOT GLOB '????-??-?? ??:??:??.???Z'";
-        const INSERT: &str = "INSERT INTO processed_events (event_id, processed_at) VALUES (?1, ?2 || 'Z') ON CONFLICT (event_id) DO NOTHING";
-        if self.tx.execute_cached(INSERT, (key, &self.timestamp)).step("write a dedupe record")? == 0 {
+        if !self.dedupe.insert(key, &self.timestamp)? {
             return Ok(false);
         }
-        let exists = |key: &str| self.tx.exists(OLDER, [key]).step("look up an older dedupe record");
+        let exists = |key: &str| self.dedupe.has_older(key);
         // The new record is kept even if an older one exists, because the two are equivalent.
         let is_older = needs_escaping(&event.source) && exists(&self.inbox.dedupe_key(event, unescaped_dedupe_key))?
             || self.inbox.settings.has_unprefixed_keys && !event.source.is_empty() && exists(&event.event_id)?;
