@@ -210,8 +210,12 @@ pub fn webhook_id(source: &str, event_id: &str) -> String {
 }
 
 /// Returns the raw value of a header. A repeated header is accepted if all its values are equal.
+///
+/// Inlined, the comparison with a constant name takes a few instructions instead of a loop.
+#[inline(always)]
 fn header<'a>(headers: &[(&'a str, &'a str)], field: &'static str) -> Result<Option<&'a str>, DeadLetterCause> {
-    let values = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(field)).map(|(_, value)| *value);
+    let is_field = |name: &str| name == field || name.eq_ignore_ascii_case(field);
+    let values = headers.iter().filter(|(name, _)| is_field(name)).map(|(_, value)| *value);
     let mut values = values.skip_while(|value| value.is_empty());
     let first = values.next();
     if values.any(|value| Some(value) != first) {
@@ -259,7 +263,8 @@ fn validate_name(field: &'static str, value: &str) -> Result<(), DeadLetterCause
             why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()),
         });
     }
-    if value.chars().any(char::is_control) {
+    let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    if !is_printable_ascii && value.chars().any(char::is_control) {
         return Err(DeadLetterCause::Invalid { field, why: "it contains a control character".into() });
     }
     Ok(())

@@ -176,9 +176,9 @@ impl<'a> Parsed<'a> {
         if text.is_empty() {
             return Err("it is empty".into());
         }
-        // Counting brackets is vectorized, and few documents have enough of them to need the slower scan.
-        let brackets = text.bytes().filter(|byte| matches!(byte, b'{' | b'[')).count();
-        if brackets > MAX_DEPTH && depth(text.as_bytes()) > MAX_DEPTH {
+        // The search is vectorized, and few documents have enough brackets to need the slower scan.
+        let has_many_brackets = memchr::memchr2_iter(b'{', b'[', text.as_bytes()).nth(MAX_DEPTH).is_some();
+        if has_many_brackets && depth(text.as_bytes()) > MAX_DEPTH {
             return Err(format!("nested deeper than {MAX_DEPTH} levels"));
         }
         Self::new(text)
