@@ -4,8 +4,9 @@
 //! later events. Large versions cannot be rejected, because some producers use nanosecond timestamps and an import may
 //! start anywhere. Jumps are reported instead.
 
-use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+
+use foldhash::HashMap;
 
 use crate::limits;
 

@@ -89,7 +89,7 @@ impl WaitingSummary {
 /// the id can contain. Returns `None` if the event has no aggregate.
 pub(crate) fn aggregate_key(event: &InboundEvent<'_>) -> Option<String> {
     match (&event.aggregate_type, &event.aggregate_id) {
-        (Some(kind), Some(id)) if !id.is_empty() => Some(format!("{}\n{kind}\n{id}", event.source)),
+        (Some(kind), Some(id)) if !id.is_empty() => Some([&*event.source, "\n", &**kind, "\n", &**id].concat()),
         _ => None,
     }
 }

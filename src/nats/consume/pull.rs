@@ -241,7 +241,7 @@ impl<'a> PullSession<'a> {
         let inbound = InboundMessage {
             stream_seq: metadata.stream_seq,
             stored_at: metadata.stored_at,
-            subject: message.subject.to_string(),
+            subject: message.subject.as_str().to_owned(),
             headers: convert_headers(message.headers.as_ref()),
             payload: message.payload,
             unreadable: None,
