@@ -162,12 +162,12 @@ impl Actor for Consumer {
 impl ConsumerState {
     /// Passes an input to the state machine, and performs its effects.
     fn step(&mut self, input: ConsumerInput<DeliveryReceipt>) {
-        let env = ConsumerEnv {
+        let environment = ConsumerEnv {
             now: self.args.context.clock.now(),
-            uptime: self.started.elapsed(),
+            monotonic: self.started.elapsed(),
             has_http_handler: self.args.inbox.has_http_handler(),
         };
-        for effect in self.machine.step(input, env) {
+        for effect in self.machine.step(input, environment) {
             match effect {
                 ConsumerEffect::Write(job) => self.submit(job),
                 ConsumerEffect::Committed { result, became_full } => self.report(result, became_full),
@@ -178,7 +178,7 @@ impl ConsumerState {
                 }
                 ConsumerEffect::WriteFailed(error) => self.report_failed_write(&error),
                 ConsumerEffect::Unsubscribe => self.subscription = None,
-                ConsumerEffect::WakeAt(uptime) => self.wake_after(uptime.saturating_sub(env.uptime)),
+                ConsumerEffect::WakeAt(at) => self.wake_after(at.saturating_sub(environment.monotonic)),
             }
         }
     }

@@ -10,12 +10,16 @@ const PURE: &[&str] = &[
     "core/src/backoff.rs",
     "core/src/capture/external/store/comparison.rs",
     "core/src/event",
+    "core/src/inbox/consumer",
+    "core/src/inbox/consumer.rs",
     "core/src/inbox/endpoint.rs",
     "core/src/inbox/deliveries.rs",
     "core/src/inbound/identity",
     "core/src/inbound/identity.rs",
     "core/src/inbox/dedupe.rs",
+    "core/src/inbox/passed",
     "core/src/inbox/routes.rs",
+    "core/src/inbox/start.rs",
     "core/src/inbox/types.rs",
     "core/src/inbox/raw_headers.rs",
     "core/src/jetstream",
@@ -34,7 +38,12 @@ const PURE: &[&str] = &[
 ];
 
 /// The files in [`PURE`] directories that carry out the effects of a state machine.
-const PURE_EXCEPTIONS: &[&str] = &["core/src/leader/jobs.rs", "core/src/leader/store.rs", "core/src/publisher/jobs.rs"];
+const PURE_EXCEPTIONS: &[&str] = &[
+    "core/src/inbox/consumer/job.rs",
+    "core/src/leader/jobs.rs",
+    "core/src/leader/store.rs",
+    "core/src/publisher/jobs.rs",
+];
 
 const IMPURE: &[&str] =
     &["SystemTime::now", "Instant::now", "rusqlite", "async", "await", "thread", "fs", "net", "env"];

@@ -71,7 +71,7 @@ pub enum ConsumerEffect<R> {
     WriteFailed(StoreError),
     /// Ends the subscription without waiting for its batches, which will be redelivered.
     Unsubscribe,
-    /// Sends [`ConsumerInput::Tick`] when [`ConsumerEnv::uptime`] has this value. Replaces the previous request.
+    /// Sends [`ConsumerInput::Tick`] when [`ConsumerEnv::monotonic`] has this value. Replaces the previous request.
     WakeAt(Duration),
 }
 
@@ -81,7 +81,7 @@ pub struct ConsumerEnv {
     /// The system time, in which the database stores the retry times of waiting events.
     pub now: Millis,
     /// A monotonic clock with any origin.
-    pub uptime: Duration,
+    pub monotonic: Duration,
     pub has_http_handler: bool,
 }
 
@@ -91,7 +91,7 @@ enum Activity<R> {
     Idle,
     /// A part of the batch is with the writer.
     Applying(ActiveBatch<R>),
-    /// The batch could not be written, and is tried again at this uptime.
+    /// The batch could not be written, and is tried again at this monotonic time.
     BackingOff(ActiveBatch<R>, Duration),
     /// A retry of waiting events is with the writer. It includes the first `deliveries` completed deliveries.
     Retrying {
@@ -138,11 +138,11 @@ impl<R> Default for ConsumerStateMachine<R> {
 
 impl<R> ConsumerStateMachine<R> {
     /// Handles one input, and returns the effects to perform.
-    pub fn step(&mut self, input: ConsumerInput<R>, env: ConsumerEnv) -> Vec<ConsumerEffect<R>> {
+    pub fn step(&mut self, input: ConsumerInput<R>, environment: ConsumerEnv) -> Vec<ConsumerEffect<R>> {
         match input {
             ConsumerInput::Start => {
                 self.is_active = true;
-                self.retries.make_due(env);
+                self.retries.make_due(environment);
             }
             ConsumerInput::StandBy => {
                 self.is_active = self.is_draining;
@@ -150,13 +150,13 @@ impl<R> ConsumerStateMachine<R> {
                 self.completed.clear();
             }
             ConsumerInput::Batch(batch, receipt) => self.queue.push_back((batch, receipt)),
-            ConsumerInput::Written(result) => self.on_written(result, env),
+            ConsumerInput::Written(result) => self.on_written(result, environment),
             ConsumerInput::Tick => self.wake_at = None,
-            ConsumerInput::WaitingChanged => self.retries.make_due(env),
+            ConsumerInput::WaitingChanged => self.retries.make_due(environment),
             ConsumerInput::Delivered(delivery) => self.completed.push(delivery),
             ConsumerInput::Drain => self.drain(),
         }
-        self.start_due_work(env);
+        self.start_due_work(environment);
         self.request_tick();
         std::mem::take(&mut self.effects)
     }
@@ -179,31 +179,31 @@ impl<R> ConsumerStateMachine<R> {
         }
     }
 
-    fn start_due_work(&mut self, env: ConsumerEnv) {
+    fn start_due_work(&mut self, environment: ConsumerEnv) {
         match std::mem::replace(&mut self.activity, Activity::Idle) {
-            Activity::Idle if self.is_active => self.start_next(env),
-            Activity::BackingOff(batch, until) if until <= env.uptime => self.write(batch, env),
+            Activity::Idle if self.is_active => self.start_next(environment),
+            Activity::BackingOff(batch, until) if until <= environment.monotonic => self.write(batch, environment),
             unchanged => self.activity = unchanged,
         }
     }
 
-    fn start_next(&mut self, env: ConsumerEnv) {
+    fn start_next(&mut self, environment: ConsumerEnv) {
         let has_batch = !self.queue.is_empty() && !self.is_full;
-        let can_record = !self.completed.is_empty() && self.retries.can_record_deliveries(has_batch, env);
-        if self.retries.is_due(env) || can_record {
-            let (job, deliveries) = self.retries.begin(&self.completed, env);
+        let can_record = !self.completed.is_empty() && self.retries.can_record_deliveries(has_batch, environment);
+        if self.retries.is_due(environment) || can_record {
+            let (job, deliveries) = self.retries.begin(&self.completed, environment);
             self.effects.push(ConsumerEffect::Write(job));
             self.activity = Activity::Retrying { deliveries };
         } else if has_batch && let Some((batch, receipt)) = self.queue.pop_front() {
-            self.write(ActiveBatch::new(batch, receipt), env);
+            self.write(ActiveBatch::new(batch, receipt), environment);
         }
     }
 
     /// Submits the next part of a batch.
-    fn write(&mut self, mut batch: ActiveBatch<R>, env: ConsumerEnv) {
+    fn write(&mut self, mut batch: ActiveBatch<R>, environment: ConsumerEnv) {
         // Delaying the commit would also delay the results of HTTP deliveries.
-        let is_only_work = self.queue.is_empty() && !env.has_http_handler;
-        self.effects.push(ConsumerEffect::Write(batch.next_job(is_only_work, env.now)));
+        let is_only_work = self.queue.is_empty() && !environment.has_http_handler;
+        self.effects.push(ConsumerEffect::Write(batch.next_job(is_only_work, environment.now)));
         self.activity = Activity::Applying(batch);
     }
 
@@ -221,40 +221,42 @@ impl<R> ConsumerStateMachine<R> {
         }
     }
 
-    fn on_written(&mut self, result: Result<ApplyResult>, env: ConsumerEnv) {
+    fn on_written(&mut self, result: Result<ApplyResult>, environment: ConsumerEnv) {
         match (std::mem::replace(&mut self.activity, Activity::Idle), result) {
-            (Activity::Applying(batch), Ok(result)) => self.on_batch_committed(batch, result, env),
-            (Activity::Applying(batch), Err(error)) => self.on_batch_failed(batch, error, env),
+            (Activity::Applying(batch), Ok(result)) => self.on_batch_committed(batch, result, environment),
+            (Activity::Applying(batch), Err(error)) => self.on_batch_failed(batch, error, environment),
             (Activity::Retrying { deliveries }, Ok(result)) => {
                 // The buffer is shorter if leadership was lost in the meantime.
                 self.completed.drain(..deliveries.min(self.completed.len()));
-                self.retries.on_committed(&result, env);
+                self.retries.on_committed(&result, environment);
                 self.report(result);
             }
-            (Activity::Retrying { deliveries }, Err(error)) => self.retries.on_failed(&error, deliveries > 0, env),
+            (Activity::Retrying { deliveries }, Err(error)) => {
+                self.retries.on_failed(&error, deliveries > 0, environment)
+            }
             (unchanged @ (Activity::Idle | Activity::BackingOff(..)), _) => self.activity = unchanged,
         }
     }
 
-    fn on_batch_committed(&mut self, mut batch: ActiveBatch<R>, result: ApplyResult, env: ConsumerEnv) {
+    fn on_batch_committed(&mut self, mut batch: ActiveBatch<R>, result: ApplyResult, environment: ConsumerEnv) {
         self.backoff = INITIAL_BACKOFF;
-        self.retries.schedule(&result, env);
+        self.retries.schedule(&result, environment);
         batch.on_committed(&result.dispositions);
         self.report(result);
         if batch.is_finished() {
             self.effects.push(ConsumerEffect::Acknowledge(batch.receipt, batch.acks));
         } else {
-            self.write(batch, env);
+            self.write(batch, environment);
         }
     }
 
-    fn on_batch_failed(&mut self, mut batch: ActiveBatch<R>, error: StoreError, env: ConsumerEnv) {
+    fn on_batch_failed(&mut self, mut batch: ActiveBatch<R>, error: StoreError, environment: ConsumerEnv) {
         match batch.on_failed(&error) {
             Recovery::Abandon => self.effects.push(ConsumerEffect::Abandon(batch.receipt, error)),
-            Recovery::WriteNow => self.write(batch, env),
+            Recovery::WriteNow => self.write(batch, environment),
             Recovery::BackOff => {
                 self.effects.push(ConsumerEffect::WriteFailed(error));
-                self.activity = Activity::BackingOff(batch, env.uptime + self.backoff);
+                self.activity = Activity::BackingOff(batch, environment.monotonic + self.backoff);
                 self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
             }
         }

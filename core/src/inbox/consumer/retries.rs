@@ -1,4 +1,4 @@
-//! When and how the waiting events are retried. All times are values of [`ConsumerEnv::uptime`].
+//! When and how the waiting events are retried. All times are values of [`ConsumerEnv::monotonic`].
 
 use std::time::Duration;
 
@@ -48,23 +48,23 @@ impl RetrySchedule {
         self.next_at
     }
 
-    pub(super) fn make_due(&mut self, env: ConsumerEnv) {
-        self.next_at = Some(env.uptime);
+    pub(super) fn make_due(&mut self, environment: ConsumerEnv) {
+        self.next_at = Some(environment.monotonic);
     }
 
-    pub(super) fn is_due(&self, env: ConsumerEnv) -> bool {
-        self.next_at.is_some_and(|at| at <= env.uptime)
+    pub(super) fn is_due(&self, environment: ConsumerEnv) -> bool {
+        self.next_at.is_some_and(|at| at <= environment.monotonic)
     }
 
     /// Returns whether completed HTTP deliveries should be recorded now. They are recorded immediately, except that
     /// queued batches get a turn in between.
-    pub(super) fn can_record_deliveries(&self, has_batch: bool, env: ConsumerEnv) -> bool {
-        !self.has_failed && (!has_batch || self.not_before <= env.uptime)
+    pub(super) fn can_record_deliveries(&self, has_batch: bool, environment: ConsumerEnv) -> bool {
+        !self.has_failed && (!has_batch || self.not_before <= environment.monotonic)
     }
 
     /// Returns the job for a retry, and the number of `completed` deliveries that it records.
-    pub(super) fn begin(&mut self, completed: &[CompletedDelivery], env: ConsumerEnv) -> (ConsumerJob, usize) {
-        self.began_at = env.uptime;
+    pub(super) fn begin(&mut self, completed: &[CompletedDelivery], environment: ConsumerEnv) -> (ConsumerJob, usize) {
+        self.began_at = environment.monotonic;
         let (limit, max_deliveries, forced_failure) = match &self.mode {
             RetryMode::Batch => (RETRY_BATCH, RETRY_BATCH, None),
             RetryMode::Single => (1, 1, None),
@@ -76,17 +76,17 @@ impl RetrySchedule {
         (ConsumerJob::RetryWaiting { completed, limit, forced_failure }, deliveries)
     }
 
-    pub(super) fn on_committed(&mut self, result: &ApplyResult, env: ConsumerEnv) {
+    pub(super) fn on_committed(&mut self, result: &ApplyResult, environment: ConsumerEnv) {
         self.has_failed = false;
         let is_still_searching = matches!(self.mode, RetryMode::Single) && !result.dispositions.is_empty();
         if !is_still_searching {
             self.mode = RetryMode::Batch;
         }
-        self.not_before = env.uptime + self.pause_after(result, env);
-        self.schedule(result, env);
+        self.not_before = environment.monotonic + self.pause_after(result, environment);
+        self.schedule(result, environment);
     }
 
-    pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, env: ConsumerEnv) {
+    pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, environment: ConsumerEnv) {
         self.has_failed = true;
         if is_caused_by_message(error) {
             self.mode = match self.mode {
@@ -96,32 +96,32 @@ impl RetrySchedule {
                 }
             };
         }
-        self.schedule_in(MAX_BACKOFF, env);
+        self.schedule_in(MAX_BACKOFF, environment);
     }
 
     /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
     /// events at any time. A retry also continues the sweep of a resync.
-    pub(super) fn schedule(&mut self, result: &ApplyResult, env: ConsumerEnv) {
+    pub(super) fn schedule(&mut self, result: &ApplyResult, environment: ConsumerEnv) {
         if result.is_sweeping {
-            return self.schedule_in(Duration::ZERO, env);
+            return self.schedule_in(Duration::ZERO, environment);
         }
         if result.waiting.events == 0 {
             self.next_at = None;
             return;
         }
-        let remaining = result.waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(env.now));
+        let remaining = result.waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(environment.now));
         let wait = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
-        self.schedule_in(wait.min(RECHECK_INTERVAL), env);
+        self.schedule_in(wait.min(RECHECK_INTERVAL), environment);
     }
 
-    fn schedule_in(&mut self, wait: Duration, env: ConsumerEnv) {
-        self.next_at = Some((env.uptime + wait).max(self.not_before));
+    fn schedule_in(&mut self, wait: Duration, environment: ConsumerEnv) {
+        self.next_at = Some((environment.monotonic + wait).max(self.not_before));
     }
 
     /// Returns the minimum time between a retry with this result and the next one.
-    fn pause_after(&mut self, result: &ApplyResult, env: ConsumerEnv) -> Duration {
+    fn pause_after(&mut self, result: &ApplyResult, environment: ConsumerEnv) -> Duration {
         if result.is_sweeping {
-            let held = env.uptime.saturating_sub(self.began_at);
+            let held = environment.monotonic.saturating_sub(self.began_at);
             return self.sweep_pacer.pause_after(held).max(RETRY_INTERVAL);
         }
         let made_progress =

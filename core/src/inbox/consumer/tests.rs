@@ -14,7 +14,7 @@ type Input = ConsumerInput<char>;
 #[derive(Default)]
 struct Fixture {
     machine: ConsumerStateMachine<char>,
-    uptime: Duration,
+    monotonic: Duration,
 }
 
 impl Fixture {
@@ -28,13 +28,13 @@ impl Fixture {
 
     /// Handles an input, and describes the effects.
     fn step(&mut self, input: Input) -> String {
-        let env = ConsumerEnv { now: NOW, uptime: self.uptime, has_http_handler: false };
-        let effects = self.machine.step(input, env);
+        let environment = ConsumerEnv { now: NOW, monotonic: self.monotonic, has_http_handler: false };
+        let effects = self.machine.step(input, environment);
         Vec::from_iter(effects.iter().map(describe)).join(", ")
     }
 
     fn tick_at(&mut self, millis: u64) -> String {
-        self.uptime = Duration::from_millis(millis);
+        self.monotonic = Duration::from_millis(millis);
         self.step(Tick)
     }
 }
