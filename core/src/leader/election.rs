@@ -234,6 +234,16 @@ struct LeaderState {
     webhooks: Vec<String>,
     /// See [`Leadership::may_overlap`].
     may_overlap: bool,
+    modified_scan: ModifiedScan,
+}
+
+/// The series of [`LeaderJob::ReadModified`] jobs. Each series reads all entries, so only one runs at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ModifiedScan {
+    Idle,
+    Running,
+    /// Rows were modified meanwhile, possibly after the last job had read the entries.
+    Outdated,
 }
 
 impl LeaderState {
@@ -284,8 +294,8 @@ impl LeaderElection {
             LeaderInput::Wake { modified } => {
                 self.notify_webhooks(|| Notice::NewEvents);
                 self.broadcast(|| PublisherInput::Wake);
-                if modified && let Some(epoch) = current {
-                    self.write(LeaderJob::ReadModified(epoch, 0));
+                if modified {
+                    self.scan_modified();
                 }
             }
             LeaderInput::GenerationObserved(observed) => match self.role {
@@ -389,6 +399,7 @@ impl LeaderElection {
                     has_lock: false,
                     standby_heartbeat: None,
                     send_heartbeats_until: now,
+                    modified_scan: ModifiedScan::Idle,
                     webhooks: Vec::new(),
                     may_overlap,
                 });
@@ -438,11 +449,29 @@ impl LeaderElection {
         self.crashes.len()
     }
 
+    fn scan_modified(&mut self) {
+        let Role::Leader(LeaderState { epoch, modified_scan, .. }) = &mut self.role else { return };
+        if *modified_scan != ModifiedScan::Idle {
+            *modified_scan = ModifiedScan::Outdated;
+            return;
+        }
+        *modified_scan = ModifiedScan::Running;
+        let job = LeaderJob::ReadModified(*epoch, 0);
+        self.write(job);
+    }
+
+    fn end_modified_scan(&mut self) {
+        let Role::Leader(LeaderState { modified_scan, .. }) = &mut self.role else { return };
+        if std::mem::replace(modified_scan, ModifiedScan::Idle) == ModifiedScan::Outdated {
+            self.scan_modified();
+        }
+    }
+
     /// Notifies the publishers and webhooks of modified aggregates.
     ///
     /// The entries are deleted only afterwards, so that a read in between still reveals the modification.
     fn on_modified_read(&mut self, epoch: Epoch, modified: Vec<ModifiedAggregate>) {
-        let Some(last_id) = modified.last().map(|last| last.id) else { return };
+        let Some(last_id) = modified.last().map(|last| last.id) else { return self.end_modified_scan() };
         let keys: Vec<_> = modified.into_iter().map(|modified| modified.key).collect();
         self.broadcast(|| PublisherInput::AggregatesModified(keys.clone()));
         self.notify_webhooks(|| Notice::Modified(keys.into()));
@@ -676,6 +705,17 @@ mod tests {
         harness.lock = None;
         harness.others_alive = true;
         assert_eq!(harness.advance(LEASE / 2), "dismiss, take back, displaced from 1");
+    }
+
+    #[test]
+    fn modifications_during_a_scan_cause_one_more_scan() {
+        let mut harness = Harness::new(Some(false));
+        harness.waiting = Some(Vec::new());
+        for _ in 0..5 {
+            harness.after(LeaderInput::Wake { modified: true });
+        }
+        assert_eq!(harness.unlock(), "read, read");
+        assert_eq!(harness.after(LeaderInput::Wake { modified: true }), "send Wake, read");
     }
 
     fn with_webhooks(names: &[&str]) -> LeaderInput {
