@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::jobs::{OutboxState, ReadJob, StreamChange, WriteJob};
 use super::stream::{MessageIds, StreamHead};
-use crate::event::{Millis, SearchLimit, Seq};
+use crate::event::{Millis, SearchLimit, Seq, time};
 use crate::jetstream::message::is_msg_id_of;
 use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::lease::Epoch;
@@ -30,6 +30,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(RETRY_MILLIS as u64);
 
 /// After this many failures in a row the relay publishes anyway, so that an unreadable stream cannot stop it for good.
 const MAX_FAILURES: u32 = 3;
+
+/// How far the estimate of the server's clock may be off, because its response takes time to arrive.
+const CLOCK_OFFSET_ERROR: Millis = 1_000;
 
 /// What a check is about.
 #[derive(Clone, Debug)]
@@ -286,9 +289,12 @@ impl LossCheck {
     }
 
     /// The highest ack shows a truncated stream. The oldest shows a replaced stream that has already stored newer events.
+    /// The latest, which is usually the highest, shows that another stream has stood in for this one.
     fn choose_probes(&self, acks: &[Ack], needs_oldest: bool) -> Vec<Ack> {
         let Some(highest) = acks.iter().max_by_key(|ack| ack.stream_seq) else { return Vec::new() };
         let mut probes = vec![highest.clone()];
+        let latest = acks.iter().max_by_key(|ack| (ack.published_at, ack.stream_seq));
+        probes.extend(latest.filter(|latest| *latest != highest).cloned());
         if needs_oldest && !self.head.ends_before(highest) {
             probes.extend(acks.last().cloned());
         }
@@ -334,8 +340,17 @@ impl LossCheck {
             return self.record_stream();
         }
         // A refill changes the order of aggregates. In the returning original, the probes can match by chance.
-        let may_have_returned = is_intact && self.outbox.has_had_loss && !self.is_same_stream();
-        if has_new_loss || may_have_returned { self.read_page() } else { self.record_stream() }
+        let may_have_returned = self.outbox.has_had_loss;
+        let are_probes_inconclusive = !self.is_same_stream() && (may_have_returned || self.has_acks_since_creation());
+        if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.record_stream() }
+    }
+
+    /// Returns whether the stream may have stored events before it was checked. That happens if it replaces another
+    /// stream while the connection stays up. Those events and an older backup can surround the lost events.
+    fn has_acks_since_creation(&self) -> bool {
+        let Some(created) = time::parse(&self.head.created) else { return false };
+        let since = created - self.clock_offset - CLOCK_OFFSET_ERROR;
+        self.sample.iter().any(|ack| ack.published_at.is_some_and(|at| at >= since))
     }
 
     /// Keeps later checks from requeuing the events that are published now.
@@ -373,6 +388,10 @@ impl LossCheck {
         let acks = Vec::from_iter(page.into_iter().map(describe));
         if acks.iter().any(|lost| lost.remedy == Remedy::Leave) {
             self.leave_to_operator(false);
+        }
+        let lacks_events = acks.iter().any(|lost| !matches!(lost.remedy, Remedy::Correct(_)));
+        if lacks_events && !self.is_same_stream() && self.change == StreamChange::Continued {
+            self.change = StreamChange::Replaced { has_expired: false };
         }
         let stream_created = self.outbox.previous.as_ref().map(|previous| previous.created.clone()).unwrap_or_default();
         let loss = Loss { stream_created, clock_offset: self.clock_offset, acks };
