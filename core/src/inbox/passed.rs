@@ -53,7 +53,7 @@ pub(super) struct PassedRange {
     pub last: MessageMarker,
     /// A place with a later ack belongs to a message that has reused its sequence.
     acked_until: Millis,
-    is_rolled_back: bool,
+    pub is_rolled_back: bool,
     pub trail: Trail,
 }
 
@@ -66,7 +66,7 @@ impl PassedRange {
     }
 
     /// Returns whether this is one of the range's own messages, in the same stream or in one restored from its backup.
-    fn has_message(&self, stream_created: &str, message: MessageMarker) -> bool {
+    fn has_message(&self, stream_created: &str, message: MessageMarker, beginning: Option<&Beginning>) -> bool {
         let is_within = message.stream_seq <= self.last.stream_seq && message.stored_at <= self.last.stored_at;
         if !is_within || !self.trail.admits_message(message) {
             return false;
@@ -76,7 +76,18 @@ impl PassedRange {
             return !self.is_rolled_back;
         }
         let has_lived_then = time::parse(&self.stream_created).is_some_and(|created| created <= millis(message));
-        has_lived_then && is_restored(message, time::parse(stream_created))
+        let precedes_beginning = beginning
+            .is_some_and(|beginning| beginning.stream_created == self.stream_created && millis(message) < beginning.at);
+        let may_have_had_it = has_lived_then || precedes_beginning || self.has_restored_around(message);
+        may_have_had_it && is_restored(message, time::parse(stream_created))
+    }
+
+    /// Returns whether the range's stream was itself restored from a backup, with messages on both sides of this one.
+    fn has_restored_around(&self, message: MessageMarker) -> bool {
+        let created = time::parse(&self.stream_created);
+        let restored = || self.trail.markers().chain([self.last]).filter(|marker| is_restored(*marker, created));
+        restored().any(|marker| marker.stream_seq <= message.stream_seq)
+            && restored().any(|marker| marker.stream_seq >= message.stream_seq)
     }
 }
 
@@ -131,7 +142,7 @@ impl Passed {
 
     /// Returns whether the consumer has passed this very message before.
     pub(super) fn has_message(&self, stream_created: &str, message: MessageMarker) -> bool {
-        self.ranges.iter().any(|range| range.has_message(stream_created, message))
+        self.ranges.iter().any(|range| range.has_message(stream_created, message, self.beginning.as_ref()))
     }
 }
 

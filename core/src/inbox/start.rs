@@ -2,7 +2,8 @@
 //!
 //! - The position recorded in the database is authoritative.
 //! - A stream that has lost its end is consumed from its first message that the consumer has not seen. This happens
-//!   when a server that syncs lazily loses power, or when its store is restored from a backup.
+//!   when a server that syncs lazily loses power, or when its store is restored from a backup. If the lost end returns,
+//!   the consumer continues where it had left that end.
 //! - A stream with another creation time is consumed from its beginning regardless of `inbox.deliver`, because it may
 //!   have received messages in the meantime. The exception is a stream that has the very message at which the consumer
 //!   has left a stream.
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::event::Millis;
-use crate::inbox::passed::{self, Beginning, Passed, Trail};
+use crate::inbox::passed::{self, Beginning, Passed, PassedRange, Trail};
 use crate::inbox::types::{InboxPosition, MessageMarker};
 
 /// All that the database has recorded about the progress of a durable consumer.
@@ -75,7 +76,7 @@ pub enum StartReason {
     Continued,
     /// The stream is another one, and is read from its beginning.
     Recreated,
-    /// The stream is another one, but has the message at which the consumer has left a stream.
+    /// The stream has the message at which the consumer has left another stream, or a lost end of this one.
     Recognized,
     /// The stream ends before the recorded position, or has reused sequences up to that position.
     RolledBack,
@@ -95,7 +96,7 @@ pub fn decide(recorded: Option<&Progress>, stream: StreamFacts<'_>, policy: Star
         return begin(stream, policy);
     };
     if recorded.position.stream_created == stream.created {
-        resume(recorded, stream, policy)
+        skip_returned_end(resume(recorded, stream, policy), stream)
     } else {
         change_stream(recorded, stream, policy)
     }
@@ -104,9 +105,24 @@ pub fn decide(recorded: Option<&Progress>, stream: StreamFacts<'_>, policy: Star
 /// A sequence that has yet to be read.
 struct Unread(u64);
 
+/// Returns what was found, or else the sequence that must be read first.
+fn or_wanted_read<T>(result: Result<Option<T>, Unread>) -> (Option<T>, Option<u64>) {
+    match result {
+        Ok(found) => (found, None),
+        Err(Unread(seq)) => (None, Some(seq)),
+    }
+}
+
 impl StreamFacts<'_> {
     fn first_from(&self, seq: u64) -> Result<Option<MessageMarker>, Unread> {
         self.reads.get(&seq).copied().ok_or(Unread(seq))
+    }
+
+    /// Returns the message at a sequence. If the stream has removed that message, its time is an upper bound.
+    fn marker_at(&self, seq: u64) -> Result<Option<MessageMarker>, Unread> {
+        let message = self.first_from(seq)?.filter(|message| message.stream_seq == seq);
+        let is_removed = message.is_none() && seq <= self.last_seq;
+        Ok(if is_removed { self.now.map(|now| passed::stored_by(seq, now)) } else { message })
     }
 
     fn position(&self, acked_seq: u64, last_seen: MessageMarker) -> InboxPosition {
@@ -126,22 +142,23 @@ fn begin(stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
             passed.beginning = Some(Beginning { stream_created: stream.created.to_owned(), at: now });
         }
     }
-    let position = stream.position(acked_seq, MessageMarker::default());
+    // Without a last message, a rollback before the first delivery would go unnoticed.
+    let has_skipped = told_to_begin_after.is_some() && acked_seq > 0;
+    let (last_seen, wanted_read) = or_wanted_read(if has_skipped { stream.marker_at(acked_seq) } else { Ok(None) });
+    let last_seen = last_seen.unwrap_or_default();
+    let position = stream.position(acked_seq, last_seen);
     let reason = if policy.server_position.is_some() { StartReason::Adopted } else { StartReason::New };
-    Start { progress: Progress { position, passed }, reason, wanted_read: None }
+    Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
 /// Continues in the stream of the recorded position.
 fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let InboxPosition { acked_seq, last_seen, .. } = recorded.position;
-    let (found, wanted_read) = match find_rollback(last_seen, stream) {
-        Ok(found) => (found, None),
-        Err(Unread(seq)) => (None, Some(seq)),
-    };
-    let (rollback, last_seen) = match found {
-        Some(rollback) => (rollback, MessageMarker::default()),
+    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed.trail, stream));
+    let rollback = match found {
+        Some(rollback) => rollback,
         None if acked_seq > stream.last_seq => {
-            (Rollback { last_kept: stream.last_seq, reused_at: stream.now }, last_seen)
+            Rollback { last_kept: stream.last_seq, last_seen, reused_at: stream.now }
         }
         None => return Start { progress: recorded.clone(), reason: StartReason::Continued, wanted_read },
     };
@@ -149,17 +166,34 @@ fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> 
     let mut passed = leave(recorded, stream, policy);
     passed.roll_back(stream.created, last_kept, rollback.reused_at);
     let reason = if last_kept < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
-    Start { progress: Progress { position: stream.position(last_kept, last_seen), passed }, reason, wanted_read }
+    let position = stream.position(last_kept, rollback.last_seen);
+    Start { progress: Progress { position, passed }, reason, wanted_read }
+}
+
+/// Moves a start forward if the stream has got back an end that the consumer had passed before a rollback.
+fn skip_returned_end(mut start: Start, stream: StreamFacts<'_>) -> Start {
+    if start.wanted_read.is_some() {
+        return start;
+    }
+    let Progress { position, passed } = &mut start.progress;
+    let is_ahead = |range: &&PassedRange| range.is_rolled_back && range.last.stream_seq > position.acked_seq;
+    let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter().filter(is_ahead), stream));
+    let Some((last_seen, trail)) = known else { return Start { wanted_read, ..start } };
+    passed.trail = trail;
+    *position = stream.position(last_seen.stream_seq, last_seen);
+    Start { reason: StartReason::Recognized, ..start }
 }
 
 struct Rollback {
     last_kept: u64,
+    /// The newest message that remains of those seen. It shows the next rollback.
+    last_seen: MessageMarker,
     /// When the stream stored its first message after the rollback, or else the present.
     reused_at: Option<Millis>,
 }
 
 /// Finds out whether the stream has lost the last seen message, and if so, where the loss begins.
-fn find_rollback(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<Option<Rollback>, Unread> {
+fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_>) -> Result<Option<Rollback>, Unread> {
     if last_seen.stream_seq == 0 {
         return Ok(None);
     }
@@ -171,30 +205,55 @@ fn find_rollback(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<Op
     if is_intact {
         return Ok(None);
     }
-    // Binary search for the first message that is newer than the newest one seen.
+    let is_older = |message: MessageMarker| message.stored_at <= last_seen.stored_at;
+    // If an earlier store has returned, its messages are older than those that the consumer has seen in their place.
+    let was_seen = |message: MessageMarker| {
+        is_older(message) && message.stream_seq < last_seen.stream_seq && trail.is_in_order(message)
+    };
+    let (kept, mut next) = partition(stream, was_seen)?;
+    if next.is_some_and(is_older) {
+        next = partition(stream, is_older)?.1;
+    }
+    let last_kept = kept.map_or(stream.first_seq.saturating_sub(1), |kept| kept.stream_seq).min(stream.last_seq);
+    let reused_at = next.map(passed::millis).or(stream.now);
+    let last_seen = match kept {
+        Some(kept) => kept,
+        // The stream has removed that message, so any message at its sequence shows the next rollback.
+        None if last_kept > 0 => MessageMarker { stream_seq: last_kept, ..last_seen },
+        None => MessageMarker::default(),
+    };
+    Ok(Some(Rollback { last_kept, last_seen, reused_at }))
+}
+
+/// Returns the last message that satisfies `is_before`, and the message after it. This is a binary search.
+fn partition(
+    stream: StreamFacts<'_>,
+    is_before: impl Fn(MessageMarker) -> bool,
+) -> Result<(Option<MessageMarker>, Option<MessageMarker>), Unread> {
     let mut low = stream.first_seq.max(1);
     let mut high = stream.last_seq.saturating_add(1);
-    let mut reused_at = stream.now;
+    let mut before = None;
+    let mut after = None;
     while low < high {
         let middle = low + (high - low) / 2;
         match stream.first_from(middle)? {
-            Some(next) if next.stored_at <= last_seen.stored_at => low = next.stream_seq.saturating_add(1),
-            newer => {
+            Some(next) if is_before(next) => {
+                before = Some(next);
+                low = next.stream_seq.saturating_add(1);
+            }
+            next => {
+                after = next.or(after);
                 high = middle;
-                reused_at = newer.map(passed::millis).or(reused_at);
             }
         }
     }
-    Ok(Some(Rollback { last_kept: (low - 1).min(stream.last_seq), reused_at }))
+    Ok((before, after))
 }
 
 /// Continues in a stream with another creation time.
 fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let mut passed = leave(recorded, stream, policy);
-    let (known, wanted_read) = match find_known_message(&passed, stream) {
-        Ok(known) => (known, None),
-        Err(Unread(seq)) => (None, Some(seq)),
-    };
+    let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter(), stream));
     let reason = if known.is_some() { StartReason::Recognized } else { StartReason::Recreated };
     let (last_seen, trail) = known.unwrap_or_default();
     passed.trail = trail;
@@ -202,9 +261,14 @@ fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPoli
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
-/// Returns the most recent end of a passed range that the stream has, and the trail that has led there.
-fn find_known_message(passed: &Passed, stream: StreamFacts<'_>) -> Result<Option<(MessageMarker, Trail)>, Unread> {
-    for range in passed.ranges.iter().rev() {
+/// Returns the furthest end of a passed range that the stream has, and the trail that has led there.
+fn find_known_message<'a>(
+    ranges: impl Iterator<Item = &'a PassedRange>,
+    stream: StreamFacts<'_>,
+) -> Result<Option<(MessageMarker, Trail)>, Unread> {
+    let mut ranges = Vec::from_iter(ranges);
+    ranges.sort_by_key(|range| range.last.stream_seq);
+    for range in ranges.into_iter().rev() {
         let seq = range.last.stream_seq;
         let may_have_it = (stream.first_seq..=stream.last_seq).contains(&seq);
         if may_have_it && stream.first_from(seq)? == Some(range.last) {

@@ -71,11 +71,20 @@ impl Trail {
 
     /// Returns whether the consumer may have seen this message.
     pub(super) fn admits_message(&self, message: MessageMarker) -> bool {
-        let is_in_order = |marker: &MessageMarker| {
+        !self.has_gap_at(message.stream_seq) && self.is_in_order(message)
+    }
+
+    /// Returns whether the time of a message fits its sequence, given the messages that the consumer has seen.
+    pub(in crate::inbox) fn is_in_order(&self, message: MessageMarker) -> bool {
+        let fits = |marker: &MessageMarker| {
             let by_time = message.stored_at.cmp(&marker.stored_at);
             by_time.is_eq() || by_time == message.stream_seq.cmp(&marker.stream_seq)
         };
-        !self.has_gap_at(message.stream_seq) && self.markers.iter().all(is_in_order)
+        self.markers.iter().all(fits)
+    }
+
+    pub(super) fn markers(&self) -> impl Iterator<Item = MessageMarker> {
+        self.markers.iter().copied()
     }
 
     fn has_gap_at(&self, seq: u64) -> bool {
