@@ -22,8 +22,8 @@ use super::rng::Rng;
 thread_local! {
     static NOW: Cell<Millis> = const { Cell::new(0) };
     static RNG: RefCell<Rng> = RefCell::new(Rng::new(0));
-    /// All seeds on a thread reuse one connection. That keeps its statements prepared, which halves the run time.
-    static CACHED_CONNECTION: Cell<Option<Connection>> = const { Cell::new(None) };
+    /// All seeds on a thread reuse their connections. That keeps the statements prepared, which halves the run time.
+    static CACHED_CONNECTIONS: RefCell<Vec<Connection>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The Unix epoch as a Julian day in milliseconds, the unit of SQLite's clock.
@@ -94,7 +94,8 @@ impl Database {
     pub(crate) fn new(seed: u64, now: Millis) -> Self {
         RNG.set(Rng::new(seed));
         Self::set_clock(now);
-        let mut database = Self { conn: Some(CACHED_CONNECTION.take().unwrap_or_else(create)), disk: None };
+        let conn = CACHED_CONNECTIONS.with_borrow_mut(Vec::pop).unwrap_or_else(create);
+        let mut database = Self { conn: Some(conn), disk: None };
         database.clear();
         database.write(|tx| schema::ensure_meta(tx, SOURCE)).expect("the meta table is initialized");
         database
@@ -163,7 +164,7 @@ impl Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        CACHED_CONNECTION.set(self.conn.take());
+        CACHED_CONNECTIONS.with_borrow_mut(|cached| cached.extend(self.conn.take()));
     }
 }
 

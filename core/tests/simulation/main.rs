@@ -21,13 +21,14 @@
 //! | `webhooks` | a second simulation, of delivery to webhooks |
 //! | `tenants` | a third simulation, of opening and closing the tenants' files |
 //! | `capture` | a fourth simulation, of the reader of an external capture |
+//! | `pipeline` | a fifth simulation, of the path from an outbox to an inbox through a stream that loses events |
 //!
 //! `cargo test` runs 30 seeds, and with `--features full` 1,000. Other ways to run it:
 //!
 //! - `cargo simulate --seeds 100000` runs more seeds and shows how often each fault was injected at each effect.
 //! - `cargo simulate --seed 7` replays one seed and prints its trace.
 //! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
-//! - `--stream`, `--webhooks`, `--tenants` or `--capture` selects one simulation.
+//! - `--stream`, `--webhooks`, `--tenants`, `--capture` or `--pipeline` selects one simulation.
 //!
 //! See CONTRIBUTING.md for how to read the results.
 
@@ -38,6 +39,7 @@ mod database;
 mod faults;
 mod injected_bugs;
 mod oracle;
+mod pipeline;
 mod plan;
 mod refusals;
 mod rng;
@@ -52,6 +54,7 @@ use capture::CaptureSimulation;
 use faults::Fault;
 use injected_bugs::InjectedBug;
 use oracle::Invariant;
+use pipeline::PipelineSimulation;
 use plan::{EffectKind, SeedPlan};
 use runner::{Outcome, Scenario, Simulation};
 use simulator::Simulator;
@@ -89,8 +92,13 @@ impl Simulation for StreamSimulation {
 pub(crate) fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let has = |option: &str| arguments.iter().any(|argument| argument == option);
-    let options =
-        [StreamSimulation::OPTION, WebhookSimulation::OPTION, TenantSimulation::OPTION, CaptureSimulation::OPTION];
+    let options = [
+        StreamSimulation::OPTION,
+        WebhookSimulation::OPTION,
+        TenantSimulation::OPTION,
+        CaptureSimulation::OPTION,
+        PipelineSimulation::OPTION,
+    ];
     let is_default = !options.into_iter().any(has);
     if is_default || has(StreamSimulation::OPTION) {
         runner::run_command::<StreamSimulation>(&arguments);
@@ -104,6 +112,9 @@ pub(crate) fn main() {
     }
     if runs_all || has(CaptureSimulation::OPTION) {
         runner::run_command::<CaptureSimulation>(&arguments);
+    }
+    if runs_all || has(PipelineSimulation::OPTION) {
+        runner::run_command::<PipelineSimulation>(&arguments);
     }
 }
 

@@ -1,0 +1,245 @@
+//! The faults and operator actions. Each ends by itself.
+
+use outboxd_core::event::Millis;
+use outboxd_core::outbox::pause;
+
+use super::super::rng::Rng;
+use super::server::{Restore, Stream};
+use super::simulator::{NOBODY, Simulator};
+
+pub(super) const MAX_CLOCK_CHANGE: Millis = 5_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    /// The server restarts with an empty store. Another client may create the stream before the sender does.
+    LoseStore,
+    /// The stream is deleted while the clients stay connected.
+    DeleteStream,
+    /// The server restarts without the stream's last messages. Another publisher may reuse their sequences.
+    CutOff,
+    /// The server restarts with a store that it had before a loss.
+    ReturnStore,
+    /// The stream is replaced with a complete backup.
+    RestoreAll,
+    /// The stream is replaced with a backup that lacks the last messages, or that is from before a loss.
+    RestoreOlder,
+    /// A replica has rejoined with an empty disk, and responds to `STREAM.INFO`.
+    EmptyReplica,
+    /// The server restarts with its clock a few seconds ahead or behind.
+    ChangeClock,
+    PublishForeign,
+    Disconnect,
+    LoseAcks,
+    CrashSender,
+    /// The receiver crashes, and stays away for up to ten seconds.
+    CrashReceiver,
+    /// The receiver's next writes fail.
+    FillInboxDisk,
+    Pause,
+    /// An operator excludes a column from the capture.
+    ExcludeColumn,
+    /// An operator discards all dead letters.
+    Discard,
+    /// The receiver gets a handler for the events that it has skipped so far.
+    AddHandler,
+}
+
+impl Fault {
+    pub(super) const ALL: &[Self] = &[
+        Self::LoseStore,
+        Self::DeleteStream,
+        Self::CutOff,
+        Self::ReturnStore,
+        Self::RestoreAll,
+        Self::RestoreOlder,
+        Self::EmptyReplica,
+        Self::ChangeClock,
+        Self::PublishForeign,
+        Self::Disconnect,
+        Self::LoseAcks,
+        Self::CrashSender,
+        Self::CrashReceiver,
+        Self::FillInboxDisk,
+        Self::Pause,
+        Self::ExcludeColumn,
+        Self::Discard,
+        Self::AddHandler,
+    ];
+}
+
+impl Simulator {
+    pub(super) fn inject(&mut self, fault: Fault, rng: &mut Rng) {
+        match fault {
+            Fault::LoseStore => {
+                let downtime = rng.between(200, 3_000);
+                self.restart_server(downtime);
+                self.remove_stream();
+                self.maybe_start_other_client(downtime, rng);
+            }
+            Fault::DeleteStream if self.is_server_up() => {
+                self.remove_stream();
+                self.maybe_start_other_client(rng.between(1, 2_000), rng);
+            }
+            Fault::CutOff => {
+                let downtime = rng.between(200, 3_000);
+                self.cut_off(rng.between(1, 6).unsigned_abs(), downtime);
+                self.maybe_start_other_client(downtime, rng);
+            }
+            Fault::ReturnStore => {
+                if let Some(store) = self.pick_former_store(rng) {
+                    self.return_store(store, rng.between(200, 3_000));
+                }
+            }
+            Fault::RestoreAll | Fault::RestoreOlder if self.is_server_up() => self.restore_any_backup(fault, rng),
+            Fault::DeleteStream | Fault::RestoreAll | Fault::RestoreOlder => {}
+            Fault::EmptyReplica => {
+                self.server.has_empty_replica_until = self.now + rng.between(500, 4_000);
+                self.disconnect();
+            }
+            Fault::ChangeClock => {
+                self.restart_server(rng.between(200, 3_000));
+                self.server.clock_skew += rng.between(-MAX_CLOCK_CHANGE, MAX_CLOCK_CHANGE);
+                self.oracle.on_clock_change(self.now);
+            }
+            Fault::PublishForeign => self.publish_foreign(rng.between(1, 4)),
+            Fault::Disconnect => {
+                self.disconnect();
+                self.end_session();
+            }
+            Fault::LoseAcks => self.server.acks_to_lose = rng.between(1, 4),
+            Fault::CrashSender => self.crash_sender(rng.between(100, 3_000)),
+            Fault::CrashReceiver => self.crash_receiver(rng.between(100, 10_000)),
+            Fault::FillInboxDisk => self.receiver.writes_to_fail = rng.between(1, 4),
+            Fault::Pause => self.pause(rng.between(100, 8_000)),
+            Fault::ExcludeColumn => self.exclude_column(),
+            Fault::Discard => self.discard_dead_letters(),
+            Fault::AddHandler => self.receiver.add_handler(),
+        }
+        self.log_stream();
+    }
+
+    pub(super) fn is_server_up(&self) -> bool {
+        self.now >= self.server.starts_at
+    }
+
+    fn log_stream(&mut self) {
+        if self.is_traced() {
+            let description = self.server.describe();
+            self.log(|| description);
+        }
+    }
+
+    /// Stops the server, which abandons a restore.
+    fn restart_server(&mut self, downtime: Millis) {
+        self.server.process = self.next_id();
+        self.server.starts_at = self.now + downtime;
+        if self.server.restore.take().is_some() {
+            self.server.stream = None;
+        }
+        self.disconnect();
+        self.end_session();
+    }
+
+    /// Removes the stream with its consumer, and keeps a copy that can return.
+    pub(super) fn remove_stream(&mut self) {
+        let is_complete = self.server.restore.take().is_none();
+        let removed = self.server.stream.take();
+        self.server.former_stores.extend(removed.filter(|_| is_complete));
+        self.end_session();
+    }
+
+    /// In half of the cases, another client creates the stream if it is missing, and publishes to it.
+    fn maybe_start_other_client(&mut self, delay: Millis, rng: &mut Rng) {
+        let count = rng.between(0, 6);
+        if rng.one_in(2) {
+            return;
+        }
+        self.after(delay, self.server.process, move |simulator| {
+            if simulator.server.stream.is_none() {
+                simulator.server.create_stream(simulator.server_time());
+            }
+            simulator.publish_foreign(count);
+            simulator.log_stream();
+        });
+    }
+
+    pub(super) fn publish_foreign(&mut self, count: i64) {
+        if !self.is_server_up() {
+            return;
+        }
+        for _ in 0..count {
+            self.server.publish_foreign(self.server_time());
+        }
+        self.request_pull();
+    }
+
+    pub(super) fn cut_off(&mut self, count: u64, downtime: Millis) {
+        self.restart_server(downtime);
+        if let Some(stream) = &mut self.server.stream {
+            self.server.former_stores.push(stream.clone());
+            stream.cut_off(count);
+        }
+    }
+
+    pub(super) fn return_store(&mut self, store: Stream, downtime: Millis) {
+        self.restart_server(downtime);
+        self.remove_stream();
+        self.server.stream = Some(store);
+    }
+
+    fn pick_former_store(&self, rng: &mut Rng) -> Option<Stream> {
+        let stores = Vec::from_iter(&self.server.former_stores);
+        (!stores.is_empty()).then(|| rng.pick(&stores).clone())
+    }
+
+    fn restore_any_backup(&mut self, fault: Fault, rng: &mut Rng) {
+        let current = self.server.stream.clone().filter(|_| self.server.restore.is_none());
+        let former = self.pick_former_store(rng).filter(|_| fault == Fault::RestoreOlder && rng.one_in(2));
+        let Some(mut backup) = former.or(current) else { return };
+        if fault == Fault::RestoreOlder {
+            backup.cut_off(rng.between(0, 6).unsigned_abs());
+        }
+        if rng.one_in(2) {
+            self.disconnect();
+        }
+        self.restore(backup, rng.pick(&[5, 100, 400]));
+    }
+
+    /// Replaces the stream while the clients stay connected.
+    pub(super) fn restore(&mut self, backup: Stream, interval: Millis) {
+        self.remove_stream();
+        self.server.create_stream(self.server_time());
+        self.oracle.on_restore(&backup);
+        let messages = backup.messages.into_values().collect();
+        self.server.restore = Some(Restore { messages, last_seq: backup.last_seq });
+        let created = self.server.stream.as_ref().map(|stream| stream.created.clone());
+        self.continue_restore(created, interval);
+    }
+
+    /// Restores one message per `interval`, as long as the stream is the one that was created at `created`.
+    fn continue_restore(&mut self, created: Option<String>, interval: Millis) {
+        self.after(interval, self.server.process, move |simulator| {
+            if simulator.server.stream.as_ref().map(|stream| &stream.created) != created.as_ref() {
+                return;
+            }
+            if simulator.server.continue_restore() {
+                simulator.continue_restore(created, interval);
+            } else {
+                simulator.log(|| "the restore is complete".into());
+                simulator.log_stream();
+            }
+            simulator.request_pull();
+        });
+    }
+
+    fn pause(&mut self, duration: Millis) {
+        let now = self.system_time();
+        self.outbox.write(|tx| pause::begin(tx, "operator", now, None)).expect("the pause is stored");
+        self.notify_sender();
+        self.after(duration, NOBODY, |simulator| {
+            simulator.log(|| "the operator resumes".into());
+            simulator.outbox.write(|tx| pause::resume(tx, "operator")).expect("the pause is removed");
+            simulator.notify_sender();
+        });
+    }
+}

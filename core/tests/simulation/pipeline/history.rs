@@ -1,0 +1,80 @@
+//! What the oracle knows about each event.
+//!
+//! A *copy* of an event is one message that a stream has stored. A copy stays the same when its store returns or its
+//! backup is restored. Streams are named by their creation times.
+
+use std::collections::BTreeMap;
+
+use outboxd_core::event::Millis;
+
+use super::server::Stream;
+
+/// The server's timestamp of a copy, which is unique.
+pub(super) type CopyId = i64;
+
+#[derive(Debug, Default)]
+pub(super) struct EventCopy {
+    pub(super) stream_seq: u64,
+    pub(super) stored_at: Millis,
+    /// The stream to which the copy was published.
+    pub(super) stored_in: String,
+    /// Whether the event had been requeued before.
+    pub(super) is_refill: bool,
+    /// Whether the copy has been in a stream that the sender may never have checked: a restored stream, or one that
+    /// has replaced another while the connection stayed up.
+    pub(super) has_changed_stream: bool,
+    /// When the sender first recorded this copy as the event's ack.
+    pub(super) recorded_at: Option<Millis>,
+    /// The stream to which the sender has attributed the ack when it found the copy lost.
+    pub(super) lost_from: Option<String>,
+    /// The streams in which the receiver has reached this copy, in order.
+    pub(super) reached_in: Vec<String>,
+    /// Whether the receiver has first reached this copy in a session that began during a restore.
+    pub(super) was_read_during_restore: bool,
+    /// Whether the receiver has skipped this copy for lack of a handler, or has begun after it.
+    pub(super) is_passed: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Event {
+    pub(super) aggregate: i64,
+    pub(super) copies: BTreeMap<CopyId, EventCopy>,
+    /// The copies for which the receiver has run the handler or has let the event wait, in order.
+    pub(super) handled: Vec<CopyId>,
+    /// The sequence of the recorded ack. `None` while the event is pending.
+    pub(super) acked_seq: Option<u64>,
+    pub(super) was_requeued: bool,
+    /// Whether the event was requeued after its column was excluded.
+    pub(super) must_lack_column: bool,
+    /// Whether a later event of the aggregate has entered an unchecked stream that lacked this event.
+    pub(super) is_overtaken: bool,
+    /// Whether a loss has been reported since the ack was recorded.
+    pub(super) is_reported: bool,
+    /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.
+    pub(super) precedes_receiver: bool,
+    pub(super) is_dead: bool,
+    pub(super) is_applied: bool,
+}
+
+impl Event {
+    pub(super) fn is_passed(&self) -> bool {
+        self.is_dead || self.copies.values().any(|copy| copy.is_passed)
+    }
+
+    pub(super) fn is_in(&self, stream: &Stream) -> bool {
+        stream.from(1).any(|message| self.copies.contains_key(&message.inbound.stored_at))
+    }
+
+    /// Returns the latest copy at a sequence.
+    pub(super) fn copy_at(&mut self, stream_seq: u64) -> Option<&mut EventCopy> {
+        self.copies.values_mut().filter(|copy| copy.stream_seq == stream_seq).max_by_key(|copy| copy.stored_at)
+    }
+
+    pub(super) fn record_ack(&mut self, stream_seq: u64, now: Millis) {
+        self.acked_seq = Some(stream_seq);
+        self.is_reported = false;
+        if let Some(copy) = self.copy_at(stream_seq) {
+            copy.recorded_at.get_or_insert(now);
+        }
+    }
+}

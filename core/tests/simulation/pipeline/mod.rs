@@ -1,0 +1,96 @@
+//! Deterministic simulation of the whole path: an outbox, a stream that loses events, and an inbox.
+//!
+//! The *sender* runs the real publisher, check for lost events and stream search. The *receiver* runs the real consumer,
+//! start logic and handlers. Each has its own in-memory database.
+//!
+//! | module | content |
+//! |---|---|
+//! | `plan` | the settings and the steps generated from a seed |
+//! | `simulator` | the clock and the event queue |
+//! | `server` | the model of the server, its stream and its former stores |
+//! | `faults` | the faults and operator actions |
+//! | `sender` | the sending daemon, which performs the publisher's effects |
+//! | `client` | the sender's connection: publishes, lookups and checks of the stream |
+//! | `gate` | the check for lost events, which holds the connection back from the publisher |
+//! | `receiver` | the receiving daemon, which performs the consumer's effects |
+//! | `oracle` | the invariants and their exceptions |
+//! | `history` | what the oracle knows about each event |
+//! | `injected_bugs` | deliberate bugs that the simulation must detect |
+//! | `regressions` | scripted runs for the bugs that seeds have found |
+
+mod client;
+mod faults;
+mod gate;
+mod history;
+mod injected_bugs;
+mod oracle;
+mod plan;
+mod receiver;
+#[cfg(test)]
+mod regressions;
+mod sender;
+mod server;
+mod simulator;
+
+use super::runner::{Outcome, Scenario, Simulation};
+use faults::Fault;
+use injected_bugs::InjectedBug;
+use oracle::Invariant;
+use plan::{EffectKind, SeedPlan};
+use simulator::Simulator;
+
+pub(crate) struct PipelineSimulation;
+
+impl Simulation for PipelineSimulation {
+    type Invariant = Invariant;
+    type Bug = InjectedBug;
+    type Fault = Fault;
+    type Effect = EffectKind;
+
+    const OPTION: &str = "--pipeline";
+    const BUGS: &[(InjectedBug, Invariant)] = InjectedBug::ALL;
+    const FAULTS: &[Fault] = Fault::ALL;
+    const EFFECTS: &[EffectKind] = EffectKind::ALL;
+
+    fn step_count(seed: u64) -> usize {
+        SeedPlan::new(seed).steps.len()
+    }
+
+    fn run(scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Outcome<Self> {
+        let mut plan = SeedPlan::new(scenario.seed);
+        if let Some(only) = &scenario.only {
+            plan.steps = only.iter().filter_map(|step| plan.steps.get(*step).copied()).collect();
+        }
+        Simulator::new(&plan, bug, traced).run_to_end()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::runner;
+    use super::*;
+
+    #[test]
+    fn invariants_hold_for_100_seeds() {
+        runner::assert_invariants_hold::<PipelineSimulation>(1..101);
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn invariants_hold_for_500_more_seeds() {
+        runner::assert_invariants_hold::<PipelineSimulation>(101..601);
+    }
+
+    #[test]
+    fn same_seed_produces_same_trace() {
+        runner::assert_deterministic::<PipelineSimulation>(1..11);
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+    fn injected_bugs_violate_expected_invariants() {
+        for (bug, invariant) in InjectedBug::ALL {
+            runner::assert_detected::<PipelineSimulation>(*bug, *invariant, 1..1_001);
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! The settings, the events and the faults that a seed generates.
+
+use outboxd_core::event::Millis;
+
+use super::super::rng::Rng;
+use super::faults::Fault;
+
+/// The time within which the steps begin.
+pub(super) const ACTIVE_TIME: Millis = 20_000;
+
+/// An effect at which a fault can be injected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum EffectKind {
+    Lease,
+    Publish,
+    LookUp,
+    Record,
+    /// A check for lost events reads the outbox.
+    CheckOutbox,
+    /// A check for lost events reads the stream.
+    CheckStream,
+    /// A check for lost events requeues events or records the stream.
+    CheckWrite,
+    /// The receiver decides or records where a session starts.
+    Start,
+    Apply,
+}
+
+impl EffectKind {
+    pub(super) const ALL: &[Self] = &[
+        Self::Lease,
+        Self::Publish,
+        Self::LookUp,
+        Self::Record,
+        Self::CheckOutbox,
+        Self::CheckStream,
+        Self::CheckWrite,
+        Self::Start,
+        Self::Apply,
+    ];
+}
+
+/// What the receiver does with an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum EventKind {
+    Ordinary,
+    /// The handler fails until the event is a dead letter. After that, the handler would succeed.
+    Failing,
+    /// The event has no handler before [`Fault::AddHandler`].
+    Unhandled,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Action {
+    Write {
+        aggregate: i64,
+        kind: EventKind,
+    },
+    /// Injects a fault at once, or at the next effect of a kind. `seed` chooses the details of the fault.
+    Inject {
+        fault: Fault,
+        effect: Option<EffectKind>,
+        seed: u64,
+    },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    pub(super) at: Millis,
+    pub(super) action: Action,
+}
+
+/// The configuration of the stream and the daemons.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Settings {
+    pub(super) is_work_queue: bool,
+    /// `stream.refill`.
+    pub(super) may_refill: bool,
+    /// Whether `inbox.deliver` is `new`.
+    pub(super) is_only_new: bool,
+    pub(super) receiver_starts_at: Millis,
+    /// The server's clock minus that of the daemons.
+    pub(super) clock_skew: Millis,
+}
+
+impl Settings {
+    pub(super) fn allows_refill(self) -> bool {
+        self.may_refill && !self.is_work_queue
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct SeedPlan {
+    pub(super) seed: u64,
+    pub(super) settings: Settings,
+    pub(super) steps: Vec<Step>,
+}
+
+impl SeedPlan {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut rng = Rng::new(seed);
+        let is_work_queue = rng.one_in(7);
+        let settings = Settings {
+            is_work_queue,
+            may_refill: !rng.one_in(7),
+            is_only_new: !is_work_queue && rng.one_in(3),
+            receiver_starts_at: if rng.one_in(2) { 0 } else { rng.between(0, ACTIVE_TIME / 2) },
+            clock_skew: rng.pick(&[0, 0, -30_000, 30_000]),
+        };
+        let mut steps = Vec::new();
+        for _ in 0..rng.between(3, 8) {
+            let at = rng.between(0, ACTIVE_TIME);
+            add_burst(&mut steps, at, &mut rng);
+        }
+        for _ in 0..rng.between(2, 5) {
+            add_faults(&mut steps, &mut rng);
+        }
+        if rng.one_in(2) {
+            let action = Action::Inject { fault: Fault::AddHandler, effect: None, seed: 0 };
+            steps.push(Step { at: rng.between(0, ACTIVE_TIME), action });
+        }
+        Self { seed, settings, steps }
+    }
+}
+
+/// Adds a few events in quick succession.
+fn add_burst(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
+    use EventKind::{Failing, Ordinary, Unhandled};
+    for _ in 0..rng.between(1, 4) {
+        let kind = rng.pick(&[Ordinary, Ordinary, Ordinary, Ordinary, Failing, Unhandled]);
+        steps.push(Step { at, action: Action::Write { aggregate: rng.between(1, 4), kind } });
+        at += rng.between(0, 5);
+    }
+}
+
+/// Adds a fault, and often further faults that hit the recovery from the first.
+fn add_faults(steps: &mut Vec<Step>, rng: &mut Rng) {
+    let mut at = rng.between(0, ACTIVE_TIME);
+    loop {
+        let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));
+        steps.push(Step { at, action: Action::Inject { fault: rng.pick(Fault::ALL), effect, seed: rng.next() } });
+        at += rng.between(0, 1_500);
+        if at > ACTIVE_TIME || rng.one_in(2) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! The receiving daemon, which mirrors `src/inbox/consumer.rs` and `src/nats/consume/session.rs`.
+//!
+//! Its handler appends the event's id to the table `effects`, and fails for the ids in the table `failing`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outboxd_core::copy::TableCopier;
+use outboxd_core::event::Millis;
+use outboxd_core::inbox::apply::InboundBatch;
+use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
+use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::inboxes::Inbox;
+use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_core::inbox::types::{
+    Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy, UnmatchedPolicy,
+};
+use outboxd_core::inbox::{messages, position};
+
+use super::super::daemon::{disk_full, millis};
+use super::super::database::Database;
+use super::super::simulator::START_TIME;
+use super::plan::EffectKind;
+use super::server::{STREAM, Stream};
+use super::simulator::{NOBODY, Owner, Simulator};
+
+pub(super) const HANDLED_TYPE: &str = "order.updated";
+/// The event type whose handler is added later.
+pub(super) const LATER_TYPE: &str = "order.created";
+
+const DURABLE: &str = "hub";
+const MAX_OPEN_BATCHES: usize = 2;
+
+/// The session that has delivered a batch, and the sequences of the batch.
+type Receipt = (Owner, Vec<u64>);
+
+pub(super) struct Receiver {
+    pub(super) process: Owner,
+    pub(super) writes_to_fail: i64,
+    inbox: Inbox,
+    machine: ConsumerStateMachine<Receipt>,
+    session: Option<Session>,
+    /// The number of batches that the consumer holds.
+    open_batches: usize,
+}
+
+struct Session {
+    id: Owner,
+    stream_created: Arc<str>,
+    backlog: Backlog,
+    /// The last sequence that was delivered. `None` until the start is recorded.
+    delivered: Option<u64>,
+}
+
+pub(super) fn create_database(seed: u64) -> Database {
+    const SQL: &str = "CREATE TABLE IF NOT EXISTS effects (event_id TEXT NOT NULL);
+        CREATE TABLE IF NOT EXISTS failing (event_id TEXT PRIMARY KEY)";
+    let database = Database::new(seed, START_TIME);
+    database.conn().execute_batch(SQL).expect("the tables are created");
+    database
+}
+
+fn create_inbox(event_types: &[&str]) -> Inbox {
+    const SQL: &str = "INSERT INTO effects VALUES (iif(:event_id IN failing, NULL, :event_id))";
+    let action = HandlerAction::Sql { statements: SQL.into(), foreign_keys: true };
+    let settings = InboxSettings {
+        durable: DURABLE.into(),
+        name: DURABLE.into(),
+        has_unprefixed_keys: true,
+        own_source: DURABLE.into(),
+        own_events: OwnEventsPolicy::Skip,
+        unmatched: UnmatchedPolicy::Skip,
+        block_on_dead: false,
+        retry: HandlerRetryPolicy::new(2),
+        dedupe_retention: Duration::ZERO,
+        handlers: event_types.iter().map(|event_type| ((*event_type).to_owned(), action.clone())).collect(),
+    };
+    Inbox::new(settings, &Handlers::new(), &TableCopier)
+}
+
+impl Receiver {
+    pub(super) fn new() -> Self {
+        Self {
+            process: NOBODY,
+            writes_to_fail: 0,
+            inbox: create_inbox(&[HANDLED_TYPE]),
+            machine: ConsumerStateMachine::default(),
+            session: None,
+            open_batches: 0,
+        }
+    }
+
+    pub(super) fn add_handler(&mut self) {
+        self.inbox = create_inbox(&[HANDLED_TYPE, LATER_TYPE]);
+    }
+
+    pub(super) fn session_id(&self) -> Owner {
+        self.session.as_ref().map_or(NOBODY, |session| session.id)
+    }
+}
+
+impl Simulator {
+    pub(super) fn start_receiver(&mut self) {
+        self.log(|| "receiver: starts".into());
+        self.receiver.process = self.next_id();
+        self.step_consumer(ConsumerInput::Start);
+        self.reconnect_receiver();
+    }
+
+    pub(super) fn crash_receiver(&mut self, downtime: Millis) {
+        let receiver = &mut self.receiver;
+        if std::mem::replace(&mut receiver.process, NOBODY) == NOBODY {
+            return;
+        }
+        receiver.machine = ConsumerStateMachine::default();
+        receiver.session = None;
+        receiver.open_batches = 0;
+        self.after(downtime, NOBODY, Self::start_receiver);
+    }
+
+    pub(super) fn end_session(&mut self) {
+        if self.receiver.session.take().is_some() {
+            self.reconnect_receiver();
+        }
+    }
+
+    fn reconnect_receiver(&mut self) {
+        let delay = self.rng.between(10, 1_000);
+        let process = self.receiver.process;
+        self.after(delay, process, move |simulator| simulator.perform(EffectKind::Start, process, Self::start_session));
+    }
+
+    fn start_session(&mut self) {
+        let can_start = self.is_server_up() && self.receiver.open_batches == 0;
+        let id = self.next_id();
+        let Some(stream) = self.server.stream.as_ref().filter(|_| can_start) else { return self.reconnect_receiver() };
+        let recorded = position::read_progress(self.inbox.conn(), DURABLE).expect("the position is read");
+        let Start { progress, reason, .. } = self.decide_start(stream, recorded.as_ref());
+        let backlog = Backlog { first_seq: stream.first_seq(), last_seq: stream.last_seq };
+        let stream_created = stream.created.as_str().into();
+        self.receiver.session = Some(Session { id, stream_created, backlog, delivered: None });
+        let after = progress.position.acked_seq;
+        if recorded.as_ref() != Some(&progress) {
+            let written = self.inbox.write(|tx| position::write_progress(tx, &self.receiver.inbox, &progress));
+            written.expect("the position is written");
+        }
+        if reason == StartReason::New && self.settings.is_only_new {
+            self.oracle.on_began_after(stream);
+        }
+        self.oracle.on_session(stream, after, self.server.restore.is_some());
+        self.log(|| format!("receiver: starts a session after sequence {after}: {reason:?}"));
+        self.perform_soon(EffectKind::Start, id, move |simulator| {
+            simulator.receiver.session.as_mut().expect("the session is alive").delivered = Some(after);
+            simulator.request_pull();
+        });
+    }
+
+    fn decide_start(&self, stream: &Stream, recorded: Option<&Progress>) -> Start {
+        let policy = StartPolicy { is_only_new: self.settings.is_only_new, server_position: None };
+        let mut reads = StreamReads::new();
+        loop {
+            let facts = StreamFacts {
+                name: STREAM,
+                created: &stream.created,
+                first_seq: stream.first_seq(),
+                last_seq: stream.last_seq,
+                now: Some(self.server_time()),
+                reads: &reads,
+            };
+            let start = start::decide(recorded, facts, policy);
+            let Some(seq) = start.wanted_read else { return start };
+            reads.insert(seq, stream.from(seq).next().map(|message| MessageMarker::of(&message.inbound)));
+        }
+    }
+
+    /// Delivers the stream's next messages, if the receiver has a session.
+    pub(super) fn request_pull(&mut self) {
+        if let Some(session) = &self.receiver.session {
+            self.soon(session.id, Self::pull);
+        }
+    }
+
+    fn pull(&mut self) {
+        let (Some(stream), Some(session)) = (&self.server.stream, &mut self.receiver.session) else { return };
+        let Some(previous_seq) = session.delivered else { return };
+        if self.receiver.open_batches >= MAX_OPEN_BATCHES {
+            return;
+        }
+        let next = stream.from(previous_seq + 1).take(self.rng.pick(&[1, 3, 16]));
+        let messages = Vec::from_iter(next.map(|message| message.inbound.clone()));
+        let sequences = Vec::from_iter(messages.iter().map(|message| message.stream_seq));
+        let Some(last) = sequences.last() else { return };
+        session.delivered = Some(*last);
+        let batch = InboundBatch {
+            stream: STREAM.into(),
+            stream_created: session.stream_created.clone(),
+            previous_seq,
+            is_unfiltered: true,
+            backlog: session.backlog,
+            messages: Arc::new(messages),
+        };
+        let receipt = (session.id, sequences);
+        self.receiver.open_batches += 1;
+        self.step_consumer(ConsumerInput::Batch(self.corrupt_batch(batch), receipt));
+        self.request_pull();
+    }
+
+    fn step_consumer(&mut self, input: ConsumerInput<Receipt>) {
+        let monotonic = Duration::from_millis(self.now.unsigned_abs());
+        let env = ConsumerEnv { now: self.system_time(), monotonic, has_http_handler: false };
+        let process = self.receiver.process;
+        for effect in self.receiver.machine.step(input, env) {
+            match effect {
+                ConsumerEffect::Write(job) => {
+                    self.perform_soon(EffectKind::Apply, process, move |simulator| simulator.run_consumer_job(&job));
+                }
+                ConsumerEffect::Acknowledge(receipt, _) => self.acknowledge(receipt),
+                ConsumerEffect::Abandon(..) => {
+                    self.receiver.open_batches -= 1;
+                    self.end_session();
+                }
+                ConsumerEffect::WakeAt(at) => {
+                    let delay = millis(at.saturating_sub(monotonic));
+                    self.after(delay, process, |simulator| simulator.step_consumer(ConsumerInput::Tick));
+                }
+                ConsumerEffect::Committed { .. } | ConsumerEffect::WriteFailed(_) | ConsumerEffect::Unsubscribe => {}
+            }
+        }
+    }
+
+    fn acknowledge(&mut self, (session, sequences): Receipt) {
+        self.receiver.open_batches -= 1;
+        let is_consumed = self.settings.is_work_queue && session == self.receiver.session_id();
+        if let Some(stream) = self.server.stream.as_mut().filter(|_| is_consumed) {
+            stream.messages.retain(|seq, _| !sequences.contains(seq));
+        }
+        self.request_pull();
+    }
+
+    fn run_consumer_job(&mut self, job: &ConsumerJob) {
+        let now = self.system_time();
+        self.corrupt_inbox();
+        let result = if self.receiver.writes_to_fail > 0 {
+            self.receiver.writes_to_fail -= 1;
+            disk_full()
+        } else {
+            self.inbox.write(|tx| job.run(tx, &self.receiver.inbox, now))
+        };
+        if let (ConsumerJob::Apply { batch, range, .. }, Ok(result)) = (job, &result) {
+            for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {
+                self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
+                self.oracle.on_processed(message, disposition);
+            }
+        }
+        // A dead letter's handler would succeed from now on.
+        let dead = "DELETE FROM failing WHERE event_id IN (SELECT event_id FROM inbox_events WHERE state = 'dead')
+            RETURNING event_id";
+        for event_id in self.query_inbox(dead) {
+            self.log(|| format!("receiver: {event_id} is a dead letter"));
+            self.oracle.on_dead_letter(&event_id);
+        }
+        for event_id in self.query_inbox("SELECT event_id FROM effects ORDER BY rowid") {
+            self.log(|| format!("receiver: applies {event_id}"));
+            self.oracle.on_applied(&event_id);
+        }
+        self.query_inbox("DELETE FROM effects");
+        self.after(1, self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::Written(result)));
+    }
+
+    /// Runs a statement on the receiver's database, and returns its first column.
+    pub(super) fn query_inbox(&self, sql: &str) -> Vec<String> {
+        let mut statement = self.inbox.conn().prepare_cached(sql).expect(sql);
+        statement.query_map([], |row| row.get(0)).and_then(Iterator::collect).expect(sql)
+    }
+
+    pub(super) fn make_handler_fail(&self, event_id: &str) {
+        self.inbox.conn().execute("INSERT INTO failing VALUES (?1)", [event_id]).expect("the id is stored");
+    }
+
+    pub(super) fn discard_dead_letters(&mut self) {
+        for dead in messages::list(self.inbox.conn(), "dead", 0, usize::MAX).expect("the dead letters") {
+            self.inbox.write(|tx| messages::discard(tx, &TableCopier, dead.id)).expect("the dead letter is discarded");
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Scripted runs for the bugs that seeds have found. The meaning of a seed changes with the plan, and a script's does
+//! not.
+
+use outboxd_core::event::Millis;
+
+use super::plan::EventKind::{self, Ordinary, Unhandled};
+use super::plan::{SeedPlan, Settings};
+use super::server::Stream;
+use super::simulator::Simulator;
+
+const DOWNTIME: Millis = 1_000;
+/// Long enough for both daemons to reconnect and to finish their work.
+const SETTLE_TIME: Millis = 4_000;
+
+const DEFAULTS: Settings =
+    Settings { is_work_queue: false, may_refill: true, is_only_new: false, receiver_starts_at: 0, clock_skew: 0 };
+
+/// Runs a script with several timings, and checks the invariants.
+fn run(settings: Settings, script: impl Fn(&mut Simulator)) {
+    for seed in 1..=3 {
+        let mut simulator = Simulator::new(&SeedPlan { seed, settings, steps: Vec::new() }, None, true);
+        simulator.run_for(SETTLE_TIME);
+        script(&mut simulator);
+        let outcome = simulator.run_to_end();
+        assert_eq!(outcome.violation, None, "{}", outcome.trace.join("\n"));
+    }
+}
+
+impl Simulator {
+    /// Writes one event for each of these aggregates, and waits for the result.
+    fn write_events(&mut self, aggregates: &[i64], kind: EventKind) {
+        for aggregate in aggregates {
+            self.write_event(*aggregate, kind);
+            self.run_for(50);
+        }
+        self.run_for(SETTLE_TIME);
+    }
+
+    fn backup(&self) -> Stream {
+        self.server.stream.clone().expect("the stream exists")
+    }
+}
+
+#[test]
+fn loss_between_an_old_backup_and_unchecked_events_is_refilled() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let backup = simulator.backup();
+        simulator.write_events(&[2], Ordinary);
+        simulator.restore(backup, 5);
+        simulator.run_for(100);
+        simulator.publish_foreign(1);
+        simulator.write_events(&[3], Ordinary);
+    });
+}
+
+#[test]
+fn event_of_a_stream_that_was_never_checked_is_refilled_when_the_store_returns() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        let store = simulator.backup();
+        simulator.remove_stream();
+        simulator.server.create_stream(simulator.server_time());
+        simulator.write_event(3, Ordinary);
+        simulator.run_for(50);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn deliver_new_notices_a_rollback_before_its_first_message() {
+    run(Settings { is_only_new: true, may_refill: false, receiver_starts_at: 6_000, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.cut_off(1, DOWNTIME);
+        simulator.write_events(&[2], Ordinary);
+    });
+}
+
+#[test]
+fn second_rollback_before_the_next_message_is_noticed() {
+    for is_work_queue in [false, true] {
+        run(Settings { is_work_queue, may_refill: false, ..DEFAULTS }, |simulator| {
+            simulator.write_events(&[1, 1, 1], Ordinary);
+            simulator.cut_off(1, DOWNTIME);
+            simulator.run_for(SETTLE_TIME);
+            simulator.crash_receiver(2 * SETTLE_TIME);
+            simulator.cut_off(1, DOWNTIME);
+            simulator.write_events(&[2], Ordinary);
+        });
+    }
+}
+
+#[test]
+fn unread_messages_of_an_earlier_store_are_applied() {
+    run(Settings { may_refill: false, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.crash_receiver(SETTLE_TIME + 500);
+        simulator.write_events(&[2], Ordinary);
+        let store = simulator.backup();
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.write_events(&[3, 3], Ordinary);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn lost_end_that_returns_is_not_read_again() {
+    run(Settings { may_refill: false, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 2], Unhandled);
+        let store = simulator.backup();
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.receiver.add_handler();
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
+fn messages_that_were_passed_in_a_restored_stream_are_recognized_in_the_next_restore() {
+    for is_only_new in [false, true] {
+        run(Settings { is_only_new, receiver_starts_at: 10_000, ..DEFAULTS }, |simulator| {
+            simulator.write_events(&[1, 2, 3], Unhandled);
+            simulator.restore(simulator.backup(), 5);
+            simulator.run_for(SETTLE_TIME);
+            simulator.receiver.add_handler();
+            simulator.restore(simulator.backup(), 900);
+        });
+    }
+}
