@@ -406,7 +406,9 @@ impl LossCheck {
         if !self.settings.may_refill {
             return Remedy::Leave;
         }
-        let is_cut_off = self.is_same_stream() && self.head.ends_before(ack);
+        // After an earlier loss, a shorter stream may be the store from before that loss. Such a store can have the event
+        // at a sequence whose ack never arrived.
+        let is_cut_off = self.is_same_stream() && self.head.ends_before(ack) && !self.outbox.has_had_loss;
         let last_seq = if is_cut_off { 0 } else { self.head.last_seq };
         Remedy::Requeue(SearchLimit { stream_created: self.head.created.clone(), last_seq })
     }

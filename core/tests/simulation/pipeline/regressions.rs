@@ -68,6 +68,22 @@ fn event_of_a_stream_that_was_never_checked_is_refilled_when_the_store_returns()
 }
 
 #[test]
+fn event_whose_ack_was_lost_is_found_in_the_store_that_returns() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.server.acks_to_lose = 1;
+        simulator.write_event(2, Ordinary);
+        simulator.run_for(100);
+        let store = simulator.backup();
+        simulator.cut_off(2, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(2);
+        simulator.run_for(SETTLE_TIME);
+        simulator.return_store(store, DOWNTIME);
+    });
+}
+
+#[test]
 fn deliver_new_notices_a_rollback_before_its_first_message() {
     run(Settings { is_only_new: true, may_refill: false, receiver_starts_at: 6_000, ..DEFAULTS }, |simulator| {
         simulator.write_events(&[1], Ordinary);
