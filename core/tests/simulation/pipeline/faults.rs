@@ -174,6 +174,7 @@ impl Simulator {
     }
 
     pub(super) fn cut_off(&mut self, count: u64, downtime: Millis) {
+        self.oracle.on_rollback(self.now);
         self.restart_server(downtime);
         if let Some(stream) = &mut self.server.stream {
             self.server.former_stores.push(stream.clone());
@@ -182,6 +183,7 @@ impl Simulator {
     }
 
     pub(super) fn return_store(&mut self, store: Stream, downtime: Millis) {
+        self.oracle.on_rollback(self.now);
         self.restart_server(downtime);
         self.remove_stream();
         self.server.stream = Some(store);

@@ -150,8 +150,11 @@ impl Simulator {
         })
     }
 
-    fn read_ids(&self, sequences: &[u64]) -> CheckInput {
+    fn read_ids(&mut self, sequences: &[u64]) -> CheckInput {
         let Some(stream) = &self.server.stream else { return CheckInput::StreamFailed("no stream".into()) };
+        if self.sender.client.capabilities.as_ref().is_some_and(|expected| expected.created != stream.created) {
+            self.oracle.on_replaced_during_check();
+        }
         let read = |seq: &u64| Some((*seq, stream.messages.get(seq)?.msg_id.clone()));
         CheckInput::IdsRead(sequences.iter().filter_map(read).collect())
     }

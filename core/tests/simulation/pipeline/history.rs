@@ -20,9 +20,11 @@ pub(super) struct EventCopy {
     pub(super) stored_in: String,
     /// Whether the event had been requeued before.
     pub(super) is_refill: bool,
-    /// Whether the copy has been in a stream that the sender may never have checked: a restored stream, or one that
-    /// has replaced another while the connection stayed up.
+    /// Whether the copy has been in a restored stream, or a stream has replaced another one while the sender was
+    /// publishing the copy or checking for its loss.
     pub(super) has_changed_stream: bool,
+    /// Whether the copy was stored right after a rollback, and the receiver has had no session in its stream since.
+    pub(super) follows_unnoticed_rollback: bool,
     /// When the sender first recorded this copy as the event's ack.
     pub(super) recorded_at: Option<Millis>,
     /// The stream to which the sender has attributed the ack when it found the copy lost.

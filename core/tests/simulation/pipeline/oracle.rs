@@ -14,8 +14,8 @@ use super::history::{CopyId, Event, EventCopy};
 use super::plan::Settings;
 use super::server::Stream;
 
-/// The receiver recognizes a place only if its ack was recorded within two seconds.
-const MAX_ACK_DELAY: Millis = 1_900;
+/// The receiver attributes a place to a message if the ack was recorded within this time.
+const ACK_SLACK: Millis = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Invariant {
@@ -48,10 +48,13 @@ pub(super) struct Oracle {
     copies: BTreeMap<CopyId, usize>,
     /// When the server's clock was changed.
     clock_changes: Vec<Millis>,
+    /// When the stream was cut off, or an earlier store has returned.
+    rollbacks: Vec<Millis>,
     is_column_excluded: bool,
     /// The stream of the receiver's latest session.
     session_stream: String,
     has_session_begun_during_restore: bool,
+    has_session_since_rollback: bool,
 }
 
 /// Returns the index of the event with this event id or message id.
@@ -68,9 +71,11 @@ impl Oracle {
             events: Vec::new(),
             copies: BTreeMap::new(),
             clock_changes: Vec::new(),
+            rollbacks: Vec::new(),
             is_column_excluded: false,
             session_stream: String::new(),
             has_session_begun_during_restore: false,
+            has_session_since_rollback: false,
         }
     }
 
@@ -85,6 +90,10 @@ impl Oracle {
         self.events[*index].copies.get_mut(&message.stored_at)
     }
 
+    fn all_copies(&mut self) -> impl Iterator<Item = &mut EventCopy> {
+        self.events.iter_mut().flat_map(|event| event.copies.values_mut())
+    }
+
     /// Adds an event, and returns its id.
     pub(super) fn on_written(&mut self, aggregate: i64) -> String {
         self.events.push(Event { aggregate, ..Event::default() });
@@ -93,6 +102,15 @@ impl Oracle {
 
     pub(super) fn on_clock_change(&mut self, now: Millis) {
         self.clock_changes.push(now);
+    }
+
+    pub(super) fn on_rollback(&mut self, now: Millis) {
+        self.rollbacks.push(now);
+        self.has_session_since_rollback = false;
+    }
+
+    pub(super) fn on_replaced_during_check(&mut self) {
+        self.all_copies().for_each(|copy| copy.has_changed_stream = true);
     }
 
     pub(super) fn on_column_excluded(&mut self) {
@@ -118,6 +136,8 @@ impl Oracle {
             stored_in: stream.created.clone(),
             is_refill,
             has_changed_stream: is_unchecked,
+            follows_unnoticed_rollback: !self.has_session_since_rollback
+                && self.rollbacks.last().is_some_and(|at| now - at <= ACK_SLACK),
             ..EventCopy::default()
         };
         self.events[index].copies.insert(message.inbound.stored_at, copy);
@@ -185,6 +205,10 @@ impl Oracle {
     pub(super) fn on_session(&mut self, stream: &Stream, after: u64, is_restoring: bool) {
         self.session_stream.clone_from(&stream.created);
         self.has_session_begun_during_restore = is_restoring;
+        self.has_session_since_rollback = true;
+        for copy in self.all_copies().filter(|copy| copy.stored_in == stream.created) {
+            copy.follows_unnoticed_rollback = false;
+        }
         for (_, message) in stream.messages.range(..=after) {
             if let Some(copy) = self.copy_of(&message.inbound) {
                 copy.reached_in.push(stream.created.clone());
@@ -270,7 +294,7 @@ impl Oracle {
     /// Returns whether the header of `refill` has a place by which the receiver can recognize `passed`.
     fn names_place(&self, refill: &EventCopy, passed: &EventCopy) -> bool {
         // Exception: the sender has not recorded the ack, or only after a lookup or a restart.
-        let deadline = refill.stored_at.min(passed.stored_at + MAX_ACK_DELAY);
+        let deadline = refill.stored_at.min(passed.stored_at + ACK_SLACK - 100);
         let is_recorded = passed.recorded_at.is_some_and(|at| at <= deadline);
         // Exception: the stream was replaced twice, and either daemon has missed the stream in between.
         let is_stream_shared = passed.lost_from.as_ref().is_some_and(|stream| passed.reached_in.contains(stream));
@@ -283,10 +307,27 @@ impl Oracle {
             let event = &self.events[index];
             if !event.is_in(stream) {
                 self.check_missing(index, stream);
-            } else if !event.is_applied && !event.is_passed() && !event.precedes_receiver {
+            } else if !event.is_applied && !event.is_passed() && !self.may_be_skipped(event) {
                 self.fail(Invariant::Applied, index, "is in the stream, but was never applied");
             }
         }
+    }
+
+    /// Returns whether the receiver may skip an event that it has not passed over. The second and the third exception
+    /// are known losses.
+    fn may_be_skipped(&self, event: &Event) -> bool {
+        // Exception: the event is older than a receiver with `deliver = "new"`, but was lost when the receiver began.
+        let is_unwanted = event.precedes_receiver;
+        // Exception: the event has reused a sequence within two seconds of a rollback, and that stream was lost too
+        // before the receiver came back. The place then looks like that of the message which the receiver has passed.
+        let has_ambiguous_place =
+            event.was_requeued && event.copies.values().any(|copy| copy.follows_unnoticed_rollback);
+        // Exception: the server has been rolled back and has changed its clock, so a new message looks like an old one.
+        let looks_old = |copy: &EventCopy| {
+            let is_just_before = |at: &Millis| (0..=MAX_CLOCK_CHANGE).contains(&(copy.stored_at - at));
+            self.clock_changes.iter().any(is_just_before) && self.rollbacks.iter().any(is_just_before)
+        };
+        is_unwanted || has_ambiguous_place || event.copies.values().any(looks_old)
     }
 
     fn check_missing(&mut self, index: usize, stream: &Stream) {
