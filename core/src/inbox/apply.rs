@@ -127,6 +127,7 @@ pub fn apply(
         let is_expired =
             seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
         let is_repeat = is_passed || is_expired || dead.contains(message) || progress.has_passed_place(message)?;
+        let is_repeat = is_repeat || (progress.has_returned(marker)? && job.is_original_given_up(message)?);
         dispositions.push(if is_repeat {
             Disposition::Duplicate
         } else {
@@ -448,9 +449,15 @@ impl<'a> ApplyJob<'a> {
     /// Returns whether the sender has published the event again because a stream had lost it, and this consumer has
     /// given the event up. A replay is not recognized, because an operator has asked for it.
     fn was_given_up(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<bool> {
-        if !message.headers.contains(first_stored::HEADER) {
-            return Ok(false);
-        }
+        Ok(message.headers.contains(first_stored::HEADER) && self.is_given_up(event)?)
+    }
+
+    /// Returns whether this consumer has given up the refill of a message that has now returned itself.
+    fn is_original_given_up(&mut self, message: &InboundMessage) -> Result<bool> {
+        identify(message).map_or(Ok(false), |event| self.is_given_up(&event))
+    }
+
+    fn is_given_up(&mut self, event: &InboundEvent<'_>) -> Result<bool> {
         let settings = &self.inbox.settings;
         if self.listed.is_none() {
             let began = Instant::now();
@@ -498,6 +505,10 @@ impl<'a> ApplyJob<'a> {
         self.result.unmatched += 1;
         Ok(match settings.unmatched {
             UnmatchedPolicy::Skip => {
+                // The position does not cover the original of a refilled event, which may still return.
+                if message.headers.contains(first_stored::HEADER) {
+                    given_up::record(self.tx, &settings.durable, Fingerprint::of(event))?;
+                }
                 self.result.skipped.unmatched += 1;
                 Err(Disposition::Skipped)
             }

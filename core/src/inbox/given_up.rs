@@ -1,5 +1,6 @@
-//! Recognizes, by source and id, the events that a durable consumer has given up: its dead letters, and the events that
-//! an operator has discarded or erased. Such an event must not take effect when its sender refills the stream.
+//! Recognizes, by source and id, the events that a durable consumer has given up: its dead letters, the events that an
+//! operator has discarded or erased, and refilled events without a handler. Such an event must not take effect when its
+//! sender refills the stream, or when the lost original returns.
 //!
 //! A dead letter is recognized by its row. An event without a row gets a record in `processed_events`, which expires
 //! like a dedupe record. Its key contains a tab, so it is the key of no event, and it has only a hash of the event's

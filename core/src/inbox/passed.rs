@@ -140,6 +140,11 @@ impl Passed {
             || self.beginning.as_ref().is_some_and(|beginning| beginning.follows(place, stream_created, carrier))
     }
 
+    /// Returns whether the consumer had passed later messages before this one appeared, as when a store returns.
+    pub(super) fn has_later_message(&self, message: MessageMarker) -> bool {
+        self.ranges.iter().any(|range| range.last.stored_at > message.stored_at)
+    }
+
     /// Returns whether the consumer has passed this very message before.
     pub(super) fn has_message(&self, stream_created: &str, message: MessageMarker) -> bool {
         self.ranges.iter().any(|range| range.has_message(stream_created, message, self.beginning.as_ref()))

@@ -37,10 +37,17 @@ impl<'a> BatchProgress<'a> {
     /// Returns whether the consumer has passed this very message in an earlier life of the stream.
     pub(super) fn has_passed_message(&mut self, message: MessageMarker) -> Result<bool> {
         let batch = self.batch;
-        // A stream is visible while it is restored, so old messages can also arrive after the session has begun.
-        let may_be_old =
-            message.stream_seq <= batch.backlog.last_seq || passed::is_restored(message, self.stream_created);
-        Ok(may_be_old && self.passed()?.has_message(&batch.stream_created, message))
+        Ok(self.may_be_old(message) && self.passed()?.has_message(&batch.stream_created, message))
+    }
+
+    /// Returns whether the message has returned from before a loss, so that the consumer may have seen its refill.
+    pub(super) fn has_returned(&mut self, message: MessageMarker) -> Result<bool> {
+        Ok(self.may_be_old(message) && self.passed()?.has_later_message(message))
+    }
+
+    /// A stream is visible while it is restored, so old messages can also arrive after the session has begun.
+    fn may_be_old(&self, message: MessageMarker) -> bool {
+        message.stream_seq <= self.batch.backlog.last_seq || passed::is_restored(message, self.stream_created)
     }
 
     /// Returns whether the message was published again, and the consumer has passed one of its earlier places.

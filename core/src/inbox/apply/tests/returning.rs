@@ -443,6 +443,25 @@ fn store_that_returns_is_continued() {
 }
 
 #[test]
+fn store_that_returns_brings_nothing_that_was_given_up_in_its_refill() {
+    let mut site = Site::new(ALL);
+    site.consume();
+    site.publish("aBCd");
+    let original = site.lose_stream();
+    site.refill("a");
+    site.consume();
+    site.add_handler();
+    site.refill("BC");
+    site.consume();
+    site.operate(|tx, _| messages::discard(tx, &TableCopier, 1));
+    site.repair_table();
+    site.stream = original;
+    assert_eq!(site.consume(), "d");
+    site.publish("aB");
+    assert_eq!(site.consume(), "aB", "a replay applies them");
+}
+
+#[test]
 fn store_that_returns_brings_nothing_from_before_deliver_new() {
     let mut site = having_begun_after("ab");
     site.publish("c");
