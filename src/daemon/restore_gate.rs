@@ -15,7 +15,7 @@ use rusqlite::Connection;
 use tokio::sync::watch;
 
 use super::reported_connection::{PauseState, ReportedConnection};
-use super::stream_loss::LossMonitor;
+use super::stream_loss::{LossMemory, LossMonitor};
 use crate::config::Config;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
@@ -57,6 +57,7 @@ const MAX_FAILURES: u32 = 3;
 #[derive(Clone, Default)]
 pub(super) struct TenantLink {
     pub(super) marker: ComparedMarker,
+    pub(super) loss: LossMemory,
     /// One for each partition.
     pub(super) rate_limiters: Arc<[Arc<Mutex<SharedRateLimiter>>]>,
     pub(super) tuning: SharedTuning,
@@ -82,6 +83,7 @@ impl RestoreGate {
         config: &Config,
         link: TenantLink,
     ) -> Self {
+        link.loss.show(&context.shared_status);
         let marker = link.marker.clone();
         let is_trusted = config.tenant.is_some()
             && context.store.read(move |conn| marker.take(conn)).await.is_ok_and(|is_same| is_same);
@@ -102,7 +104,7 @@ impl RestoreGate {
         }
         let mut compared = 0;
         let mut failures = 0_u32;
-        let mut loss = LossMonitor::new(&self.broker, &context);
+        let mut loss = LossMonitor::new(&self.broker, &context, &self.link.loss);
         let mut pauses = self.connection.pauses();
         let mut last_pause = PauseState::default();
         loop {

@@ -4,51 +4,106 @@
 //! publishers get the next one only after [`LossMonitor::update`]. They then send the lost events of each aggregate before
 //! its newer ones. [`LossCheck`] makes the decisions, and this module performs its effects.
 
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::nats::JetStream;
 use crate::nats::read::lost_acks::AckChecker;
 use crate::ports::{Broker, ConnectionState, StreamCapabilities};
-use crate::telemetry::shared_status::loss_remedy;
+use crate::telemetry::shared_status::{SharedDatabaseStatus, loss_remedy};
 use outboxd_core::event::time;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::lost_events::Ack;
 use outboxd_core::refill::jobs::WriteJob;
 use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, Obstacle};
 
-/// Checks the stream for one database.
+/// What the checks of a database have found. A tenant keeps it while its file is closed. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct LossMemory(Arc<Mutex<Checked>>);
+
+#[derive(Default)]
+struct Checked {
+    /// The connection on which the last check has finished.
+    generation: Option<u64>,
+    /// Whether events may be lost although no loss is reported.
+    is_doubtful: bool,
+    loss: Option<Box<ReportedLoss>>,
+}
+
+/// An ack that the stream has lost, and whose event is not pending.
+struct ReportedLoss {
+    ack: Ack,
+    why: String,
+    may_be_consumed: bool,
+}
+
+impl LossMemory {
+    pub(super) fn is_checked_on(&self, generation: u64) -> bool {
+        self.0.lock().generation == Some(generation)
+    }
+
+    fn has_passed_on(&self, generation: u64) -> bool {
+        let checked = self.0.lock();
+        checked.generation == Some(generation) && !checked.is_doubtful && checked.loss.is_none()
+    }
+
+    fn lost_ack(&self) -> Option<Ack> {
+        self.0.lock().loss.as_ref().map(|loss| loss.ack.clone())
+    }
+
+    /// Copies the loss, or its end, to the status.
+    pub(super) fn show(&self, status: &SharedDatabaseStatus) {
+        let loss = self.0.lock().loss.as_ref().map(|loss| (loss.why.clone(), loss.may_be_consumed));
+        let (why, may_be_consumed) = loss.unwrap_or_default();
+        status.update(|status| {
+            status.problems.stream_lost = why;
+            status.problems.stream_lost_is_queue = may_be_consumed;
+        });
+    }
+}
+
+/// Checks the stream for one open database.
 pub(super) struct LossMonitor<'a> {
     broker: &'a JetStream,
     context: &'a DatabaseContext,
+    memory: &'a LossMemory,
     /// The epoch and the connection's generation at the last check.
     checked: Option<(Epoch, u64)>,
-    /// An ack that the stream has lost, and whose event is not pending.
-    lost: Option<Ack>,
 }
 
 impl<'a> LossMonitor<'a> {
-    pub(super) fn new(broker: &'a JetStream, context: &'a DatabaseContext) -> Self {
-        Self { broker, context, checked: None, lost: None }
+    pub(super) fn new(broker: &'a JetStream, context: &'a DatabaseContext, memory: &'a LossMemory) -> Self {
+        Self { broker, context, memory, checked: None }
     }
 
     /// Returns whether a loss is being reported. [`Self::end_settled_report`] must then be called regularly.
     pub(super) fn is_reporting(&self) -> bool {
-        self.lost.is_some()
+        self.memory.lost_ack().is_some()
     }
 
     /// Has the next [`Self::update`] check the stream even if the connection is the same.
     pub(super) fn require_check(&mut self) {
         self.checked = None;
-        self.broker.set_checked(self.context.store.path(), None);
+        self.memory.0.lock().generation = None;
     }
 
     /// Ends the report once the lost event has been published again or deleted.
-    pub(super) async fn end_settled_report(&mut self) {
-        let Some(ack) = self.lost.clone() else { return };
-        // Other tasks report a database that cannot be read.
-        if !self.context.store.read(move |conn| ack.is_recorded(conn)).await.unwrap_or(true) {
-            self.end_report();
+    pub(super) async fn end_settled_report(&self) {
+        if let Some(ack) = self.memory.lost_ack()
+            && !self.is_recorded(ack).await
+        {
+            // Other events may still be lost.
+            self.memory.0.lock().is_doubtful = true;
+            self.set_loss(None);
         }
+    }
+
+    /// Other tasks report a database that cannot be read.
+    async fn is_recorded(&self, ack: Ack) -> bool {
+        self.context.store.read(move |conn| ack.is_recorded(conn)).await.unwrap_or(true)
     }
 
     /// Checks the stream of a new connection. After an error, the publishers must not get that connection.
@@ -58,15 +113,14 @@ impl<'a> LossMonitor<'a> {
         if epoch == 0 || self.checked == Some((epoch, generation)) {
             return Ok(());
         }
-        let path = self.context.store.path();
         let settings = CheckSettings {
             epoch,
             stream: capabilities.stream.clone(),
             stream_created: capabilities.created.clone(),
             may_refill: self.broker.may_refill(),
-            was_checked: self.broker.is_checked(path, generation),
+            was_checked: self.memory.has_passed_on(generation),
             is_tenant: self.context.shared_status.tenant().is_some(),
-            reported: self.lost.clone(),
+            reported: self.memory.lost_ack(),
         };
         let mut states = self.broker.connection_state();
         let report = tokio::select! {
@@ -76,10 +130,11 @@ impl<'a> LossMonitor<'a> {
             report = self.check(settings) => report,
         }?;
         self.checked = Some((epoch, generation));
-        if report == CheckReport::default() {
-            self.broker.set_checked(path, Some(generation));
-        }
-        self.report(capabilities, report);
+        let has_failed = report.failure.is_some();
+        self.report(capabilities, report).await;
+        let mut checked = self.memory.0.lock();
+        checked.generation = Some(generation);
+        checked.is_doubtful = has_failed;
         Ok(())
     }
 
@@ -130,7 +185,7 @@ impl<'a> LossMonitor<'a> {
         self.context.writer.write(kind, move |tx| job.run(tx)).await.unwrap_or_else(CheckInput::DatabaseFailed)
     }
 
-    fn report(&mut self, capabilities: &StreamCapabilities, report: CheckReport) {
+    async fn report(&self, capabilities: &StreamCapabilities, report: CheckReport) {
         let CheckReport { lost, may_be_consumed, failure } = report;
         let tenant = self.context.shared_status.tenant();
         if let Some(error) = &failure {
@@ -138,31 +193,24 @@ impl<'a> LossMonitor<'a> {
         }
         let Some(ack) = lost else {
             if failure.is_none() {
-                self.end_report();
+                self.set_loss(None);
             }
             return;
         };
-        if self.lost.as_ref() == Some(&ack) {
+        // An operator may have repaired the stream during the check.
+        if self.memory.lost_ack().as_ref() == Some(&ack) || !self.is_recorded(ack.clone()).await {
             return;
         }
         let stream = &capabilities.stream;
+        let sequence = ack.stream_seq;
         let when = ack.published_at.map_or(String::new(), |at| format!(" at {}", time::rfc3339(at)));
-        let why =
-            format!("stream {stream} had acknowledged sequence {}{when}, and no longer has that event", ack.stream_seq);
+        let why = format!("stream {stream} had acknowledged sequence {sequence}{when}, and no longer has that event");
         tracing::error!(tenant, why, "the stream has lost events; {}", loss_remedy(may_be_consumed));
-        self.context.shared_status.update(|status| {
-            status.problems.stream_lost = why;
-            status.problems.stream_lost_is_queue = may_be_consumed;
-        });
-        self.lost = Some(ack);
+        self.set_loss(Some(ReportedLoss { ack, why, may_be_consumed }));
     }
 
-    fn end_report(&mut self) {
-        if self.lost.take().is_some() {
-            self.context.shared_status.update(|status| {
-                status.problems.stream_lost.clear();
-                status.problems.stream_lost_is_queue = false;
-            });
-        }
+    fn set_loss(&self, loss: Option<ReportedLoss>) {
+        self.memory.0.lock().loss = loss.map(Box::new);
+        self.memory.show(&self.context.shared_status);
     }
 }

@@ -29,8 +29,6 @@ pub mod read;
 mod reconnect;
 pub(crate) mod stream_setup;
 
-use std::collections::HashMap;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,8 +80,6 @@ pub struct ReconfigureError(pub String);
 pub struct JetStream {
     shared: Arc<BrokerState>,
     worker: Mutex<PublishWorker>,
-    /// For each database, the generation of the last connection on which the stream had lost none of its events.
-    checked: Mutex<HashMap<PathBuf, u64>>,
 }
 
 impl JetStream {
@@ -91,7 +87,7 @@ impl JetStream {
     pub fn start(settings: PublishSettings, clock: Arc<dyn Clock>, pause: PauseProbe) -> std::io::Result<Self> {
         let shared = BrokerState::new(clock, pause);
         let thread = PublishWorker::start(&shared, Arc::new(settings), None)?;
-        Ok(Self { shared, worker: Mutex::new(thread), checked: Mutex::default() })
+        Ok(Self { shared, worker: Mutex::new(thread) })
     }
 
     /// Switches to new settings once they have connected and passed the stream check. The old connection finishes its
@@ -142,19 +138,6 @@ impl JetStream {
     pub(crate) fn throttle_backlogs(&self) {
         // Without a session, nothing is in flight.
         let _ = self.shared.send(SessionCommand::ThrottleBacklogs);
-    }
-
-    /// Returns whether a database was checked for lost events on this connection. A tenant's file is opened many times.
-    pub(crate) fn is_checked(&self, database: &Path, generation: u64) -> bool {
-        self.checked.lock().get(database) == Some(&generation)
-    }
-
-    pub(crate) fn set_checked(&self, database: &Path, generation: Option<u64>) {
-        let mut checked = self.checked.lock();
-        match generation {
-            Some(generation) => checked.insert(database.to_owned(), generation),
-            None => checked.remove(database),
-        };
     }
 
     /// Returns `stream.refill` of the connection that is in use.

@@ -135,7 +135,7 @@ pub struct StoredPlace {
     pub stream_created: String,
     pub stream_seq: u64,
     /// When the relay recorded the ack, converted to the server's clock. That is usually a few milliseconds after the
-    /// message was stored. A stream that has lost its end reuses sequences, and only the time tells them apart.
+    /// message was stored. A stream that has lost its end reuses sequences, and only the time distinguishes them.
     pub acked_at: Millis,
 }
 

@@ -3,7 +3,7 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::Seq;
+use crate::event::{Millis, Seq};
 use crate::schema::{meta_json, meta_set_json};
 use crate::sqlite::error::Result;
 
@@ -12,9 +12,12 @@ use crate::sqlite::error::Result;
 pub struct CheckedStream {
     /// The creation time of the stream.
     pub created: String,
-    /// The rows up to this one are never requeued, and are left to the operator. They were missing at the database's
-    /// first check, or were lost while a refill was not allowed.
+    /// The acks up to this row are never requeued, and are left to the operator. They were missing at the database's
+    /// first check, or were lost with a work queue.
     pub unconfirmed_until: Seq,
+    /// The time of that finding. A row that was published again afterwards has an ordinary ack.
+    #[serde(default)]
+    pub unconfirmed_at: Option<Millis>,
     /// Whether consumers may have removed the events of those rows from the stream.
     #[serde(default)]
     pub are_unconfirmed_consumable: bool,
@@ -31,6 +34,11 @@ impl CheckedStream {
 
     pub fn read(conn: &Connection) -> rusqlite::Result<Option<Self>> {
         meta_json(conn, Self::KEY)
+    }
+
+    pub(crate) fn is_unconfirmed(&self, seq: Seq, published_at: Option<Millis>) -> bool {
+        let is_later = published_at.zip(self.unconfirmed_at).is_some_and(|(published, found)| published > found);
+        seq <= self.unconfirmed_until && !is_later
     }
 
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {

@@ -8,7 +8,8 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use super::lost_places::LostPlaces;
+use super::checked_stream::CheckedStream;
+use super::lost_places::{self, LostPlaces};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::{RESET_TO_PENDING, is_erased};
 use super::{generation, private_stream, rows};
@@ -62,28 +63,40 @@ pub struct AckRange {
 }
 
 impl AckRange {
-    pub(crate) fn after(after: Seq) -> Self {
-        Self { after, until: Seq::MAX, above_stream_seq: 0 }
-    }
+    pub(crate) const ALL: Self = Self { after: 0, until: Seq::MAX, above_stream_seq: 0 };
 }
 
-/// An ack, with the sequences at which earlier streams had its event.
+/// An ack, with what earlier checks have found out about its event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AckHistory {
     pub ack: Ack,
+    /// The sequences at which earlier streams had the event.
     pub former_seqs: Vec<u64>,
+    /// Whether the event is left to the operator if the stream lacks it.
+    pub is_left: bool,
+}
+
+pub(crate) fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
+    let checked = CheckedStream::read(conn).step(STEP)?;
+    let has_records = lost_places::exist(conn)?;
+    let add_history = |ack: Ack| {
+        let places = if has_records {
+            LostPlaces::read(conn, ack.seq, &ack.event_id).step(STEP)?
+        } else {
+            LostPlaces::default()
+        };
+        // Nothing shows that the acks before the first check were meant for this server.
+        let is_left = checked.as_ref().is_none_or(|checked| {
+            checked.is_unconfirmed(ack.seq, ack.published_at)
+                || places.is_left((ack.stream_seq, ack.published_at), &checked.created)
+        });
+        Ok(AckHistory { ack, former_seqs: places.stream_seqs(), is_left })
+    };
+    acks.into_iter().map(add_history).collect()
 }
 
 /// Returns the newest acks of `stream` in a range, newest first.
-pub(crate) fn read_history(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<AckHistory>> {
-    let add_history = |ack: Ack| {
-        let former_seqs = LostPlaces::read(conn, ack.seq, &ack.event_id).step(STEP)?.stream_seqs();
-        Ok(AckHistory { ack, former_seqs })
-    };
-    read_page(conn, stream, range)?.into_iter().map(add_history).collect()
-}
-
-fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
+pub(crate) fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
     const SQL: &str = concat!(
         "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
         WHERE seq > ?2 AND seq <= ?3 AND status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer'
@@ -128,7 +141,8 @@ pub enum Remedy {
     Requeue(SearchLimit),
     /// The stream has the event at this sequence.
     Correct(u64),
-    Leave,
+    /// Leave the event to the operator. The stream that lacks it was created at this time.
+    Leave(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -186,7 +200,11 @@ pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
                 tx.execute_cached(CORRECT, (ack.seq, sql_seq(*stream_seq))).step(STEP)?;
                 requeued.settled.push(ack.seq);
             }
-            Remedy::Requeue(_) | Remedy::Leave => _ = requeued.left.get_or_insert_with(|| ack.clone()),
+            Remedy::Requeue(_) => _ = requeued.left.get_or_insert_with(|| ack.clone()),
+            Remedy::Leave(stream_created) => {
+                places.left_in = Some(stream_created.clone());
+                requeued.left.get_or_insert_with(|| ack.clone());
+            }
         }
         places.write(tx, ack.seq)?;
     }

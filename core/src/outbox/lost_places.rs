@@ -34,6 +34,9 @@ pub(super) struct LostPlaces {
     /// Set when the row is requeued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) search: Option<SearchLimit>,
+    /// The creation time of the stream that lacked the last ack while `stream.refill` was false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) left_in: Option<String>,
 }
 
 fn key(seq: Seq) -> String {
@@ -58,10 +61,18 @@ impl LostPlaces {
         if std::mem::replace(&mut self.last_ack, ack) == ack {
             return;
         }
+        self.left_in = None;
         if self.places.len() >= MAX_PLACES {
             self.places.remove(1);
         }
         self.places.push(place);
+    }
+
+    /// Returns whether this ack was left to the operator, and its stream has not returned since.
+    pub(super) fn is_left(&self, ack: (u64, Option<Millis>), stream_created: &str) -> bool {
+        let Some(left_in) = self.left_in.as_ref().filter(|_| self.last_ack == ack) else { return false };
+        let is_own_stream = self.places.last().is_some_and(|place| place.stream_created == stream_created);
+        left_in == stream_created || !is_own_stream
     }
 
     pub(super) fn stream_seqs(&self) -> Vec<u64> {

@@ -8,7 +8,7 @@ use super::state_machine::{CheckInput, Obstacle};
 use crate::erase::excluded;
 use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::lease::{self, Epoch};
-use crate::outbox::lost_events::{self, AckRange, Loss};
+use crate::outbox::lost_events::{self, AckRange, Loss, add_histories};
 use crate::outbox::{audit, lost_places, pause, reconcile, stream_gaps};
 use crate::sqlite::error::{Result, Step};
 
@@ -41,8 +41,10 @@ impl ReadJob {
                     has_had_loss: lost_places::exist(conn)?,
                 }),
             },
-            Self::Sample { stream } => CheckInput::Sampled(lost_events::sample(conn, stream)?),
-            Self::Page { stream, range } => CheckInput::PageRead(lost_events::read_history(conn, stream, *range)?),
+            Self::Sample { stream } => CheckInput::Sampled(add_histories(conn, lost_events::sample(conn, stream)?)?),
+            Self::Page { stream, range } => {
+                CheckInput::PageRead(add_histories(conn, lost_events::read_page(conn, stream, *range)?)?)
+            }
         })
     }
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::jobs::{OutboxState, ReadJob, StreamChange, WriteJob};
 use super::stream::{MessageIds, StreamHead};
-use crate::event::{Millis, SearchLimit, Seq, time};
+use crate::event::{Millis, SearchLimit, time};
 use crate::jetstream::message::is_msg_id_of;
 use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::lease::Epoch;
@@ -58,7 +58,7 @@ pub enum CheckInput {
     LeasesPolled {
         is_leased: bool,
     },
-    Sampled(Vec<Ack>),
+    Sampled(Vec<AckHistory>),
     HeadRead(StreamHead),
     IdsRead(MessageIds),
     PageRead(Vec<AckHistory>),
@@ -136,10 +136,12 @@ pub struct LossCheck {
     stage: Stage,
     outbox: OutboxState,
     /// The newest and the oldest acks, newest first.
-    sample: Vec<Ack>,
+    sample: Vec<AckHistory>,
     head: StreamHead,
     /// The server's clock minus ours.
     clock_offset: Millis,
+    /// When `head` was read, on our clock.
+    probed_at: Millis,
     /// The acks that remain to be compared.
     range: AckRange,
     /// What will be recorded about the stream.
@@ -161,7 +163,8 @@ impl LossCheck {
             sample: Vec::new(),
             head: StreamHead::default(),
             clock_offset: 0,
-            range: AckRange::after(0),
+            probed_at: 0,
+            range: AckRange::ALL,
             checked: CheckedStream::default(),
             change: StreamChange::Continued,
             lost: None,
@@ -235,12 +238,16 @@ impl LossCheck {
         CheckEffect::Read(ReadJob::Sample { stream: self.settings.stream.clone() })
     }
 
-    fn on_sampled(&mut self, sample: Vec<Ack>) -> CheckEffect {
+    fn on_sampled(&mut self, sample: Vec<AckHistory>) -> CheckEffect {
         self.sample = sample;
         if self.sample.is_empty() && self.is_same_stream() {
             return self.finish(None);
         }
         CheckEffect::ReadHead
+    }
+
+    fn sampled_acks(&self) -> impl Iterator<Item = &Ack> {
+        self.sample.iter().map(|history| &history.ack)
     }
 
     fn on_head(&mut self, head: StreamHead, now: Millis) -> CheckEffect {
@@ -253,7 +260,8 @@ impl LossCheck {
         };
         self.clock_offset = head.server_time.map_or(0, |server_time| server_time - now);
         self.head = head;
-        let is_short = self.sample.iter().any(|ack| self.head.ends_before(ack));
+        self.probed_at = now;
+        let is_short = self.sampled_acks().any(|ack| self.head.ends_before(ack));
         if is_short && self.head.may_be_restoring(quiet) {
             self.stage = Stage::Watching { quiet };
             return CheckEffect::Wait(RETRY_DELAY);
@@ -270,15 +278,16 @@ impl LossCheck {
             self.checked.first_seen_seq = Some(self.head.last_seq);
         }
         self.checked.is_queue = self.head.is_queue;
-        let live = Vec::from_iter(self.sample.iter().filter(|ack| !self.head.has_expired(ack, now)).cloned());
+        let live = Vec::from_iter(self.sample.iter().filter(|history| !self.head.has_expired(&history.ack, now)));
         if self.outbox.previous.is_some() && !self.is_same_stream() {
             self.change = StreamChange::Replaced { has_expired: live.len() < self.sample.len() };
         }
-        // Nothing shows that the acks before the first check were meant for this server.
-        let unconfirmed_until = self.outbox.previous.as_ref().map_or(Seq::MAX, |previous| previous.unconfirmed_until);
-        let (confirmed, unconfirmed) = live.split_at(live.partition_point(|ack| ack.seq > unconfirmed_until));
-        let confirmed = self.choose_probes(confirmed, !self.settings.is_tenant || !self.is_same_stream());
-        let mut unconfirmed = self.choose_probes(unconfirmed, true);
+        let select = |is_left| {
+            let selected = live.iter().filter(|history| history.is_left == is_left);
+            Vec::from_iter(selected.map(|history| history.ack.clone()))
+        };
+        let confirmed = self.choose_probes(&select(false), !self.settings.is_tenant || !self.is_same_stream());
+        let mut unconfirmed = self.choose_probes(&select(true), true);
         unconfirmed.extend(self.settings.reported.clone().filter(|ack| !self.head.has_expired(ack, now)));
         let probes = || confirmed.iter().chain(&unconfirmed);
         // This is known even if the messages cannot be read.
@@ -289,7 +298,7 @@ impl LossCheck {
     }
 
     /// The highest ack shows a truncated stream. The oldest shows a replaced stream that has already stored newer events.
-    /// The latest, which is usually the highest, shows that another stream has stood in for this one.
+    /// The latest, which is usually the highest, shows that another stream has temporarily replaced this one.
     fn choose_probes(&self, acks: &[Ack], needs_oldest: bool) -> Vec<Ack> {
         let Some(highest) = acks.iter().max_by_key(|ack| ack.stream_seq) else { return Vec::new() };
         let mut probes = vec![highest.clone()];
@@ -332,7 +341,7 @@ impl LossCheck {
             }
             return self.record_stream();
         };
-        self.range = AckRange::after(previous.unconfirmed_until);
+        self.range = AckRange::ALL;
         if previous.is_queue || self.head.is_queue {
             if has_new_loss {
                 self.leave_to_operator(true);
@@ -350,12 +359,14 @@ impl LossCheck {
     fn has_acks_since_creation(&self) -> bool {
         let Some(created) = time::parse(&self.head.created) else { return false };
         let since = created - self.clock_offset - CLOCK_OFFSET_ERROR;
-        self.sample.iter().any(|ack| ack.published_at.is_some_and(|at| at >= since))
+        self.sampled_acks().any(|ack| ack.published_at.is_some_and(|at| at >= since))
     }
 
     /// Keeps later checks from requeuing the events that are published now.
     fn leave_to_operator(&mut self, are_consumable: bool) {
-        let newest_row = self.sample.first().map_or(0, |ack| ack.seq);
+        let newest_row = self.sampled_acks().next().map_or(0, |ack| ack.seq);
+        let latest_ack = self.sampled_acks().filter_map(|ack| ack.published_at).max();
+        self.checked.unconfirmed_at = latest_ack.max(Some(self.probed_at));
         self.checked.unconfirmed_until = self.checked.unconfirmed_until.max(newest_row);
         self.checked.are_unconfirmed_consumable = are_consumable;
     }
@@ -367,7 +378,7 @@ impl LossCheck {
     fn on_page(&mut self, mut page: Vec<AckHistory>, now: Millis) -> CheckEffect {
         let Some(oldest) = page.last() else { return self.end_comparison() };
         self.range.until = oldest.ack.seq - 1;
-        page.retain(|history| !self.head.has_expired(&history.ack, now));
+        page.retain(|history| !history.is_left && !self.head.has_expired(&history.ack, now));
         let former = page.iter().flat_map(|history| history.former_seqs.iter().copied());
         let sequences = page.iter().map(|history| history.ack.stream_seq).chain(former).collect();
         self.stage = Stage::Comparing { page };
@@ -386,9 +397,6 @@ impl LossCheck {
         }
         let describe = |history: AckHistory| LostAck { remedy: self.choose_remedy(&history, ids), ack: history.ack };
         let acks = Vec::from_iter(page.into_iter().map(describe));
-        if acks.iter().any(|lost| lost.remedy == Remedy::Leave) {
-            self.leave_to_operator(false);
-        }
         let lacks_events = acks.iter().any(|lost| !matches!(lost.remedy, Remedy::Correct(_)));
         if lacks_events && !self.is_same_stream() && self.change == StreamChange::Continued {
             self.change = StreamChange::Replaced { has_expired: false };
@@ -398,13 +406,13 @@ impl LossCheck {
         CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss })
     }
 
-    fn choose_remedy(&self, AckHistory { ack, former_seqs }: &AckHistory, ids: &MessageIds) -> Remedy {
+    fn choose_remedy(&self, AckHistory { ack, former_seqs, .. }: &AckHistory, ids: &MessageIds) -> Remedy {
         let has_event = |seq: &&u64| ids.get(*seq).is_some_and(|id| is_msg_id_of(id, &ack.event_id));
         if let Some(seq) = former_seqs.iter().find(has_event) {
             return Remedy::Correct(*seq);
         }
         if !self.settings.may_refill {
-            return Remedy::Leave;
+            return Remedy::Leave(self.head.created.clone());
         }
         // After an earlier loss, a shorter stream may be the store from before that loss. Such a store can have the event
         // at a sequence whose ack never arrived.
@@ -451,7 +459,8 @@ impl LossCheck {
     }
 
     fn finish(&self, failure: Option<String>) -> CheckEffect {
-        let is_unconfirmed = self.lost.as_ref().is_some_and(|lost| lost.seq <= self.checked.unconfirmed_until);
+        let is_unconfirmed =
+            self.lost.as_ref().is_some_and(|lost| self.checked.is_unconfirmed(lost.seq, lost.published_at));
         let may_be_consumed = self.head.is_queue || (is_unconfirmed && self.checked.are_unconfirmed_consumable);
         CheckEffect::Finish(Ok(CheckReport { lost: self.lost.clone(), may_be_consumed, failure }))
     }

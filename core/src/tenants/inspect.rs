@@ -6,6 +6,7 @@
 
 mod closed;
 mod deliveries;
+mod last_ack;
 mod outbox;
 mod schema_check;
 mod stats;
@@ -36,6 +37,7 @@ use crate::tenants::identity;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::webhook::settings::WebhookSettings;
 use crate::{schema, suggest};
+pub use last_ack::ConnectedStream;
 pub use schema_check::SchemaWarning;
 
 /// A file that was written more recently than this many milliseconds may be an unfinished copy, and is not idle.
@@ -70,6 +72,15 @@ pub struct InspectCache {
     outbox: Option<Box<outbox::OutboxScan>>,
     webhooks: deliveries::WebhookChecks,
     stats: stats::Throttle,
+    /// `None` if the file is paused, or will be opened to publish anyway.
+    last_ack: Option<Box<last_ack::LastAck>>,
+}
+
+impl InspectCache {
+    /// Returns whether the file must be opened to find out if this stream has lost its events.
+    pub fn may_have_lost_events(&self, stream: &ConnectedStream) -> bool {
+        self.last_ack.as_ref().is_some_and(|ack| ack.may_be_lost(stream))
+    }
 }
 
 /// A version of a schema that needs a repair, and has not changed for long enough or has kept changing for too long.
@@ -231,6 +242,7 @@ impl Inspector<'_> {
         let settings = self.settings;
         let now = self.now;
         let pause = pause::read(conn)?;
+        self.cache.last_ack = None;
         if let Some(pause) = pause {
             // The pause lasts until a daemon removes it.
             add_task(state, Task::Housekeeping, Some(pause.ends_at(now).unwrap_or(0)), now);
@@ -239,6 +251,9 @@ impl Inspector<'_> {
             state.has_backlog |= found.has_backlog;
             let must_compare = state.ownership != Ownership::Unpublished && reconcile::is_unreconciled_backup(conn)?;
             add_task(state, Task::Publish, if must_compare { Some(0) } else { found.due_at }, now);
+            if found.due_at != Some(0) {
+                self.cache.last_ack = last_ack::LastAck::read(conn)?;
+            }
         }
         self.find_deliveries(conn, state, pause.is_some())?;
         // The inspection that finds the backlog gone will look for expired rows.
@@ -305,6 +320,15 @@ impl Inspector<'_> {
 struct DueWork {
     due_at: Option<Millis>,
     has_backlog: bool,
+}
+
+impl Findings {
+    /// Has the file opened, or kept open, for its relay to check the stream.
+    pub fn require_stream_check(&mut self) {
+        if let Inspection::Ready(state) = &mut self.inspection {
+            add_task(state, Task::Publish, Some(0), 0);
+        }
+    }
 }
 
 /// Adds a task, or brings it forward. A time of [`Millis::MAX`] never comes.

@@ -54,6 +54,16 @@ pub(super) struct Remembered {
     pub(super) last_error: Option<String>,
     pub(super) parked: Vec<ParkedAggregate>,
     pub(super) parked_aggregates: u64,
+    stream_lost: String,
+    stream_lost_is_queue: bool,
+}
+
+impl Remembered {
+    /// Returns the problems that outlast the opening.
+    pub(super) fn problems(&self) -> DatabaseProblems {
+        let stream_lost = self.stream_lost.clone();
+        DatabaseProblems { stream_lost, stream_lost_is_queue: self.stream_lost_is_queue, ..DatabaseProblems::default() }
+    }
 }
 
 impl Reading {
@@ -103,6 +113,8 @@ impl Entry {
             last_error: live.last_error.clone().or_else(|| self.remembered.take()?.last_error),
             parked: live.parked.iter().flatten().take(REMEMBERED_PARKED).cloned().collect(),
             parked_aggregates: live.parked_aggregates.iter().sum(),
+            stream_lost: live.problems.stream_lost.clone(),
+            stream_lost_is_queue: live.problems.stream_lost_is_queue,
         };
         self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));
     }
@@ -167,7 +179,7 @@ impl<'a> Row<'a> {
                 Target::for_tenant(self.name)
                     .enter(|| open.update(|live| (live.described_problems(), live.locked_since))),
             ),
-            None => Default::default(),
+            None => (Vec::new(), (entry.remembered.as_deref().map(Remembered::problems).unwrap_or_default(), None)),
         };
         let unread = Reading::default();
         let parked = entry.parked();

@@ -271,11 +271,12 @@ impl TenantTable {
             database.parked = parked;
             database.parked_aggregates = parked_aggregates;
             stuck.extend(status.loops().stuck().iter().map(ToString::to_string));
-        } else if let Some(closed) = &entry.remembered
-            && entry.parked().is_some()
-        {
-            database.parked = vec![closed.parked.clone()];
-            database.parked_aggregates = vec![closed.parked_aggregates];
+        } else if let Some(closed) = &entry.remembered {
+            database.problems = closed.problems();
+            if entry.parked().is_some() {
+                database.parked = vec![closed.parked.clone()];
+                database.parked_aggregates = vec![closed.parked_aggregates];
+            }
         }
         database.last_error = database.last_error.take().or_else(|| entry.remembered.as_ref()?.last_error.clone());
         if database.phase == DatabasePhase::Running && stats.counts.paused_until.is_some() {

@@ -16,7 +16,10 @@ use crate::config::Config;
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::Destinations;
 use crate::daemon::restore_gate::{ComparedMarker, TenantLink};
-use crate::ports::{Clock, EndpointShare, EndpointTurn, SharedTuning, WebhookEndpoint, WebhookEndpoints};
+use crate::daemon::stream_loss::LossMemory;
+use crate::ports::{
+    Clock, ConnectionState, EndpointShare, EndpointTurn, SharedTuning, WebhookEndpoint, WebhookEndpoints,
+};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use dispatcher::{Dispatcher, Message};
 use outboxd_core::event::Millis;
@@ -33,6 +36,7 @@ mod dispatcher;
 #[derive(Clone, Default)]
 pub(super) struct TenantMemory {
     marker: ComparedMarker,
+    pub(super) loss: LossMemory,
     webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
     has_asked: Arc<AtomicBool>,
 }
@@ -131,10 +135,15 @@ impl SharedDestinations {
         tenants.channels.push((name.clone(), memory.clone(), channel));
         let link = TenantLink {
             marker: memory.marker.clone(),
+            loss: memory.loss.clone(),
             rate_limiters: self.rate_limiters.clone(),
             tuning: self.tuning.clone(),
         };
         Destinations { broker: self.broker.for_tenant(link), endpoints }
+    }
+
+    pub(super) fn connection_state(&self) -> Option<watch::Receiver<ConnectionState>> {
+        self.broker.connection_state()
     }
 
     /// Ends the delay that a webhook's endpoint has asked for with `Retry-After`.

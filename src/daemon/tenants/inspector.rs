@@ -14,7 +14,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::stamp::FileStamp;
-use outboxd_core::tenants::inspect::{self, Findings, InspectCache, SettledSchema};
+use outboxd_core::tenants::inspect::{self, ConnectedStream, Findings, InspectCache, SettledSchema};
 use outboxd_core::tenants::setup::{self, Setup};
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 
@@ -50,6 +50,11 @@ impl InspectionMemory {
     /// See [`InspectCache::has_captures`].
     pub(super) fn has_captures(&self) -> bool {
         self.lock().cache.has_captures()
+    }
+
+    /// See [`InspectCache::may_have_lost_events`].
+    pub(super) fn may_have_lost_events(&self, stream: &ConnectedStream) -> bool {
+        self.lock().cache.may_have_lost_events(stream)
     }
 
     pub(super) fn forget_failure(&self) {

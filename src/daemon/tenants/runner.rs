@@ -23,7 +23,7 @@ use super::settings::TenantSettings;
 use crate::control::ingest::Ingest;
 use crate::control::tenants::{TenantTable, unknown_tenant};
 use crate::database::commit_watcher::CommitSignal;
-use crate::ports::Clock;
+use crate::ports::{Clock, ConnectionState};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::log_repeats;
 use crate::telemetry::metrics::Metrics;
@@ -34,7 +34,7 @@ use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures::{self, Departure, Departures};
-use outboxd_core::tenants::inspect::Findings;
+use outboxd_core::tenants::inspect::{ConnectedStream, Findings};
 use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
 use outboxd_core::tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 
@@ -90,6 +90,12 @@ struct KnownFile {
     problems: ProblemLog,
 }
 
+impl KnownFile {
+    fn needs_check(&self, stream: &ConnectedStream) -> bool {
+        !self.history.loss.is_checked_on(stream.generation) && self.memory.may_have_lost_events(stream)
+    }
+}
+
 /// The runner's end of an open file.
 struct OpenFile {
     commands: mpsc::UnboundedSender<Command>,
@@ -109,6 +115,7 @@ pub(super) struct Runner {
     departures: Departures,
     /// See [`RunnerMsg::Maintenance`].
     maintenance: Option<StoreError>,
+    stream: Option<ConnectedStream>,
     started_at: Instant,
     wake_at: Option<Instant>,
     is_drained: bool,
@@ -124,6 +131,7 @@ impl Runner {
             open: HashMap::new(),
             departures: Departures::default(),
             maintenance: None,
+            stream: None,
             started_at: Instant::now(),
             wake_at: None,
             is_drained: false,
@@ -134,6 +142,10 @@ impl Runner {
     pub(super) async fn run(mut self, mut messages: mpsc::UnboundedReceiver<RunnerMsg>) {
         let mut unavailable = self.args.destinations.unavailable();
         unavailable.mark_changed();
+        // Without NATS, the sender is dropped and the branch below is never taken.
+        let closed = || watch::channel(ConnectionState::connecting(0)).1;
+        let mut connection = self.args.destinations.connection_state().unwrap_or_else(closed);
+        connection.mark_changed();
         let mut log_flush = tokio::time::interval(LOG_FLUSH_INTERVAL);
         while !self.is_drained {
             self.args.heartbeat.set_idle();
@@ -143,6 +155,10 @@ impl Runner {
                 Ok(()) = unavailable.changed() => {
                     let tasks = unavailable.borrow_and_update().clone();
                     self.step(SchedulerInput::SetUnavailable(tasks));
+                }
+                Ok(()) = connection.changed() => {
+                    let state = connection.borrow_and_update().clone();
+                    self.on_connection(&state);
                 }
                 _ = log_flush.tick() => log_repeats::flush(false),
                 Some(()) = OptionFuture::from(departure_due) => self.report_departures(self.monotonic()),
@@ -160,7 +176,12 @@ impl Runner {
     fn handle(&mut self, message: RunnerMsg) {
         match message {
             RunnerMsg::Notices(notices) => notices.into_iter().for_each(|notice| self.on_notice(notice)),
-            RunnerMsg::Inspected(name, findings) => {
+            RunnerMsg::Inspected(name, mut findings) => {
+                if let (Some(file), Some(stream)) = (self.files.get(&name), &self.stream)
+                    && file.needs_check(stream)
+                {
+                    findings.require_stream_check();
+                }
                 let Findings { inspection, stats, warnings } = *findings;
                 self.departures.observe(&name, &inspection, stats.as_ref().map(departures::backlog), self.monotonic());
                 if let Some(stats) = stats {
@@ -204,6 +225,27 @@ impl Runner {
                 self.requests.fail_all(&stopping());
                 self.step(SchedulerInput::Drain);
             }
+        }
+    }
+
+    /// Has the idle tenants inspected again if the stream of a new connection may have lost their events.
+    fn on_connection(&mut self, state: &ConnectionState) {
+        let ConnectionState::Up { generation, capabilities, .. } = state else { return };
+        if self.stream.as_ref().is_some_and(|stream| stream.generation == *generation) {
+            return;
+        }
+        let stream = ConnectedStream {
+            generation: *generation,
+            name: capabilities.stream.clone(),
+            created: capabilities.created.clone(),
+            last_seq: capabilities.last_seq,
+            connected_at: self.args.clock.now(),
+        };
+        let affected = self.files.iter().filter(|(_, file)| file.needs_check(&stream));
+        let affected = Vec::from_iter(affected.map(|(name, _)| name.clone()));
+        self.stream = Some(stream);
+        for name in affected {
+            self.on_notice(FileNotice::Listed(name));
         }
     }
 

@@ -376,7 +376,7 @@ impl LiveDatabaseStatus {
 pub(crate) fn loss_remedy(may_be_consumed: bool) -> String {
     const END: &str = "this report ends once that event is published again, or is older than retention.published";
     if may_be_consumed {
-        let replay = suggest!(EventsReplay, "--from", "TIME");
+        let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
         return format!(
             "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
              `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \

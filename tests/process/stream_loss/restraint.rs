@@ -78,7 +78,56 @@ fn daemon_whose_tenants_are_all_paused_creates_no_stream() {
     node.start().expect("start daemon");
     await_text(&node, "is not created while publishing is paused");
     run(&node, &["resume"]);
-    await_messages(&world, 0);
+    await_messages(&world, 6);
+}
+
+#[test]
+fn idle_tenant_is_opened_only_if_the_stream_has_lost_its_events() {
+    let mut world = World::new();
+    let mut node = world.node("saas");
+    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
+    tenants.create("acme").expect("create tenant");
+    node.start().expect("start daemon");
+    let events = EventGenerator::new("acme", 2).take(6);
+    tenants.application("acme", &world.expected).expect("open").commit(&events).expect("commit");
+    let await_idle = |world: &World, node: &Node| {
+        await_messages(world, 6);
+        await_status(node, "a closed file", s(60), |status| status["tenants"]["idle"] == 1);
+    };
+    await_idle(&world, &node);
+    let takeovers = || {
+        let conn = application::open(&tenants.path("acme")).expect("open database");
+        outboxd_core::outbox::lease::current_epoch(&conn).expect("read the epoch")
+    };
+    let before = takeovers();
+    world.nats.stop().expect("stop server");
+    await_text(&node, "nats_unavailable");
+    world.nats.restart().expect("start server");
+    await_status(&node, "the stream", s(60), |status| !status.to_string().contains("nats_unavailable"));
+    node.stop(s(30)).expect("stop daemon");
+    assert_eq!(takeovers(), before, "a restart of the server is no loss");
+
+    // The first loss is found at the start, and the second by a running daemon.
+    for is_running in [false, true] {
+        stop_and_lose_store(&mut world);
+        world.nats.restart().expect("start server");
+        if !is_running {
+            node.start().expect("start daemon");
+        }
+        await_idle(&world, &node);
+        assert_delivered(&world);
+    }
+
+    node.set("stream.refill", false).write_config().expect("write config");
+    run(&node, &["reload"]);
+    stop_and_lose_store(&mut world);
+    world.nats.restart().expect("start server");
+    await_status(&node, "the loss of a closed file", s(60), |status| {
+        status["tenants"]["idle"] == 1 && status.to_string().contains("lost")
+    });
+    node.cli(&["verify", "--repair"]).expect("run command");
+    await_idle(&world, &node);
+    await_status(&node, "the end of the report", s(60), |status| !status.to_string().contains("lost"));
 }
 
 #[test]
@@ -184,7 +233,7 @@ fn loss_is_only_reported_if_refill_is_off() {
     await_text(&site.node, "verify --repair");
 
     site.node.stop(s(30)).expect("stop daemon");
-    site.node.unset("stream.refill").start().expect("start daemon");
+    site.node.set("stream.refill", true).start().expect("start daemon");
     site.publish(5);
     site.await_report();
     assert_eq!(site.stored(), 10, "the decision outlasts the key");
@@ -193,6 +242,28 @@ fn loss_is_only_reported_if_refill_is_off() {
     await_messages(&site.world, 30);
     await_status(&site.node, "the end of the report", s(60), |status| !status.to_string().contains("stream_lost"));
     assert_eq!(messages(&site.world).iter().filter(|message| !message.header(HEADER).is_empty()).count(), 20);
+
+    await_published(&site.node, 30, s(60));
+    stop_and_lose_store(&mut site.world);
+    site.world.nats.restart().expect("start server");
+    site.assert_repaired();
+}
+
+#[test]
+fn replayed_events_of_a_lost_work_queue_are_refilled_like_any_other() {
+    let world = World::new();
+    let make_queue = |config: &mut async_nats::jetstream::stream::Config| config.retention = RetentionPolicy::WorkQueue;
+    world.client().create_stream("EVENTS", &["events.>"], make_queue).expect("create stream");
+    let mut site = Site::start(world, 10, |_| ());
+    stop_and_lose_store(&mut site.world);
+    site.world.nats.restart().expect("start server");
+    await_text(&site.node, "--as-new-msg-id");
+    run(&site.node, &["events", "replay", "--from", "2020-01-01", "--as-new-msg-id"]);
+    await_messages(&site.world, 10);
+    await_published(&site.node, 10, s(60));
+    stop_and_lose_store(&mut site.world);
+    site.world.nats.restart().expect("start server");
+    await_messages(&site.world, 10);
 }
 
 #[test]
@@ -202,6 +273,12 @@ fn report_ends_when_the_store_returns() {
     site.await_report();
     start_with_store(&mut site.world);
     site.publish(5);
+    site.assert_repaired();
+
+    site.node.set("stream.refill", true).write_config().expect("write config");
+    run(&site.node, &["reload"]);
+    stop_and_lose_store(&mut site.world);
+    site.world.nats.restart().expect("start server");
     site.assert_repaired();
 }
 
@@ -277,7 +354,7 @@ fn reload_and_doctor_report_a_limit_that_the_stream_does_not_have() {
     assert_eq!(stream.cached_info().config.max_age, Duration::from_secs(86_400));
 
     site.world.client().update_stream("EVENTS", |config| config.max_age = Duration::ZERO).expect("update");
-    site.node.unset("stream.max_age").write_config().expect("write config");
+    site.node.set("stream.max_age", "0s").write_config().expect("write config");
     assert!(!run(&site.node, &["reload"]).contains("warning"));
 }
 
@@ -295,7 +372,7 @@ fn full_store_gets_the_advice_to_set_a_limit() {
     });
 }
 
-/// A subscriber on the API's subject stands in for a replica that has rejoined with an empty disk. A real one answers
+/// A subscriber on the API's subject acts as a replica that has rejoined with an empty disk. A real one answers
 /// beside the leader for less than a second.
 #[test]
 fn answer_of_an_empty_replica_is_no_loss() {
