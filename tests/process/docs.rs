@@ -360,11 +360,12 @@ fn operations_guide_runs_from_its_configuration_to_a_delivered_event() {
     let receiver = Receiver::start().expect("a receiver");
     let config = block(&page("docs/operations.md"), "toml", "[capture]");
     assert!(page("config.minimal.toml").trim_end().ends_with(&config), "the page shows config.minimal.toml");
-    // The page also has a command for the stream.
+    // The page on the stream has a command too.
     let config = config.replace("enabled = false", "").replace("https://example.com/events", &receiver.url());
     operator.write_config(&config);
     operator.run("sqlite3 shop.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY)'");
     operator.run_page("docs/operations.md");
+    operator.run_page("docs/operations/stream.md");
     operator.run("sqlite3 shop.db 'INSERT INTO orders VALUES (1)'");
     let requests = receiver.wait_for_accepted(1, s(20)).expect("an event");
     assert_eq!(requests[0].json()["event_type"], "orders.created");
