@@ -95,18 +95,39 @@ pub(crate) fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<Ack
     acks.into_iter().map(add_history).collect()
 }
 
+/// The start of a query for [`fetch_acks`].
+macro_rules! select_acks {
+    () => {
+        concat!(
+            "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
+            WHERE seq > ?2 AND seq <= ?3 AND status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer'
+                AND stream_seq > ?4 AND (?5 IS NULL OR published_at > ?5) AND NOT ",
+            is_erased!()
+        )
+    };
+}
+
+fn fetch_acks(conn: &Connection, sql: &'static str, stream: &str, range: AckRange, limit: i64) -> Result<Vec<Ack>> {
+    let private_until = private_stream::used_until(conn)?;
+    let values = (stream, range.after, range.until, sql_seq(range.above_stream_seq), private_until, limit);
+    conn.fetch_all(sql, values, Ack::from_row).step(STEP)
+}
+
 /// Returns the newest acks of `stream` in a range, newest first.
 pub(crate) fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
-    const SQL: &str = concat!(
-        "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
-        WHERE seq > ?2 AND seq <= ?3 AND status = 'published' AND stream = ?1 AND typeof(stream_seq) = 'integer'
-            AND stream_seq > ?4 AND (?5 IS NULL OR published_at > ?5) AND NOT ",
-        is_erased!(),
-        " ORDER BY seq DESC LIMIT ?6"
-    );
-    let private_until = private_stream::used_until(conn)?;
-    let values = (stream, range.after, range.until, sql_seq(range.above_stream_seq), private_until, PAGE_ROWS);
-    conn.fetch_all(SQL, values, Ack::from_row).step(STEP)
+    const SQL: &str = concat!(select_acks!(), " ORDER BY seq DESC LIMIT ?6");
+    fetch_acks(conn, SQL, stream, range, PAGE_ROWS)
+}
+
+/// Adds the ack with the highest stream sequence to a [`sample`]. This reads the whole table, because the ack can be in
+/// any row: publishers run at different speeds, and events are retried or scheduled.
+pub(crate) fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>) -> Result<()> {
+    const SQL: &str = concat!(select_acks!(), " ORDER BY stream_seq DESC LIMIT ?6");
+    let above_stream_seq = sample.iter().map(|ack| ack.stream_seq).max().unwrap_or(0);
+    let higher = AckRange { above_stream_seq, ..AckRange::ALL };
+    sample.extend(fetch_acks(conn, SQL, stream, higher, 1)?);
+    sample.sort_by_key(|ack| std::cmp::Reverse(ack.seq));
+    Ok(())
 }
 
 /// Returns the newest acks of `stream`, and those of the oldest rows.

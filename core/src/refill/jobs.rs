@@ -26,7 +26,7 @@ pub struct OutboxState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReadJob {
     Begin { epoch: Epoch },
-    Sample { stream: Arc<str> },
+    Sample { stream: Arc<str>, needs_highest: bool },
     Page { stream: Arc<str>, range: AckRange },
 }
 
@@ -41,7 +41,13 @@ impl ReadJob {
                     has_had_loss: lost_places::exist(conn)?,
                 }),
             },
-            Self::Sample { stream } => CheckInput::Sampled(add_histories(conn, lost_events::sample(conn, stream)?)?),
+            Self::Sample { stream, needs_highest } => {
+                let mut sample = lost_events::sample(conn, stream)?;
+                if *needs_highest {
+                    lost_events::add_highest(conn, stream, &mut sample)?;
+                }
+                CheckInput::Sampled(add_histories(conn, sample)?)
+            }
             Self::Page { stream, range } => {
                 CheckInput::PageRead(add_histories(conn, lost_events::read_page(conn, stream, *range)?)?)
             }

@@ -235,7 +235,9 @@ impl LossCheck {
     }
 
     fn take_sample(&self) -> CheckEffect {
-        CheckEffect::Read(ReadJob::Sample { stream: self.settings.stream.clone() })
+        // Another stream may come from a backup. Only the highest ack shows whether all of the events are back.
+        let needs_highest = self.outbox.previous.is_some() && !self.is_same_stream();
+        CheckEffect::Read(ReadJob::Sample { stream: self.settings.stream.clone(), needs_highest })
     }
 
     fn on_sampled(&mut self, sample: Vec<AckHistory>) -> CheckEffect {

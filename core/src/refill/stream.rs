@@ -12,7 +12,7 @@ use crate::outbox::lost_events::Ack;
 /// nats-server abandons a restore that receives nothing for five seconds.
 const RESTORE_STALL: Millis = 6_000;
 
-/// The time that a restore gets from the creation of its stream to the first message.
+/// The time that a restore gets from the appearance of its stream to the first message.
 const RESTORE_START: Millis = 1_000;
 
 /// The message id at each sequence that was read. The id is empty if the message has none.
@@ -56,7 +56,8 @@ impl StreamHead {
         let (Some(created), Some(now)) = (time::parse(&self.created), self.server_time) else { return false };
         match self.last_stored_at {
             Some(stored) => stored < created && quiet < RESTORE_STALL,
-            None => quiet.max(now - created) < RESTORE_START,
+            // The server takes the creation time before it creates the store, which can take long on a busy disk.
+            None => quiet < RESTORE_START && now - created < RESTORE_STALL,
         }
     }
 }
@@ -72,7 +73,8 @@ mod tests {
         for (age, last_stored, quiet, expected) in [
             (10, None, 0, true),
             (10, None, RESTORE_START, false),
-            (RESTORE_START, None, 0, false),
+            (RESTORE_START, None, 0, true),
+            (RESTORE_STALL, None, 0, false),
             (10, Some(5), 0, false),
             (60_000, Some(-1), RESTORE_STALL - 1, true),
             (60_000, Some(-1), RESTORE_STALL, false),

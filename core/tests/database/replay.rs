@@ -6,12 +6,14 @@ use bytes::Bytes;
 use outboxd_core::event::SearchLimit;
 use outboxd_core::event::{Seq, time};
 use outboxd_core::maintenance;
+use outboxd_core::outbox::checked_stream::CheckedStream;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
 use outboxd_core::outbox::lost_events::{self, Loss, LostAck, Remedy};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::rows::{self, RowLookup};
-use outboxd_core::refill::jobs::WriteJob;
-use outboxd_core::refill::state_machine::{CheckInput, Obstacle};
+use outboxd_core::refill::jobs::{StreamChange, WriteJob};
+use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle};
+use outboxd_core::refill::stream::StreamHead;
 use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::{Connection, Transaction, TransactionBehavior, params};
@@ -250,4 +252,40 @@ fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
     assert_eq!(Vec::from_iter(rest.iter().map(|lost| lost.ack.seq)), [2, 1]);
     requeue(&mut db, epoch, &rest);
     assert!(remaining(&db).is_empty());
+}
+
+#[test]
+fn restore_is_awaited_until_the_highest_ack_is_back_whichever_row_has_it() {
+    const ROWS: &str = "WITH RECURSIVE n (i) AS (SELECT 5 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
+        INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
+            payload_json) SELECT 'e' || i, 'asset', 'a' || i, 1, 'asset.made', 1, '{}' FROM n;
+        UPDATE outbox_events SET status = 'published', published_at = created_at, stream = 'EVENTS',
+            stream_seq = iif(seq = 500, 1001, seq)";
+    let mut db = TestDb::new();
+    db.conn.execute_batch(ROWS).unwrap();
+    let epoch = db.write(|tx| lease::take_over(tx, false)).unwrap();
+    let checked = CheckedStream { created: "original".into(), ..CheckedStream::default() };
+    let record = WriteJob::RecordStream { epoch, checked, change: StreamChange::Continued };
+    db.write(|tx| record.run(tx)).unwrap();
+    let effect_at = |last_seq| {
+        let created = time::rfc3339(NOW);
+        let (mut check, mut effect) = LossCheck::start(CheckSettings {
+            epoch,
+            stream: "EVENTS".into(),
+            stream_created: created.clone(),
+            may_refill: true,
+            was_checked: false,
+            is_tenant: false,
+            reported: None,
+        });
+        while let CheckEffect::Read(job) = &effect {
+            effect = check.step(job.run(&db.conn).unwrap(), NOW);
+        }
+        assert_eq!(effect, CheckEffect::ReadHead);
+        let last_stored_at = Some(NOW - 1);
+        let head = StreamHead { created, last_seq, last_stored_at, server_time: Some(NOW), ..StreamHead::default() };
+        check.step(CheckInput::HeadRead(head), NOW)
+    };
+    assert!(matches!(effect_at(1_000), CheckEffect::Wait(_)));
+    assert!(matches!(effect_at(1_001), CheckEffect::ReadIds(sequences) if sequences.contains(&1_001)));
 }

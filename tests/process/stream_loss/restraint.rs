@@ -169,6 +169,10 @@ fn stream_that_is_being_restored_is_not_refilled() {
     let mut site = Site::start(World::new(), 0, short_window);
     site.events = EventGenerator::new("many", 3_000);
     site.publish(6_000);
+    // Otherwise a periodic check could create the stream before the restore does.
+    site.node.stop(s(30)).expect("stop daemon");
+    site.node.set("stream.manage", "check").start().expect("start daemon");
+    site.publish(1);
     let has_noticed = || site.node.log().contains("was created again");
     site.world.client().block_on(async {
         let client = async_nats::connect(site.world.nats.url()).await.expect("connect");
