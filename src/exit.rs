@@ -35,6 +35,7 @@ impl Exit {
             StoreError::NoFile { .. }
             | StoreError::NoTables { .. }
             | StoreError::Replaced { .. }
+            | StoreError::SeparateWal { .. }
             | StoreError::SyncFailed { .. }
             | StoreError::Busy(_)
             | StoreError::Full(_)

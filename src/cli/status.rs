@@ -29,6 +29,7 @@ use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::separate_wal;
 use outboxd_core::suggest;
 
 /// The refresh interval of `--watch`.
@@ -109,6 +110,12 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     if config.tenant_pattern().is_some() {
         return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
     }
+    if let Err(error) = separate_wal::ensure_absent(context.database()) {
+        let mut status = stopped(context, &DatabaseStats::default());
+        status.database.problems.unwritable = error.to_string();
+        status.troubles = problems::list(&status);
+        return Ok((status, "statistics are unavailable".into()));
+    }
     let mut stats = stats::from_file(context.database(), context::now())?;
     stats.orphaned_wals = orphaned_wals::list(context.database(), stats.application.as_deref());
     let mut status = of_file(context, &stats);
@@ -131,6 +138,9 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
 /// Counts the changes that wait in the application's file, in the external setup.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
+    if let Err(error) = report.ensure_single_wal() {
+        return Ok(Some(CaptureLog { problem: error.to_string(), ..CaptureLog::default() }));
+    }
     report.read_application(|snapshot| {
         let Some(unread) = report.unread(snapshot)? else { return Ok(None) };
         let custom = if report.is_read_only() { EmitBacklog::default() } else { EmitBacklog::read(outbox, snapshot)? };

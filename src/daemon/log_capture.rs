@@ -335,13 +335,16 @@ impl Worker {
 
     fn report(&mut self, error: Option<&StoreError>) {
         let found = self.reader.as_ref().map(LogReader::status).cloned().unwrap_or_default();
-        let error = error.or(found.write_error.as_ref());
+        let path = self.settings.borrow().application.clone();
+        // A separate WAL also explains other errors, because the database file alone can be inconsistent.
+        let separate_wal = found.has_separate_wal.then(|| StoreError::SeparateWal { path: path.clone() });
+        let error = separate_wal.as_ref().or(error).or(found.write_error.as_ref());
         self.failing_since = error.map(|_| self.failing_since.unwrap_or_else(Instant::now));
         let is_first = !*self.started.borrow() && !matches!(error, Some(StoreError::Busy(_)));
         let is_lasting = is_first
+            || found.has_separate_wal
             || !self.problem.is_empty()
             || self.failing_since.is_some_and(|since| since.elapsed() >= REPORT_AFTER);
-        let path = self.settings.borrow().application.clone();
         let problem = match error {
             Some(error) if is_lasting => report::describe_failure(error, &path),
             _ => String::new(),

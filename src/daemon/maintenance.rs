@@ -1,4 +1,4 @@
-//! The daemon's side of `outboxd maintenance`: closing the database on request, and opening it again.
+//! Closes the database for `outboxd maintenance` or for a program with a separate WAL, and opens it again.
 //!
 //! The actors and the store are stopped and later restarted. The NATS connection, HTTP, the control socket and the
 //! watchdog keep running. If the `maintenance` command was killed, the daemon completes the interrupted work before it
@@ -150,9 +150,10 @@ async fn reopen(
                 let why = chain(&error);
                 if shared_status.update(|status| std::mem::replace(&mut status.problems.unwritable, why.clone())) != why
                 {
-                    tracing::error!(error = why, "cannot open the database after maintenance; retrying");
+                    tracing::error!(error = why, "cannot open the database again; retrying");
                 }
-                RETRY_INTERVAL
+                // A stale WAL must be set aside before the program returns with the right mount.
+                if matches!(error, StoreError::SeparateWal { .. }) { POLL_INTERVAL } else { RETRY_INTERVAL }
             }
         };
         tokio::time::sleep(delay).await;
@@ -165,10 +166,32 @@ impl Daemon {
     pub(super) async fn yield_to_maintenance(&mut self, pid: Option<i32>) -> ControlFlow<Exit> {
         tracing::info!(requested_by = pid, "closing the database for maintenance");
         self.database.status.update(|status| status.phase = DatabasePhase::Maintenance);
-        self.store.set(None);
+        self.store.set(Err(StoreError::Maintenance { pid: None }));
         let Some(is_drained) = self.drain().await else { return ControlFlow::Continue(()) };
-        self.close(is_drained).await;
+        if !is_drained {
+            tracing::warn!("some delivery results were not recorded; their events will be recovered after maintenance");
+        }
+        self.close(is_drained, DatabasePhase::Maintenance).await;
+        self.resume_when_possible("maintenance is in progress; reload when it has finished").await?;
+        tracing::info!("resumed after maintenance");
+        ControlFlow::Continue(())
+    }
 
+    /// Like [`Self::yield_to_maintenance`], for a program with a separate WAL. No further result is recorded.
+    pub(super) async fn yield_to_separate_wal(&mut self) -> ControlFlow<Exit> {
+        let error = StoreError::SeparateWal { path: self.database.store.path().to_owned() };
+        let why = chain(&error);
+        tracing::error!(error = why, "closing the database; nothing is published or written meanwhile");
+        self.store.set(Err(error));
+        self.close(false, DatabasePhase::Starting).await;
+        self.database.status.update(|status| status.problems.unwritable = why);
+        self.resume_when_possible("the database is closed; reload when the daemon has opened it again").await?;
+        tracing::info!("opened the database again");
+        ControlFlow::Continue(())
+    }
+
+    /// Waits until the database can be opened. A request for a reload gets `refusal` meanwhile.
+    async fn resume_when_possible(&mut self, refusal: &str) -> ControlFlow<Exit> {
         let shared_status = self.database.status.clone();
         let path = self.database.store.path().to_owned();
         // The copies of root-only files were made for the initial configuration and do not apply after a reload.
@@ -187,8 +210,7 @@ impl Daemon {
                     Signal::Stop | Signal::StopNow => return ControlFlow::Break(self.stop_closed().await),
                 },
                 Some(control) = self.control.recv() => if let ControlMsg::Reload { reply } = control {
-                    let why = "maintenance is in progress; reload when it has finished";
-                    let _ = reply.send(reload::rejected(&self.services.process_status, why));
+                    let _ = reply.send(reload::rejected(&self.services.process_status, refusal));
                 },
                 opened = &mut reopening => break opened,
             }
@@ -225,13 +247,10 @@ impl Daemon {
         }
     }
 
-    async fn close(&mut self, is_drained: bool) {
-        if !is_drained {
-            tracing::warn!("some delivery results were not recorded; their events will be recovered after maintenance");
-        }
+    async fn close(&mut self, is_drained: bool, phase: DatabasePhase) {
         self.database.close(!is_drained).await;
         self.maintenance_lock = None;
-        self.database.status.reset(DatabasePhase::Maintenance);
+        self.database.status.reset(phase);
         self.heartbeat.set_idle();
         tracing::info!("the database is closed");
     }
@@ -240,7 +259,7 @@ impl Daemon {
         let services = &self.services;
         services.database.status.update(|status| status.problems.unwritable.clear());
         self.maintenance_lock = lock;
-        self.store.set(Some(store.clone()));
+        self.store.set(Ok(store.clone()));
         let writer = services.database.writer.clone();
         let clock = services.clock.clone();
         let context = DatabaseContext {
@@ -268,7 +287,6 @@ impl Daemon {
         }
         database.inboxes.keep_subscribers_of(&self.database.inboxes);
         self.database = database;
-        tracing::info!("resumed after maintenance");
         Ok(())
     }
 

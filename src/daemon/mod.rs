@@ -265,7 +265,16 @@ impl Daemon {
                     Signal::StopNow => return Exit::Failure,
                 },
                 error = self.database.store.fatal_error() => {
-                    return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
+                    // The checkpoint of a separate WAL can make the database look corrupt or replaced.
+                    let has_separate_wal =
+                        matches!(error, StoreError::SeparateWal { .. }) || self.database.store.has_separate_wal().await;
+                    if !has_separate_wal {
+                        return if error.is_corruption() { self.halt(&error).await } else { self.abort(&error).await };
+                    }
+                    self.heartbeat.beat();
+                    if let ControlFlow::Break(code) = self.yield_to_separate_wal().await {
+                        return code;
+                    }
                 }
                 () = self.database.actors.stopped() => {
                     tracing::error!(

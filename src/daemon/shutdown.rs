@@ -66,7 +66,9 @@ impl Daemon {
         }
         self.database.actors.stop(code != Exit::Ok).await;
         // The end of a process closes its files, but an embedding program goes on.
-        if code == Exit::Ok && !self.signals.is_from_process() {
+        let is_embedded = !self.signals.is_from_process();
+        // Our WAL must not be left beside a database that has a separate WAL.
+        if code == Exit::Ok && is_embedded || store.has_separate_wal().await {
             let remaining = self.options.grace.saturating_sub(began.elapsed());
             if tokio::time::timeout(remaining, self.database.close(false)).await.is_err() {
                 tracing::warn!("the grace period ended before the database was closed");

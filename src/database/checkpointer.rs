@@ -89,7 +89,7 @@ impl Actor for Checkpointer {
         match message {
             CheckpointerMsg::Tick => {
                 log_repeats::flush(false);
-                if is_in_place {
+                if is_in_place && !state.context.store.has_separate_wal().await {
                     state.checkpoint_if_idle().await;
                     state.monitor().await;
                 }

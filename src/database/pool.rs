@@ -8,6 +8,7 @@
 //!   the identity of that file can be compared.
 
 mod idle;
+mod single_wal;
 mod wal_growth;
 
 use std::fs::File;
@@ -29,6 +30,7 @@ use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::locks::{self, LockInspector};
+use outboxd_core::sqlite::separate_wal::{self, ExpendableCommits};
 use outboxd_core::sqlite::wal::{self, TruncateResult};
 use outboxd_core::sqlite::writes::WriteTracker;
 use outboxd_core::sqlite::writes::yielder::Yielder;
@@ -104,13 +106,15 @@ struct Inner {
     /// A second descriptor of the WAL, for fsync. Closing it is safe because SQLite holds no lock on that file.
     wal_file: Mutex<Option<(FileIdentity, File)>>,
     notes: Vec<String>,
-    /// The first fatal error caused by a replaced file or a failing disk. See [`Store::record_if_fatal`].
+    /// The first fatal error caused by a replaced file, a separate WAL or a failing disk. See [`Store::record_if_fatal`].
     loss_error: SetOnce<StoreError>,
     /// The first fatal error caused by corruption.
     corruption_error: SetOnce<StoreError>,
     pinned_snapshot: PinnedSnapshot,
     database_file: wal::DatabaseSyncer,
     holders: LockInspector,
+    database_locks: LockInspector,
+    expendable_commits: ExpendableCommits,
     writes: WriteTracker,
     yielder: Yielder,
     wal_growth: WalGrowth,
@@ -173,6 +177,8 @@ impl Store {
             yielder: Yielder::new(&path),
             wal_growth: WalGrowth::new(holders.clone()),
             holders,
+            database_locks: LockInspector::new(&path),
+            expendable_commits: ExpendableCommits::default(),
             writes: WriteTracker::default(),
             wal_watcher: OnceLock::new(),
             path,
@@ -220,7 +226,10 @@ impl Store {
             store.0.wal_file.lock().take();
             drop((monitors, readers));
             // The write connection has parsed the schema already, which a checkpoint needs.
-            let last = store.0.pinned_snapshot.take_connection().into_iter().chain(writer).last();
+            let mut last = store.0.pinned_snapshot.take_connection().into_iter().chain(writer).last();
+            if let Some(conn) = last.take_if(|_| store.ensure_single_wal().is_err()) {
+                separate_wal::close(conn, store.path(), store.expendable_commits());
+            }
             finish(&store, last);
         };
         let _ = tokio::task::spawn_blocking(close).await;

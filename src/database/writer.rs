@@ -423,6 +423,7 @@ fn run_transaction(
     sync_point: SyncPoint,
     heartbeat: &Heartbeat,
 ) -> Result<TransactionResult> {
+    store.ensure_single_wal()?;
     store.writes().start_lock_wait();
     let tx = store.yielder().begin_reporting(conn, || heartbeat.expect_within(store.busy_timeout() + limits::STALL));
     if !matches!(tx, Err(StoreError::Busy(_))) {
@@ -437,6 +438,7 @@ fn run_transaction(
     let writing = store.writes().begin(mute_guard.is_none());
     let started = Instant::now();
     let changes_before = tx.total_changes();
+    let wal_before = store.holders().header();
     let version = data_version(&tx).ok();
     let end = if is_relay_internal { highest_seq(&tx).ok() } else { None };
     let mut ran = Vec::with_capacity(batch.len());
@@ -474,6 +476,9 @@ fn run_transaction(
     let logged = result.as_ref().ok().copied().flatten();
     let hold_time = logged.map_or_else(Instant::now, |logged| logged.released) - started;
     let holder = lock_holder(&ran);
+    if logged.is_some() && ran.iter().all(|entry| entry.kind.is_expendable()) {
+        store.expendable_commits().record(wal_before);
+    }
     writing.finish(store.holders().header().commits);
     if !has_yielded {
         store.yielder().finish();

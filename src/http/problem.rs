@@ -116,7 +116,9 @@ impl Problem {
             StoreError::Busy(_) | StoreError::Full(_) | StoreError::Io(_) | StoreError::Crashed(_) => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, format!("{text}; nothing was written")).retry_after(1)
             }
-            StoreError::Maintenance { .. } => Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry_after(5),
+            StoreError::Maintenance { .. } | StoreError::SeparateWal { .. } => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry_after(5)
+            }
             StoreError::Refused(_) | StoreError::Conflict(_) | StoreError::Constraint(_) => {
                 Self::new(StatusCode::CONFLICT, text)
             }

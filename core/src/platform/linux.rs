@@ -12,7 +12,7 @@ use nix::unistd::{self, Gid};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::FileSystem;
-pub(crate) use writers::{WriteWatch, is_open_for_writing, is_written_by_this_process};
+pub(crate) use writers::{WriteWatch, is_open_for_writing, is_written_by, is_written_by_this_process};
 
 /// Classifies the file system that contains `path` by its statfs(2) magic number.
 pub(crate) fn file_system(path: &Path) -> FileSystem {

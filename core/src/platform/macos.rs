@@ -53,3 +53,8 @@ pub(crate) fn is_written_by_this_process(path: &Path) -> bool {
     let mut open_files = descriptors.flatten().filter_map(|entry| entry.path().metadata().ok());
     open_files.any(|open| open.ino() == file.ino() && !open.permissions().readonly())
 }
+
+/// The descriptors of other processes are not listed in the file system.
+pub(crate) fn is_written_by(_: i32, _: &Path) -> bool {
+    false
+}

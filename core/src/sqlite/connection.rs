@@ -28,6 +28,7 @@ use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
+use crate::sqlite::separate_wal;
 use crate::sqlite::values;
 use crate::sqlite::wal;
 
@@ -235,6 +236,10 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
         }
     }
     orphaned_wal::ensure_safe_to_open(path)?;
+    // `Access::Create` also runs in applications, which must not be left with a descriptor of each of their files.
+    if access == Access::Write {
+        separate_wal::ensure_absent(path)?;
+    }
     let conn = connect()?;
     check_suitable(path)?;
     if existed.is_some() && existed != FileIdentity::from_path(path) {

@@ -56,6 +56,9 @@ pub enum StoreError {
     /// The path names a different file, or the WAL was replaced or removed.
     #[error("{} was replaced or removed while it was in use; nothing more is written to the old file", path.display())]
     Replaced { path: PathBuf },
+    /// Another program uses the database with a WAL of its own. Every connection must be closed until that has ended.
+    #[error("the latest commits of {} cannot be read, and a write could corrupt it: {}", path.display(), super::separate_wal::EXPLANATION)]
+    SeparateWal { path: PathBuf },
     /// Syncing committed transactions failed, so their durability is unknown.
     #[error("cannot sync the WAL of {} to disk ({why}); check the disk", path.display())]
     SyncFailed { path: PathBuf, why: String },
@@ -210,7 +213,7 @@ impl StoreError {
     /// Returns whether the file can no longer be trusted. The caller must stop publishing, then reopen it or exit.
     pub fn is_fatal(&self) -> bool {
         let is_gone = matches!(self, Self::Replaced { .. } | Self::NoFile { .. } | Self::SyncFailed { .. });
-        is_gone || self.is_corruption()
+        is_gone || matches!(self, Self::SeparateWal { .. }) || self.is_corruption()
     }
 
     /// Returns whether the file is corrupt, so that retrying cannot help.

@@ -93,6 +93,17 @@ impl LockInspector {
         self.conflicting_lock(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE).is_some()
     }
 
+    /// Returns the [ID](HeldLock::pid) of a process that holds the shared lock. The inspected file must be the database.
+    pub(super) fn shared_holder(&self) -> Option<i32> {
+        let lock = self.conflicting_lock(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE)?;
+        (lock.kind == LockKind::Shared).then_some(lock.pid)
+    }
+
+    /// Returns the [ID](HeldLock::pid) of a process that holds any lock on this WAL index.
+    pub(super) fn index_user(&self) -> Option<i32> {
+        self.conflicting_lock(LockKind::Exclusive, WRITE_LOCK, MAPPED_LOCK - WRITE_LOCK + 1).map(|lock| lock.pid)
+    }
+
     /// Returns whether another process has a write transaction open. The inspected file must be a database in rollback
     /// mode.
     pub(crate) fn is_reserved(&self) -> bool {

@@ -25,6 +25,7 @@ pub(crate) mod math;
 pub mod orphaned_wal;
 pub mod permissions;
 pub(crate) mod secure_delete;
+pub mod separate_wal;
 pub(crate) mod span;
 pub mod sql_text;
 pub(crate) mod sql_value;

@@ -61,21 +61,7 @@ pub(crate) fn ensure_safe_to_write(database: &Path) -> Result<()> {
 
 /// Sets aside the WAL of a connection whose path no longer names its database, and logs that. Returns the WAL's new path.
 pub(crate) fn detach(database: &Path, moved_to: Option<&Path>) -> Option<PathBuf> {
-    let shm = sidecar(database, "-shm");
-    // Another process uses the WAL too, so it would be there without us.
-    if LockInspector::new(&shm).is_mapped() {
-        return None;
-    }
-    // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
-    let _ = std::fs::remove_file(shm);
-    let wal = set_aside(database, system_time()).unwrap_or_else(|error| {
-        tracing::error!(
-            wal = %sidecar(database, "-wal").display(),
-            %error,
-            "cannot set aside the WAL of a database that was moved, replaced or deleted; {ADVICE}"
-        );
-        None
-    })?;
+    let wal = set_aside_with_index(database)?;
     tracing::warn!(
         database = %database.display(),
         moved_to = moved_to.map(|path| tracing::field::display(path.display())),
@@ -83,6 +69,25 @@ pub(crate) fn detach(database: &Path, moved_to: Option<&Path>) -> Option<PathBuf
         "a database was moved, replaced or deleted without its WAL, which was set aside; {ADVICE}"
     );
     Some(wal)
+}
+
+/// Sets aside a WAL that no other process uses, and deletes its index. Returns the WAL's new path.
+pub(super) fn set_aside_with_index(database: &Path) -> Option<PathBuf> {
+    let shm = sidecar(database, "-shm");
+    // Another process uses the WAL too, so it would be there without us.
+    if LockInspector::new(&shm).is_mapped() {
+        return None;
+    }
+    // The index goes first. A process that opens the path meanwhile must not find it describing a missing WAL.
+    let _ = std::fs::remove_file(shm);
+    set_aside(database, system_time()).unwrap_or_else(|error| {
+        tracing::error!(
+            wal = %sidecar(database, "-wal").display(),
+            %error,
+            "cannot set aside a WAL that no longer belongs to the database at its path; {ADVICE}"
+        );
+        None
+    })
 }
 
 /// Takes the WAL away from the path of `database`. Returns its new path, or `None` if it was missing or empty.

@@ -92,8 +92,15 @@ impl FileStamp {
 
     /// Returns whether there may have been a commit since the `earlier` stamp. A WAL that is merely gone shows none.
     pub(crate) fn has_writes_since(&self, earlier: &Self) -> bool {
-        let has_wal_writes = self.wal.is_some() && self.wal != earlier.wal;
-        has_wal_writes || self.database != earlier.database || self.changed != earlier.changed
+        self.has_wal_writes_since(earlier) || self.has_database_writes_since(earlier) || self.changed != earlier.changed
+    }
+
+    pub(super) fn has_wal_writes_since(&self, earlier: &Self) -> bool {
+        self.wal.is_some() && self.wal != earlier.wal
+    }
+
+    pub(super) fn has_database_writes_since(&self, earlier: &Self) -> bool {
+        self.database != earlier.database
     }
 
     /// Returns for how long after a write another one can leave the stamp unchanged.

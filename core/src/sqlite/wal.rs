@@ -20,6 +20,7 @@ use crate::sqlite::connection::{TimeoutExemption, set_busy_timeout, set_busy_tim
 use crate::sqlite::descriptors::{KeptFile, keep_open};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal;
 
 /// The WAL size in pages at which a commit triggers a checkpoint. It is half of SQLite's default, so that the
 /// application's commits rarely reach their own threshold.
@@ -55,7 +56,15 @@ pub fn commit_without_checkpoint(tx: Transaction<'_>) -> Result<Option<WalCommit
 /// Runs a passive checkpoint, which copies as much as readers allow and blocks no writer. Errors are ignored, because
 /// the next commit tries again.
 pub fn checkpoint(conn: &Connection) {
-    let _ = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result);
+    let _ = checkpoint_passively(conn);
+}
+
+/// Returns whether the checkpoint has copied every frame.
+fn checkpoint_passively(conn: &Connection) -> Result<bool> {
+    separate_wal::ensure_absent(Path::new(conn.path().unwrap_or_default()))?;
+    let result = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result);
+    let (_, frames, checkpointed) = result.step("checkpoint the WAL")?;
+    Ok(checkpointed >= frames)
 }
 
 /// Brings every commit to a database to disk. Without a WAL, a checkpoint or the commit itself has done so.
@@ -139,9 +148,7 @@ pub fn truncate<T>(
     guard: impl FnOnce() -> T,
 ) -> Result<TruncateResult> {
     const STEP: &str = "checkpoint the WAL";
-    let (_, frames, checkpointed) =
-        conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result).step(STEP)?;
-    if checkpointed < frames {
+    if !checkpoint_passively(conn)? {
         return Ok(TruncateResult::BlockedByReader);
     }
     let _guard = guard();
@@ -171,9 +178,7 @@ pub fn truncate_if_unused<T>(
 ) -> Result<TruncateResult> {
     const STEP: &str = "checkpoint the WAL";
     set_busy_timeout(Duration::ZERO);
-    let (_, frames, checkpointed) =
-        conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result).step(STEP)?;
-    if checkpointed < frames {
+    if !checkpoint_passively(conn)? {
         return Ok(TruncateResult::BlockedByReader);
     }
     if holders.is_writing() || holders.reader().is_some() {

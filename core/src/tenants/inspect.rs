@@ -301,6 +301,7 @@ impl Inspector<'_> {
             | StoreError::Io(_)
             | StoreError::Full(_)
             | StoreError::Maintenance { .. }
+            | StoreError::SeparateWal { .. }
             | StoreError::Replaced { .. } => Inspection::Unavailable(why),
             _ => Inspection::Unusable(why),
         }

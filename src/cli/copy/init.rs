@@ -16,6 +16,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::outbox::audit;
+use outboxd_core::sqlite::separate_wal;
 
 /// The tables of the sources.
 struct SourceTables {
@@ -78,6 +79,7 @@ pub(super) fn init(
     if !path.exists() {
         read(&sources, None, &options)?;
     }
+    separate_wal::ensure_absent(path)?;
     let initialized = maintenance::init(path, &context.config().source, false)?;
     let mut notes = Vec::from_iter(initialized.all_notes().into_iter().map(SetupNote::Other));
     let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =

@@ -9,6 +9,7 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::cli::tenants::selection;
 use outboxd_core::schema::ddl;
+use outboxd_core::sqlite::separate_wal;
 use outboxd_core::{maintenance, suggest};
 
 #[derive(Serialize)]
@@ -38,6 +39,7 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
     }
     let wal_notice = advice::announce(context, json, advice::wal_notice(path)?)?;
     let created_file = !path.exists();
+    separate_wal::ensure_absent(path)?;
     let done = maintenance::init(path, &config.source, example)?;
     // No application opens the outbox of an external capture.
     let is_external = config.capture.database.is_some();

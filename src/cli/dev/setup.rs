@@ -16,6 +16,7 @@ use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_core::sqlite::guest::Locking;
 use outboxd_core::sqlite::lock_file;
+use outboxd_core::sqlite::separate_wal;
 use outboxd_core::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
@@ -90,6 +91,7 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     let config = context.config();
     let wal_notice = advice::wal_notice(database)?;
     print(|out| out.lines(&wal_notice))?;
+    separate_wal::ensure_absent(database)?;
     let done = maintenance::init(database, &config.source, false)?;
     let webhooks = config.webhooks.iter().map(|webhook| webhook.name.clone());
     let new = Additions {

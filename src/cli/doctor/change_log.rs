@@ -26,7 +26,8 @@ pub(super) struct LogReading {
 pub(super) fn read(database: &Path) -> Option<LogReading> {
     let Ok(Captures::External(report)) = direct::read(database, Captures::read) else { return None };
     let path = report.application_path();
-    let log = match report.read_application(|snapshot| read_application(&report, snapshot)) {
+    let read = |()| report.read_application(|snapshot| read_application(&report, snapshot));
+    let log = match report.ensure_single_wal().and_then(read) {
         Ok(reading) => return Some(reading),
         Err(StoreError::Busy(_)) => CaptureLog { is_locked_out: true, ..CaptureLog::default() },
         Err(error) => CaptureLog { problem: report::describe_failure(&error, path), ..CaptureLog::default() },

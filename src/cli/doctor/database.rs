@@ -21,6 +21,7 @@ use outboxd_core::reports::statistics::Disk;
 use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::separate_wal;
 use outboxd_core::{capture, suggest};
 
 /// The name of the check of the free space.
@@ -73,6 +74,7 @@ pub(super) fn unreadable(context: &Context, error: &StoreError) -> Finding {
 fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>), StoreError> {
     let path = context.database();
     lock::check(path)?;
+    separate_wal::ensure_absent(path)?;
     let conn = direct::open(path)?;
     let mut findings = vec![match connection::file_system_warning(path) {
         None => Finding::ok("database", path.display().to_string()),
@@ -149,6 +151,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::Unsuitable { .. } => {
             "keep the database on a local disk under a single name, and mount its directory rather than the file".into()
         }
+        StoreError::SeparateWal { .. } => "mount the directory of the database in every container".into(),
         StoreError::NoAccess { .. } => {
             "follow the advice above, or run doctor as root or as the owner of the file".into()
         }

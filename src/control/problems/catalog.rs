@@ -542,7 +542,7 @@ impl Problem<'_> {
             .in_list(why)
             .in_doctor(
                 format!("the daemon cannot write to the database: {why}"),
-                "free up disk space, or correct the file's owner and mode; publishing then resumes automatically",
+                "free up disk space, or correct the file's owner, mode or mount; publishing then resumes automatically",
             ),
             Self::Locked { by, seconds, path } | Self::LockedLong { by, seconds, path } => {
                 let held = format!("has held the write lock for {}", duration(seconds));

@@ -52,6 +52,11 @@ impl JobKind {
         }
     }
 
+    /// Returns whether the job's commit can be lost without losing an event, the effect of an event, or an erasure.
+    pub(super) fn is_expendable(self) -> bool {
+        self.is_relay_internal() || matches!(self, JobKind::Leadership | JobKind::Prune | JobKind::Operate)
+    }
+
     /// Returns whether the job runs without a savepoint, so that its failure aborts the whole transaction.
     ///
     /// These jobs rarely fail. A savepoint would copy each page that they change to memory, which is 15 MiB for a batch of

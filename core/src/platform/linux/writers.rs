@@ -117,7 +117,16 @@ pub(crate) fn is_open_for_writing(file: &File) -> Option<bool> {
 
 /// Returns whether this process has the file open for writing.
 pub(crate) fn is_written_by_this_process(path: &Path) -> bool {
-    let (Ok(file), Ok(descriptors)) = (path.metadata(), std::fs::read_dir("/proc/self/fd")) else { return false };
+    has_writable_descriptor("/proc/self/fd", path)
+}
+
+/// Returns whether a process has the file open for writing. Returns false if the process is hidden from this user.
+pub(crate) fn is_written_by(pid: i32, path: &Path) -> bool {
+    has_writable_descriptor(&format!("/proc/{pid}/fd"), path)
+}
+
+fn has_writable_descriptor(directory: &str, path: &Path) -> bool {
+    let (Ok(file), Ok(descriptors)) = (path.metadata(), std::fs::read_dir(directory)) else { return false };
     descriptors.flatten().any(|link| {
         let is_same = link.path().metadata().is_ok_and(|open| open.dev() == file.dev() && open.ino() == file.ino());
         // The mode of the link is that of the descriptor.

@@ -14,6 +14,7 @@ use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::sqlite::{descriptors, permissions};
 use crate::{platform, suggest};
 
@@ -89,12 +90,14 @@ pub enum Refusal {
         "the database has just been changed and is not locked, so a restore may be in progress; wait a few seconds"
     )]
     Unstable,
+    #[error("{}", separate_wal::EXPLANATION)]
+    SeparateWal,
 }
 
 impl Refusal {
     /// Returns whether the refusal persists even if the application goes on using its database.
     pub(crate) fn needs_operator(self) -> bool {
-        matches!(self, Self::LostLocks | Self::LockDirectory)
+        matches!(self, Self::LostLocks | Self::LockDirectory | Self::SeparateWal)
     }
 
     pub fn into_error(self, database: &Path) -> StoreError {
@@ -141,6 +144,8 @@ pub(super) enum FileState {
     /// The database is in WAL mode, and another connection holds the locks that prevent our connection from recovering
     /// or deleting anything.
     Connected,
+    /// Another program may have commits in a WAL that this process cannot see.
+    HasSeparateWal,
     /// The database has neither a WAL nor a hot journal.
     Plain(Journal),
     /// A WAL exists, but no connection holds its locks. `writers` refers to the -wal file.
@@ -152,6 +157,9 @@ pub(super) enum FileState {
 impl FileState {
     /// `database` must be canonical.
     pub(super) fn read(database: &Path) -> Result<Self> {
+        if separate_wal::exists(database, StaleWal::SetAside) {
+            return Ok(Self::HasSeparateWal);
+        }
         let files = Files::open(database).map_err(|error| explain(&error, database))?;
         if lock_directory(database).is_dir() {
             return Ok(Self::HasLockDirectory);
@@ -193,6 +201,7 @@ fn decide(
     }
     match state {
         FileState::HasLockDirectory => Some(Refusal::LockDirectory),
+        FileState::HasSeparateWal => Some(Refusal::SeparateWal),
         FileState::Connected => None,
         FileState::UnlockedWal { writers: Writers::Some, .. } => Some(Refusal::LostLocks),
         FileState::UnlockedWal { writers: Writers::Unknown, .. }

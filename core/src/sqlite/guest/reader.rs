@@ -20,6 +20,7 @@ use crate::sqlite::connection::{self, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::sqlite::stamp::FINE_GRANULARITY;
 use crate::sqlite::{descriptors, permissions};
 
@@ -268,6 +269,17 @@ impl GuestReader {
             (Journal::Rollback, Some(kept)) if files.header.commits > kept.commits => false,
             (Journal::Rollback, Some(kept)) => kept.is_overwritten || files.version.differs_from(&kept.version),
         }
+    }
+
+    /// See [`separate_wal::exists`]. A file that was closed stays closed.
+    pub(crate) fn has_separate_wal(&self, stale_wal: StaleWal) -> bool {
+        let Ok(path) = self.path.canonicalize() else { return false };
+        let Some(identity) = FileIdentity::from_path(&path) else { return false };
+        let exists = separate_wal::exists(&path, stale_wal);
+        if !self.is_open() {
+            descriptors::close(path, identity);
+        }
+        exists
     }
 
     /// Syncs every commit that a snapshot has shown to disk, whatever the application's `synchronous` setting.

@@ -11,6 +11,8 @@ use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::Journal;
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal::{self, StaleWal};
+use crate::sqlite::wal;
 use crate::sqlite::writes::pacer::Pacer;
 use crate::sqlite::writes::yielder::Yielder;
 
@@ -167,7 +169,7 @@ impl GuestWriter {
         self.connect()?;
         let Some((connection, Journal::Wal)) = &self.connection else { return Ok(false) };
         // This fails if the database has to grow. A small transaction may still fit at the end of the WAL.
-        let _ = connection.conn().query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(()));
+        wal::checkpoint(connection.conn());
         Ok(true)
     }
 
@@ -207,6 +209,9 @@ impl GuestWriter {
             let started = Instant::now();
             let result = job(&tx)?;
             if yielder.may_commit(&tx)? {
+                if separate_wal::exists(&connection.path, StaleWal::Kept) {
+                    return Ok(None);
+                }
                 connection.ensure_in_place()?;
                 tx.commit().step(COMMIT)?;
                 self.lock_held_for = Some(started.elapsed());

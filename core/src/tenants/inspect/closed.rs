@@ -16,6 +16,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, 
 use crate::sqlite::error::Result;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal;
+use crate::sqlite::separate_wal;
 use crate::sqlite::stamp::FileStamp;
 use crate::tenants::held::{ClaimedConnection, HeldFile};
 use crate::tenants::types::{Inspection, WithStats};
@@ -44,6 +45,7 @@ impl Inspector<'_> {
         let claim = FileClaim::acquire(self.path)?;
         let path = claim.path();
         lock::check(path)?;
+        separate_wal::ensure_absent(path)?;
         if let Some(wal) = orphaned_wal::missing_from(path) {
             let why = format!(
                 "the file was renamed without its WAL, and is not opened until {} is put back or deleted",

@@ -13,7 +13,11 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::gate::{self, Occasion, Request, STABLE};
 use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::journal::Journal;
+use crate::sqlite::separate_wal::StaleWal;
 use crate::sqlite::stamp::FileStamp;
+
+/// How often the reader looks for a separate WAL. A program that commits to such a WAL causes no notification.
+const SEPARATE_WAL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct ApplicationFile {
@@ -33,6 +37,8 @@ pub(super) struct ApplicationFile {
     last_seen: Option<LastSnapshot>,
     /// What has prevented the last attempts to take a snapshot, and since when.
     obstacle: Option<(Obstacle, Instant)>,
+    /// When the file was last found to have no separate WAL.
+    single_wal_at: Option<Instant>,
 }
 
 /// The state of the file at the last snapshot that was kept. See [`Snapshot`].
@@ -55,6 +61,7 @@ impl ApplicationFile {
             changed_at: None,
             last_seen: None,
             obstacle: None,
+            single_wal_at: None,
         }
     }
 
@@ -90,6 +97,18 @@ impl ApplicationFile {
             self.is_copied_over = is_wal && current.is_some_and(|stamp| stamp.was_changed_without_wal(self.path()));
         }
         is_written
+    }
+
+    /// Returns whether another program may have commits in a WAL that the snapshots do not include.
+    pub(super) fn has_separate_wal(&mut self, Context { settings, now, .. }: Context<'_>) -> bool {
+        let has_rollback_journal = self.last_seen.is_some_and(|seen| seen.journal == Journal::Rollback);
+        if has_rollback_journal || self.single_wal_at.is_some_and(|at| now < at + SEPARATE_WAL_INTERVAL) {
+            return false;
+        }
+        let stale_wal = if settings.read_only { StaleWal::Kept } else { StaleWal::SetAside };
+        let exists = self.reader.has_separate_wal(stale_wal);
+        self.single_wal_at = if exists { None } else { Some(now) };
+        exists
     }
 
     /// Returns whether any later write changes the stamp.

@@ -144,6 +144,8 @@ pub struct ReaderStatus {
     pub has_pending_outbox: bool,
     /// The application keeps its exclusive lock, so nothing can be read.
     pub is_locked_out: bool,
+    /// Another program commits to a WAL that the reader cannot see. Its commits are read once they are checkpointed.
+    pub has_separate_wal: bool,
     /// Why the last write to the application's file has failed. Reading goes on meanwhile.
     pub write_error: Option<StoreError>,
     pub overdue_write: Option<OverdueWrite>,

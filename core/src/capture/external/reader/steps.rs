@@ -90,6 +90,7 @@ impl Steps {
 
     /// Runs one step, and returns when the next step is due.
     pub(super) fn run(&mut self, context: Context<'_>, outbox: &mut Outbox<'_>, is_written: bool) -> Result<Next> {
+        self.status.has_separate_wal = self.file.has_separate_wal(context);
         self.comparer.pace.begin_step(context.now);
         self.scan.timer.begin_step(context.now);
         let has_news = self.check_for_news(context, is_written)?;

@@ -73,7 +73,10 @@ pub(super) fn file_of(conn: &Connection) -> Option<FileIdentity> {
 /// Describes an error of a capture so that it names the application's file.
 pub fn describe_failure(error: &StoreError, path: &Path) -> String {
     match error {
-        StoreError::Unsuitable { .. } | StoreError::NotADatabase { .. } | StoreError::NoAccess { .. } => chain(error),
+        StoreError::Unsuitable { .. }
+        | StoreError::SeparateWal { .. }
+        | StoreError::NotADatabase { .. }
+        | StoreError::NoAccess { .. } => chain(error),
         _ => format!("while capturing {}: {}", path.display(), chain(error)),
     }
 }

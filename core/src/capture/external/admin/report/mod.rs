@@ -31,6 +31,7 @@ use crate::capture::external::store::{Record, State};
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Locking, Snapshot};
+use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
 use application_file::file_of;
@@ -72,6 +73,15 @@ impl Report {
     /// See [`application::read`].
     pub fn read_application<T>(&self, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
         application::read(self.application_path(), self.locking(), job)
+    }
+
+    /// Fails if the snapshots of the application's file lack the commits in a separate WAL.
+    pub fn ensure_single_wal(&self) -> Result<()> {
+        let path = self.application_path();
+        if separate_wal::exists(path, StaleWal::Kept) {
+            return Err(StoreError::SeparateWal { path: path.into() });
+        }
+        Ok(())
     }
 
     pub fn unattended(&self, application: &Connection) -> Result<Unattended> {

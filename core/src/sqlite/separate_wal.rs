@@ -1,0 +1,258 @@
+//! Recognizes a program that uses a database with a WAL that this process cannot see.
+//!
+//! A container that mounts only the database file keeps the -wal and -shm files in its own file system. If both WALs are
+//! checkpointed, the database is corrupt. The *sign* of such a program is a shared lock on a database in WAL mode, while
+//! no other process has a lock on our -shm file. Every connection shows the sign briefly while it opens or closes, so
+//! the sign counts only once it has lasted.
+//!
+//! This process then remembers a *sighting* of the file, because the end of the lock proves nothing. A program that was
+//! killed still has its WAL, and applies it when its container starts again.
+
+mod sighting;
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+
+use crate::platform;
+use crate::sqlite::connection::{self, FileIdentity, sidecar};
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::stamp::FileStamp;
+use crate::sqlite::wal::index::WalIndexHeader;
+use crate::sqlite::{descriptors, orphaned_wal};
+use sighting::{Holders, Presence, Sighting, Writes};
+
+/// What is wrong with the database, and the remedy.
+pub const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see, as happens if \
+    a container mounts only the database file; stop that program cleanly, mount the directory instead \
+    (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`), and start the program again";
+
+/// How long the sign must last, and in how many samples. The number matters if this process was suspended meanwhile.
+const LASTING: Duration = Duration::from_secs(2);
+const MIN_SAMPLES: u32 = 100;
+
+/// The limits of the interval between two samples, which grows while the sign lasts.
+const MIN_INTERVAL: Duration = Duration::from_micros(50);
+const MAX_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The sample at which the descriptors of the lock's holder are listed. That is too slow for every sample.
+const LISTING_SAMPLE: u32 = 16;
+
+static SIGHTED: Mutex<Vec<SightedFile>> = Mutex::new(Vec::new());
+
+struct SightedFile {
+    path: PathBuf,
+    identity: Option<FileIdentity>,
+    sighting: Sighting,
+    /// The stamp at the last check.
+    stamp: FileStamp,
+    /// The program has opened the file read-only, so its WAL has no commits.
+    is_harmless: bool,
+}
+
+/// What becomes of our WAL once the other program's checkpoint has made it useless.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StaleWal {
+    SetAside,
+    /// For a caller that must not change any file.
+    Kept,
+}
+
+/// Fails if the database must not be written or checkpointed. See [`exists`].
+///
+/// # Errors
+/// [`StoreError::SeparateWal`].
+pub fn ensure_absent(database: &Path) -> Result<()> {
+    if exists(database, StaleWal::SetAside) { Err(StoreError::SeparateWal { path: database.into() }) } else { Ok(()) }
+}
+
+/// Returns whether another program may have commits in a separate WAL. The first call that finds the sign blocks until
+/// the sign has ended or has lasted.
+pub fn exists(database: &Path, stale_wal: StaleWal) -> bool {
+    let Ok(path) = database.canonicalize() else { return false };
+    let presence = follow(&path, stale_wal);
+    if let Some((Presence::Connected, is_harmless)) = presence {
+        return !is_harmless;
+    }
+    match await_lasting_sign(&path) {
+        Some(holder) => record(path, holder),
+        None => presence.is_some(),
+    }
+}
+
+/// Takes one sample of the sign, without opening a file. Only [`exists`] can tell whether the sign means anything.
+pub fn is_suspected(database: &LockInspector, index: &LockInspector) -> bool {
+    index.index_user().is_none() && database.shared_holder().is_some()
+}
+
+/// Updates the sighting of a file. Returns its state and whether it is harmless, or `None` if there is no sighting left.
+fn follow(path: &Path, stale_wal: StaleWal) -> Option<(Presence, bool)> {
+    let mut sighted = SIGHTED.lock();
+    let position = sighted.iter().position(|file| file.path == path)?;
+    let mut file = sighted.swap_remove(position);
+    if FileIdentity::from_path(path) != file.identity {
+        return None;
+    }
+    // The stamp is read first, so that the checkpoint of a closing program counts as later than its lock.
+    let stamp = FileStamp::read(path)?;
+    let holders = read_holders(path);
+    let writes = Writes {
+        to_database: stamp.has_database_writes_since(&file.stamp),
+        to_wal: stamp.has_wal_writes_since(&file.stamp),
+    };
+    file.stamp = stamp;
+    let presence = file.sighting.observe(holders, writes, Instant::now());
+    if stale_wal == StaleWal::SetAside && file.sighting.is_our_wal_stale() && !file.is_harmless {
+        set_aside(path);
+    }
+    match presence {
+        Presence::Connected => file.is_harmless |= is_only_read(path, holders.database),
+        Presence::Interrupted if !file.is_harmless => {}
+        Presence::Interrupted | Presence::Ended => return None,
+    }
+    let is_harmless = file.is_harmless;
+    sighted.push(file);
+    Some((presence, is_harmless))
+}
+
+/// Records a new sighting, and returns whether the program can write.
+fn record(path: PathBuf, holder: i32) -> bool {
+    let Some(stamp) = FileStamp::read(&path) else { return false };
+    let is_harmless = is_only_read(&path, Some(holder));
+    let identity = FileIdentity::from_path(&path);
+    let mut sighted = SIGHTED.lock();
+    sighted.retain(|file| file.path != path);
+    sighted.push(SightedFile { path, identity, sighting: Sighting::new(holder), stamp, is_harmless });
+    !is_harmless
+}
+
+fn read_holders(path: &Path) -> Holders {
+    let database = LockInspector::new(path);
+    let holder = database.shared_holder();
+    if holder.is_none() || !database.database_header().is_wal {
+        return Holders::default();
+    }
+    match descriptors::try_keep_open(&sidecar(path, "-shm")) {
+        Ok(index) => Holders { database: holder, index: LockInspector::from(index).index_user() },
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Holders { database: holder, index: None },
+        // The locks of a file that cannot be opened are unknown.
+        Err(_) => Holders::default(),
+    }
+}
+
+/// Returns the holder of the shared lock if the sign lasts, and `None` as soon as one sample lacks the sign.
+fn await_lasting_sign(path: &Path) -> Option<i32> {
+    let started = Instant::now();
+    let mut samples = 0;
+    loop {
+        let Holders { database: Some(holder), index: None } = read_holders(path) else { return None };
+        samples += 1;
+        // A program that has read its own -shm file as a plain file has lost its locks on that file.
+        if samples == LISTING_SAMPLE && platform::is_written_by(holder, &sidecar(path, "-wal")) {
+            return None;
+        }
+        if samples >= MIN_SAMPLES && started.elapsed() >= LASTING {
+            return Some(holder);
+        }
+        std::thread::sleep((started.elapsed() / 4).clamp(MIN_INTERVAL, MAX_INTERVAL));
+    }
+}
+
+/// Returns whether `holder` is connected although no process, not even this one, has the database open for writing.
+fn is_only_read(path: &Path, holder: Option<i32>) -> bool {
+    let has_writers = descriptors::keep_open(path).and_then(|kept| kept.with(platform::is_open_for_writing)?);
+    has_writers == Some(false) && read_holders(path).database == holder
+}
+
+/// Takes our WAL away from the database, unless a process has the WAL open.
+fn set_aside(database: &Path) {
+    let wal = sidecar(database, "-wal");
+    let Ok(file) = File::open(&wal) else { return };
+    let is_open = platform::is_open_for_writing(&file).unwrap_or_else(|| platform::is_written_by_this_process(&wal));
+    if is_open || !orphaned_wal::has_frames(database) {
+        return;
+    }
+    if let Some(kept) = orphaned_wal::set_aside_with_index(database) {
+        tracing::warn!(
+            database = %database.display(),
+            wal = %kept.display(),
+            "set aside the WAL beside the database, because another program writes the database through a separate WAL; \
+             the database lacks the last commits of the WAL that was set aside. Do not put that WAL back"
+        );
+    }
+}
+
+/// Tracks whether all commits that the database file lacks are ours, and can be lost without losing an event.
+#[derive(Debug, Default)]
+pub struct ExpendableCommits {
+    /// The commit counter of the WAL index up to which this is true.
+    until: Mutex<Option<u32>>,
+}
+
+impl ExpendableCommits {
+    /// Records such a commit. `before` must have been read under the write lock of its transaction.
+    pub fn record(&self, before: WalIndexHeader) {
+        let mut until = self.until.lock();
+        let follows_expendable = before.is_checkpointed() || *until == Some(before.commits);
+        *until = follows_expendable.then(|| before.commits.wrapping_add(1));
+    }
+
+    fn are_all_in(&self, header: WalIndexHeader) -> bool {
+        *self.until.lock() == Some(header.commits)
+    }
+}
+
+/// Closes our last connection to a database that has a separate WAL, without writing the database file.
+///
+/// The connection would keep the other program from checkpointing its WAL when it stops. After that checkpoint, any frame
+/// in our WAL would corrupt the database, even a frame that has been checkpointed. A WAL with someone's data stays until
+/// [`exists`] has seen the other program write the database.
+pub fn close(conn: Connection, database: &Path, expendable: &ExpendableCommits) {
+    // SQLite rejects only an unknown option.
+    let _ = conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    let index = LockInspector::new(&sidecar(database, "-shm"));
+    if index.header().is_checkpointed() {
+        connection::set_busy_timeout(Duration::ZERO);
+        // If this fails, the WAL is set aside below.
+        let _ = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
+    }
+    drop(conn);
+    // Without our connections, a program that only reads can be recognized.
+    if !exists(database, StaleWal::SetAside) {
+        return;
+    }
+    let header = index.header();
+    if header.is_checkpointed() || expendable.are_all_in(header) {
+        set_aside(database);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commit_of_another_program_is_not_expendable_until_it_is_checkpointed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        let conn = Connection::open(&path).unwrap();
+        conn.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (a)").unwrap();
+        let index = LockInspector::new(&sidecar(&path, "-shm"));
+        let expendable = ExpendableCommits::default();
+        let commit = |is_ours: bool| {
+            if is_ours {
+                expendable.record(index.header());
+            }
+            conn.execute_batch("INSERT INTO t VALUES (1)").unwrap();
+            expendable.are_all_in(index.header())
+        };
+        assert!(!commit(true));
+        conn.execute_batch("PRAGMA wal_checkpoint").unwrap();
+        assert_eq!([true, true, false, true].map(commit), [true, true, false, false]);
+    }
+}
