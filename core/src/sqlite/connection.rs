@@ -25,7 +25,7 @@ use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use crate::platform::{self, FileSystem};
 use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
-use crate::sqlite::journal::Journal;
+use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
 use crate::sqlite::separate_wal;
@@ -263,6 +263,9 @@ pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings
 
 fn connect_once(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
     let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
+    if access != Access::Read {
+        journal::ensure_safe_to_roll_back(path)?;
+    }
     let conn = Connection::open(uri(path, access)).step("open the database")?;
     configure(&conn, access, &settings)?;
     Ok(conn)

@@ -2,7 +2,8 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 use rusqlite::ffi::SQLITE_READONLY_ROLLBACK;
@@ -10,6 +11,8 @@ use rusqlite::ffi::SQLITE_READONLY_ROLLBACK;
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::descriptors::keep_open;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::orphaned_wal::link_target;
 use crate::sqlite::wal;
 
 /// How a database commits. The file records only this much; the exact rollback mode is a setting of each connection.
@@ -54,6 +57,63 @@ fn sync_with_rollback_journal(database: &Path) -> io::Result<()> {
         let _ = directory.sync_data();
     }
     Ok(())
+}
+
+/// The first bytes of a journal that can be rolled back. They also follow the name of a super-journal, which is the end of
+/// a journal that has one.
+const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
+
+/// Why outboxd does not roll back a commit to several databases, and the remedy.
+pub(crate) const SUPER_JOURNAL: &str = "a crash has interrupted a commit to several attached databases, which only the \
+    application can roll back; start the application. Until then, do not delete the -journal file or open the database \
+    with another program";
+
+/// Returns whether the database has the hot journal of a commit to several databases.
+///
+/// Such a journal names a super-journal by the path that the application sees. SQLite takes a super-journal that it cannot
+/// find as proof of a finished commit, and deletes the journal without a rollback.
+pub(crate) fn has_super_journal(database: &Path) -> bool {
+    let names_super_journal = || {
+        let Some(journal) = open_journal(database) else { return false };
+        let size = journal.metadata().map_or(0, |journal| journal.len());
+        let trailer = size.saturating_sub(JOURNAL_MAGIC.len() as u64);
+        trailer > 0 && has_magic_at(&journal, trailer)
+    };
+    // A live transaction can end between the first two checks.
+    names_super_journal() && !LockInspector::new(database).is_reserved() && names_super_journal()
+}
+
+/// Returns the journal of a database, if it has a valid header.
+fn open_journal(database: &Path) -> Option<File> {
+    let journal = File::open(sidecar(&link_target(database), "-journal")).ok()?;
+    has_magic_at(&journal, 0).then_some(journal)
+}
+
+fn has_magic_at(journal: &File, offset: u64) -> bool {
+    let mut bytes = [0; JOURNAL_MAGIC.len()];
+    journal.read_exact_at(&mut bytes, offset).is_ok() && bytes == JOURNAL_MAGIC
+}
+
+/// Checks that a writable connection would not roll back a journal that must be left to the application.
+///
+/// # Errors
+/// Returns [`StoreError::Unsuitable`].
+pub(crate) fn ensure_safe_to_roll_back(database: &Path) -> Result<()> {
+    const LIVE_JOURNAL: &str = "the application has locked it with a .lock directory, and opening it would roll back \
+        the application's transaction; wait until that transaction has ended";
+    let unsuitable = |why: &str| Err(StoreError::Unsuitable { path: database.into(), why: why.into() });
+    if open_journal(database).is_none() {
+        return Ok(());
+    }
+    if lock_directory(&link_target(database)).is_dir() {
+        return unsuitable(LIVE_JOURNAL);
+    }
+    if has_super_journal(database) { unsuitable(SUPER_JOURNAL) } else { Ok(()) }
+}
+
+/// Returns the directory that some drivers create instead of taking a lock, such as SQLite's `unix-dotfile` VFS.
+pub fn lock_directory(database: &Path) -> PathBuf {
+    sidecar(database, ".lock")
 }
 
 /// The fields of a database's header that can be read without a lock (sqlite.org/fileformat.html, section 1.3).

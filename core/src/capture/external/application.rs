@@ -32,6 +32,9 @@ pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> 
 
 /// Returns the error for a hot journal that outboxd will not roll back.
 pub(super) fn needs_rollback(path: &Path) -> StoreError {
+    if journal::has_super_journal(path) {
+        return StoreError::Unsuitable { path: path.into(), why: journal::SUPER_JOURNAL.into() };
+    }
     let why = format!(
         "a crash has interrupted a transaction, which SQLite must roll back from the database's -journal file; do not \
          delete the -journal file, and run `sqlite3 {} .tables` as the application's user. Most applications roll the \
@@ -91,6 +94,9 @@ pub fn explain(error: StoreError, path: &Path) -> StoreError {
         }
         StoreError::Corrupt(_) => {
             unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")
+        }
+        error if journal::is_hot_journal(&error) && journal::has_super_journal(path) => {
+            unsuitable(journal::SUPER_JOURNAL)
         }
         error if journal::is_hot_journal(&error) => unsuitable(
             "a crash has interrupted a transaction, which SQLite must roll back from the database's -journal file; \

@@ -19,16 +19,11 @@ use super::index::{IndexHeader, Salt};
 use crate::platform::WriteWatch;
 use crate::sqlite::connection::{FileIdentity, sidecar};
 use crate::sqlite::descriptors::{self, KeptFile};
-use crate::sqlite::journal::{DatabaseHeader, Journal};
+use crate::sqlite::journal::{DatabaseHeader, Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::stamp::FileStamp;
 
 const WAL_SALT_OFFSET: u64 = 16;
-
-/// Returns the directory that some drivers create instead of taking a lock, such as SQLite's `unix-dotfile` VFS.
-pub fn lock_directory(database: &Path) -> PathBuf {
-    sidecar(database, ".lock")
-}
 
 /// Identifies the contents of a file at one moment. Any write produces a different version, provided that the earlier
 /// version [is reliable](Self::is_reliable).

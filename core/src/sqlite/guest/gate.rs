@@ -8,11 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::files::{Files, lock_directory};
+use super::files::Files;
 use super::reader::explain;
 use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::journal::Journal;
+use crate::sqlite::journal::{self, Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::sqlite::{descriptors, permissions};
@@ -92,6 +92,8 @@ pub enum Refusal {
     Unstable,
     #[error("{}", separate_wal::EXPLANATION)]
     SeparateWal,
+    #[error("{}", journal::SUPER_JOURNAL)]
+    SuperJournal,
 }
 
 impl Refusal {
@@ -152,6 +154,8 @@ pub(super) enum FileState {
     UnlockedWal { has_frames: bool, writers: Writers },
     /// An interrupted transaction has left a rollback journal. `writers` refers to the -journal file.
     HotJournal { writers: Writers },
+    /// The hot journal belongs to a commit to several databases.
+    HasSuperJournal,
 }
 
 impl FileState {
@@ -165,6 +169,9 @@ impl FileState {
             return Ok(Self::HasLockDirectory);
         }
         if files.has_hot_journal().map_err(|error| explain(&error, database))? {
+            if journal::has_super_journal(database) {
+                return Ok(Self::HasSuperJournal);
+            }
             return Ok(Self::HotJournal { writers: Writers::of_sidecar(database, "-journal") });
         }
         let wal = sidecar(database, "-wal");
@@ -202,6 +209,7 @@ fn decide(
     match state {
         FileState::HasLockDirectory => Some(Refusal::LockDirectory),
         FileState::HasSeparateWal => Some(Refusal::SeparateWal),
+        FileState::HasSuperJournal => Some(Refusal::SuperJournal),
         FileState::Connected => None,
         FileState::UnlockedWal { writers: Writers::Some, .. } => Some(Refusal::LostLocks),
         FileState::UnlockedWal { writers: Writers::Unknown, .. }

@@ -23,7 +23,7 @@ mod session;
 mod vfs;
 pub(crate) mod writer;
 
-pub use files::lock_directory;
+pub use super::journal::lock_directory;
 pub use gate::Refusal;
 pub use reader::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 pub(crate) use reader::{LONG_LOCK, PATIENCE};

@@ -9,7 +9,7 @@ use super::connection::GuestConnection;
 use super::gate::{self, Request};
 use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::journal::Journal;
+use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::sqlite::wal;
@@ -240,6 +240,8 @@ impl GuestWriter {
     fn begin_exclusive<'a>(&self, connection: &'a GuestConnection) -> Result<Transaction<'a>> {
         const STEP: &str = "lock the application's file";
         let begin = |timeout| {
+            // The application may have crashed since the gate was asked.
+            journal::ensure_safe_to_roll_back(&connection.path)?;
             connection::set_busy_timeout(timeout);
             Transaction::new_unchecked(connection.conn(), TransactionBehavior::Exclusive).step(STEP)
         };
