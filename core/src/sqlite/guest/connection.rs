@@ -77,7 +77,8 @@ impl GuestConnection {
 impl Drop for GuestConnection {
     /// Closes without removing the WAL if there was a peer, because the peer may have lost its locks and still be using
     /// the WAL. If the peer has closed the file instead, this connection prevented it from removing the WAL. In that
-    /// case a second connection is opened and closed, which removes the WAL.
+    /// case a second connection is opened and closed, which removes the WAL. If it is unknown which case applies, the
+    /// WAL stays until the application has used the file again.
     fn drop(&mut self) {
         if self.ensure_in_place().is_err() {
             // The database was replaced. SQLite would leave the old WAL in place, where it corrupts the new database.
@@ -93,7 +94,7 @@ impl Drop for GuestConnection {
         let _ = self.conn().set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
         drop(self.conn.take());
         let state = FileState::read(&self.path);
-        if let Ok(FileState::UnlockedWal { writers: Writers::None | Writers::Unknown, .. }) = state {
+        if let Ok(FileState::UnlockedWal { writers: Writers::None, .. }) = state {
             // If this fails, the next connection recovers the WAL.
             let _ = connection::open_as_guest(&self.path, &SETTINGS);
         }

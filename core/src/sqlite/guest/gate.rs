@@ -70,8 +70,8 @@ pub enum Refusal {
     LostLocks,
     #[error(
         "the application locks the database with a .lock directory, which outboxd's own locks would ignore; stop the \
-         application, run `{prune}` and `{maintenance}`, and consider setting capture.read_only, with which outboxd \
-         never writes to the database",
+         application, run `{prune}` and `{maintenance}` as the owner of the database, and consider setting \
+         capture.read_only, with which outboxd never writes to the database",
         prune = suggest!(DbPrune), maintenance = suggest!(Maintenance, "--", "true")
     )]
     LockDirectory,
@@ -203,7 +203,7 @@ fn decide(
 ) -> Option<Refusal> {
     let is_explicit = request.occasion == Occasion::Explicit;
     let is_overwritten = matches!(request.occasion, Occasion::Routine { is_overwritten: true, .. });
-    if request.uses_lock_directory && (!is_explicit || database_writers() == Writers::Some) {
+    if request.uses_lock_directory && (!is_explicit || database_writers() != Writers::None) {
         return Some(Refusal::LockDirectory);
     }
     match state {
@@ -213,11 +213,7 @@ fn decide(
         FileState::Connected => None,
         FileState::UnlockedWal { writers: Writers::Some, .. } => Some(Refusal::LostLocks),
         FileState::UnlockedWal { writers: Writers::Unknown, .. }
-        | FileState::HotJournal { writers: Writers::Unknown }
-            if !is_explicit =>
-        {
-            Some(Refusal::UseUnknown)
-        }
+        | FileState::HotJournal { writers: Writers::Unknown } => Some(Refusal::UseUnknown),
         FileState::UnlockedWal { has_frames: true, writers } | FileState::HotJournal { writers } => {
             if !is_stable {
                 Some(Refusal::Unstable)
@@ -308,68 +304,4 @@ fn age(database: &Path) -> Duration {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn routine(state: FileState, is_stable: bool, database_writers: Writers) -> Option<Refusal> {
-        let occasion = Occasion::Routine { is_stable, is_overwritten: false };
-        decide(state, Request { occasion, uses_lock_directory: false }, is_stable, || database_writers)
-    }
-
-    fn interrupted(writers: Writers) -> [FileState; 2] {
-        [FileState::HotJournal { writers }, FileState::UnlockedWal { has_frames: true, writers }]
-    }
-
-    #[test]
-    fn busy_application_with_its_locks_is_no_obstacle() {
-        for state in [FileState::Connected, FileState::Plain(Journal::Rollback)] {
-            assert_eq!(routine(state, false, Writers::Some), None);
-        }
-    }
-
-    #[test]
-    fn nothing_opens_a_file_whose_application_has_lost_its_locks() {
-        for has_frames in [false, true] {
-            let state = FileState::UnlockedWal { has_frames, writers: Writers::Some };
-            assert_eq!(routine(state, true, Writers::Some), Some(Refusal::LostLocks));
-            assert_eq!(decide(state, Request::explicit(false), true, || Writers::Some), Some(Refusal::LostLocks));
-        }
-    }
-
-    #[test]
-    fn recovery_needs_stable_files_that_nobody_has_open() {
-        for state in interrupted(Writers::None) {
-            assert_eq!(routine(state, false, Writers::None), Some(Refusal::Unstable));
-            assert_eq!(routine(state, true, Writers::Some), Some(Refusal::OpenForWriting));
-            assert_eq!(routine(state, true, Writers::None), None);
-        }
-    }
-
-    #[test]
-    fn without_a_lease_only_an_explicit_request_recovers() {
-        for state in interrupted(Writers::Unknown) {
-            assert_eq!(routine(state, true, Writers::Unknown), Some(Refusal::UseUnknown));
-            assert_eq!(decide(state, Request::explicit(false), true, || Writers::Unknown), None);
-        }
-    }
-
-    #[test]
-    fn file_that_is_being_overwritten_must_become_stable() {
-        let occasion = Occasion::Routine { is_stable: false, is_overwritten: true };
-        let request = Request { occasion, uses_lock_directory: false };
-        for state in [Journal::Wal, Journal::Rollback].map(FileState::Plain) {
-            assert_eq!(decide(state, request, false, || Writers::Some), Some(Refusal::Unstable));
-            assert_eq!(decide(state, request, false, || Writers::None), None);
-        }
-    }
-
-    #[test]
-    fn driver_with_a_lock_directory_allows_only_a_command_while_it_is_stopped() {
-        let state = FileState::Plain(Journal::Rollback);
-        let occasion = Occasion::Routine { is_stable: true, is_overwritten: false };
-        let refused = Some(Refusal::LockDirectory);
-        assert_eq!(decide(state, Request { occasion, uses_lock_directory: true }, true, || Writers::None), refused);
-        assert_eq!(decide(state, Request::explicit(true), true, || Writers::Some), refused);
-        assert_eq!(decide(state, Request::explicit(true), true, || Writers::None), None);
-    }
-}
+mod tests;

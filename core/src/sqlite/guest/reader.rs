@@ -18,7 +18,7 @@ use super::session::{STEP, SchemaId, Session};
 use crate::platform;
 use crate::sqlite::connection::{self, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::journal::Journal;
+use crate::sqlite::journal::{Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::separate_wal::{self, StaleWal};
 use crate::sqlite::stamp::FINE_GRANULARITY;
@@ -174,11 +174,12 @@ impl GuestReader {
         let started = Instant::now();
         let mut obstacle = Obstacle::Changed;
         let mut obstacle_since = started;
+        let mut uses_lock_directory = false;
         loop {
             let attempt = if started.elapsed() < PATIENCE {
                 self.try_read(&mut job)?
             } else {
-                self.try_read_locked(Request::explicit(false), &mut job)?
+                self.try_read_locked(Request::explicit(uses_lock_directory), &mut job)?
             };
             match attempt {
                 Attempt::Kept(result) => return Ok(result),
@@ -188,6 +189,7 @@ impl GuestReader {
                 }
                 Attempt::Failed(_) => {}
             }
+            uses_lock_directory |= self.opened.as_ref().is_some_and(|(path, _)| lock_directory(path).is_dir());
             match obstacle {
                 Obstacle::HotJournal if obstacle_since.elapsed() >= LONG_LOCK => {
                     return Err(StoreError::with_code(

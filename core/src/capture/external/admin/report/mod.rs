@@ -46,11 +46,13 @@ pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count
 /// The stored state of an external capture, from which commands get what they show.
 pub struct Report {
     state: State,
+    uses_lock_directory: bool,
 }
 
 impl Report {
     pub(crate) fn read(own: &Connection) -> Result<Option<Self>> {
-        Ok(State::read(own, None)?.map(|state| Self { state }))
+        let Some(state) = State::read(own, None)? else { return Ok(None) };
+        Ok(Some(Self { state, uses_lock_directory: application::uses_lock_directory(own)? }))
     }
 
     pub fn application_path(&self) -> &Path {
@@ -66,8 +68,9 @@ impl Report {
         self.state.file.read_only_outbox.as_deref()
     }
 
+    /// A driver with a lock directory ignores the shared lock, and taking that lock could roll back its transaction.
     pub fn locking(&self) -> Locking {
-        self.state.file.locking()
+        if self.uses_lock_directory { Locking::Never } else { self.state.file.locking() }
     }
 
     /// See [`application::read`].

@@ -14,6 +14,7 @@ use crate::capture::external::store::event_kind::EventKind;
 use crate::capture::external::store::{self, Record, read_sets};
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
+use crate::sqlite::guest::Locking;
 use crate::sqlite::sql_text::quote;
 
 impl Report {
@@ -53,7 +54,7 @@ impl Report {
         });
         let rows = match counted {
             // Without a lock, the count of a large table may never fit between two commits.
-            Err(StoreError::Busy(_)) if self.is_read_only() => store::known_rows(own, id)?,
+            Err(StoreError::Busy(_)) if self.locking() == Locking::Never => store::known_rows(own, id)?,
             counted => counted?,
         };
         Ok(BackfillProgress { table: table.clone(), event_type: kind.event_type(&plan), rows, finished: false })
