@@ -6,10 +6,12 @@
 //! latest commits are in the WAL. The holder of a claim therefore truncates the WAL if it is the last to close it, or if
 //! the application has stopped writing.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use crate::platform;
@@ -17,6 +19,7 @@ use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, 
 use crate::sqlite::descriptors::{self, KeptFile, Reservation};
 use crate::sqlite::error::{Result, StoreError, chain};
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::orphaned_wal::MarkedBy;
 pub(crate) use crate::sqlite::orphaned_wal::has_frames;
 use crate::sqlite::{orphaned_wal, wal};
 
@@ -156,14 +159,28 @@ impl FileClaim {
         has_frames(self.path()) && !self.is_shared() && self.is_in_place()
     }
 
-    /// Sets the WAL aside, and marks a renamed database as incomplete. The daemon would otherwise write to the file under
-    /// its new name, after which the WAL could not be put back.
+    /// Sets the WAL aside, and marks the database as incomplete, under its new name and in case it is put back. The daemon
+    /// would otherwise write to the file, after which the WAL would be useless.
     fn detach_wal(&self) {
+        // Two files can share the path of a marker.
+        static MARKING: Mutex<()> = Mutex::new(());
+        let _marking = MARKING.lock();
         let renamed = self.new_path();
         let Some(wal) = orphaned_wal::detach(self.path(), renamed.as_deref()) else { return };
-        let Some(renamed) = renamed else { return };
-        if let Err(error) = orphaned_wal::mark_incomplete(&renamed, &wal) {
-            tracing::warn!(database = %renamed.display(), %error, "cannot mark the file as incomplete");
+        let Some(Ok(file)) = self.file.as_ref().and_then(|kept| kept.with(File::metadata)) else { return };
+        let mark = |path: &Path, by| {
+            if let Err(error) = orphaned_wal::mark_incomplete(path, &file, by, &wal) {
+                tracing::warn!(database = %path.display(), %error, "cannot mark the file as incomplete");
+            }
+        };
+        // A file that has been deleted and replaced does not return. If two files have swapped their names, the marker of
+        // this path is needed for the other file.
+        let may_return = renamed.is_some() || !self.path().exists();
+        if may_return && orphaned_wal::missing_from(self.path()).is_none() {
+            mark(self.path(), MarkedBy::SizeAndTime);
+        }
+        if let Some(renamed) = &renamed {
+            mark(renamed, MarkedBy::Inode);
         }
     }
 

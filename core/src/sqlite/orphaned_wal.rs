@@ -6,7 +6,7 @@
 //! `<database>.replaced-<time>-wal`, and is reported for as long as that file exists.
 
 use std::ffi::OsStr;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +25,7 @@ pub const ADVICE: &str = "if the database was moved and has not been written sin
 
 const INFIX: &str = ".replaced-";
 
-/// The most that is read of a marker, which holds an inode and a path.
+/// The most that is read of a marker, which holds a short line and a path.
 const MAX_MARKER_BYTES: u64 = 8_192;
 
 /// Returns whether the WAL of a database is not empty.
@@ -173,12 +173,31 @@ pub(crate) fn marker_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.incomplete")
 }
 
-/// Records that `database` lacks `wal`. The marker has the inode, so that it does not apply to a replacement.
-pub(crate) fn mark_incomplete(database: &Path, wal: &Path) -> io::Result<()> {
-    let inode = database.metadata()?.ino();
-    let mut marker = lock_file::open_lock_file(&marker_path(database), database, true)?;
+/// How a marker identifies the file that lacks the WAL, so that it does not apply to a replacement.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum MarkedBy {
+    /// For the path that the file has now.
+    Inode,
+    /// For the path to which the file may return. The file can come back from another file system, and a new database can
+    /// get its inode.
+    SizeAndTime,
+}
+
+impl MarkedBy {
+    fn first_line(self, file: &Metadata) -> String {
+        match self {
+            Self::Inode => format!("{}\n", file.ino()),
+            Self::SizeAndTime => format!("{} {}.{:09}\n", file.len(), file.mtime(), file.mtime_nsec()),
+        }
+    }
+}
+
+/// Records that `file` lacks `wal` whenever that file is at the path `database`.
+pub(crate) fn mark_incomplete(database: &Path, file: &Metadata, by: MarkedBy, wal: &Path) -> io::Result<()> {
+    // The marker gets the owner and the mode of the WAL, which has those of the database.
+    let mut marker = lock_file::open_lock_file(&marker_path(database), wal, true)?;
     marker.set_len(0)?;
-    let mut contents = format!("{inode}\n").into_bytes();
+    let mut contents = by.first_line(file).into_bytes();
     contents.extend(wal.as_os_str().as_bytes());
     marker.write_all(&contents)
 }
@@ -188,12 +207,13 @@ pub(crate) fn missing_from(database: &Path) -> Option<PathBuf> {
     let marker = lock_file::open_lock_file(&marker_path(database), database, false).ok()?;
     let mut contents = Vec::new();
     marker.take(MAX_MARKER_BYTES).read_to_end(&mut contents).ok()?;
-    let inode = database.metadata().ok()?.ino();
-    let wal = contents.strip_prefix(format!("{inode}\n").as_bytes())?;
+    let (first_line, wal) = contents.split_at(contents.iter().position(|byte| *byte == b'\n')? + 1);
     let wal = PathBuf::from(OsStr::from_bytes(wal));
     if matches!(wal.try_exists(), Ok(false)) {
         let _ = std::fs::remove_file(marker_path(database));
         return None;
     }
-    Some(wal)
+    let file = database.metadata().ok()?;
+    let identifies = |by: MarkedBy| by.first_line(&file).as_bytes() == first_line;
+    (identifies(MarkedBy::Inode) || identifies(MarkedBy::SizeAndTime)).then_some(wal)
 }

@@ -280,7 +280,8 @@ impl Runner {
                 path = %self.args.settings.pattern.path(&tenant).display(),
                 pending,
                 "a tenant's file has disappeared or was replaced while it had pending events; those events are not \
-                 delivered unless the file is put back; this is expected only after `{}`",
+                 delivered unless the file is put back, together with its WAL if that was set aside; \
+                 this is expected only after `{}`",
                 suggest!(TenantsRemove, tenant, "--force")
             );
         }
