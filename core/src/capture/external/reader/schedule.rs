@@ -36,6 +36,9 @@ const IDLE: Duration = Duration::from_secs(3);
 /// Replaces [`IDLE`] with a rollback journal, where a prune also blocks the application's readers.
 const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
+/// With a rollback journal, how long a short log is left alone. Every prune can fail a read that has no busy timeout.
+const ROLLBACK_SHORT_LOG: Duration = Duration::from_secs(3_600);
+
 /// How often the reader reconsiders a write that is postponed because a program may be copying the file.
 const COPY_RECHECK: Duration = Duration::from_secs(2);
 
@@ -177,6 +180,10 @@ impl LogRange {
         let share = usize::try_from(self.free_bytes / FREE_SPACE_DIVISOR).unwrap_or(usize::MAX);
         share.clamp(MIN_PRUNE_BYTES, PRUNE_BYTES)
     }
+
+    fn is_disk_nearly_full(&self) -> bool {
+        self.max_bytes() < PRUNE_BYTES
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -302,6 +309,8 @@ pub(super) struct Schedule {
     boundaries: Boundaries,
     /// The approximate size of the rows up to the boundary that has been read.
     prunable_bytes: usize,
+    /// The first `seq` of the log, and since when the log has had rows to prune after that row.
+    prunable_since: Option<(i64, Instant)>,
     /// Since when the log or the emit table has been long.
     long_since: Option<Instant>,
     /// [`Observation::is_shared`] of the previous decision.
@@ -366,6 +375,8 @@ impl Schedule {
         let has_many_events = seen.emitted.removable == Removable::Many && self.unsettled.is_none();
         let is_long = has_many_rows || has_many_bytes || has_many_events;
         let prune = Action::Prune { seq: first + prunable_rows.min(PRUNE_ROWS), is_long };
+        let unpruned = self.prunable_since.filter(|(known, _)| *known == first);
+        self.prunable_since = (prunable_rows > 0).then(|| unpruned.unwrap_or((first, timers.now)));
         self.long_since = is_long.then(|| self.long_since.unwrap_or(timers.now));
         if is_long && timers.is_due(self.long_prune_at(seen, log, timers.now).max(self.write_at)) {
             return Some(prune);
@@ -377,7 +388,7 @@ impl Schedule {
         let has_prunable = prunable_rows > 0 || seen.emitted.removable != Removable::None;
         // The application may be between two steps of a migration.
         let may_prune = has_prunable && self.unsettled.is_none() && !seen.is_writing;
-        if may_prune && timers.is_due(Some(self.idle_prune_at(seen, timers.now)).max(self.write_at)) {
+        if may_prune && timers.is_due(Some(self.idle_prune_at(seen, log, timers.now)).max(self.write_at)) {
             return Some(prune);
         }
         None
@@ -385,9 +396,8 @@ impl Schedule {
 
     /// Returns when a long log is pruned, or when that is decided again. `None` means at once.
     fn long_prune_at(&self, seen: &Observation, log: LogRange, now: Instant) -> Option<Instant> {
-        let is_disk_nearly_full = log.max_bytes() < PRUNE_BYTES;
         let due_at = match self.unsettled {
-            _ if is_disk_nearly_full => return None,
+            _ if log.is_disk_nearly_full() => return None,
             _ if seen.would_spoil_copy() => now + COPY_RECHECK,
             Some(unsettled) => unsettled.ends_at(seen, now),
             None => return None,
@@ -396,10 +406,18 @@ impl Schedule {
     }
 
     /// Returns when a short log is pruned, or when that is decided again.
-    fn idle_prune_at(&self, seen: &Observation, now: Instant) -> Instant {
+    fn idle_prune_at(&self, seen: &Observation, log: LogRange, now: Instant) -> Instant {
         let idle_since = self.idle_since(seen, now);
         let idle = if seen.journal == Journal::Rollback { ROLLBACK_IDLE } else { IDLE };
-        let due_at = idle_since + idle - jitter(seen.log_end());
+        let mut due_at = idle_since + idle;
+        let can_wait = seen.emitted.removable == Removable::None && !log.is_disk_nearly_full();
+        if seen.journal == Journal::Rollback
+            && can_wait
+            && let Some((_, since)) = self.prunable_since
+        {
+            due_at = due_at.max(since + ROLLBACK_SHORT_LOG);
+        }
+        due_at -= jitter(seen.log_end());
         let waits_for_copy = seen.copy != CopyEvidence::None && now < seen.changed_at + MAX_COPY_TIME;
         if waits_for_copy && due_at <= now { now + COPY_RECHECK } else { due_at }
     }

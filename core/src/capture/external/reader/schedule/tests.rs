@@ -164,10 +164,26 @@ fn any_write_postpones_the_pruning_of_a_file_in_rollback_mode() {
     let start = *START;
     let written_at = |changed_at| Observation { journal: Journal::Rollback, changed_at, ..idle(9, 9) };
     assert_eq!(schedule.decide(&written_at(start), start), Action::Wait(LINGER));
-    let later = start + ROLLBACK_IDLE - LINGER;
+    let later = start + ROLLBACK_SHORT_LOG - LINGER;
     let prune_at = later + ROLLBACK_IDLE - jitter(9);
     assert_eq!(schedule.decide(&written_at(later), later + LINGER), Action::Close(Some(prune_at)));
     assert_eq!(schedule.decide(&written_at(later), later + ROLLBACK_IDLE), Action::Prune { seq: 9, is_long: false });
+}
+
+#[test]
+fn short_log_waits_for_an_hour_in_rollback_mode_unless_events_or_the_disk_need_the_prune() {
+    let first_prune = |seen: Observation| {
+        let mut schedule = Schedule::default();
+        let mut decide = |second| schedule.decide(&seen, *START + Duration::from_secs(second));
+        (0..4_000).find(|second| matches!(decide(*second), Action::Prune { .. }))
+    };
+    let short = Observation { journal: Journal::Rollback, ..idle(9, 9) };
+    assert_eq!(first_prune(short), Some(3_600));
+    let emitted = EmitState { removable: Removable::Some, ..EmitState::default() };
+    assert_eq!(first_prune(Observation { emitted, ..short }), Some(13));
+    let log = short.log.map(|log| LogRange { free_bytes: 6 << 20, ..log });
+    assert_eq!(first_prune(Observation { log, ..short }), Some(13));
+    assert_eq!(first_prune(Observation { log: idle(50_000, 50_000).log, ..short }), Some(0));
 }
 
 #[test]
