@@ -126,6 +126,11 @@ impl Writers {
         }
     }
 
+    /// Where no user can check, only the operator can know that the application is stopped.
+    fn counts_as_closed(self) -> bool {
+        self == Self::None || self == Self::Unknown && !platform::HAS_LEASES
+    }
+
     fn of_database(database: &Path) -> Self {
         let kept = descriptors::keep_open(database);
         Self::of(database, kept.and_then(|kept| kept.with(platform::is_open_for_writing)?))
@@ -203,7 +208,7 @@ fn decide(
 ) -> Option<Refusal> {
     let is_explicit = request.occasion == Occasion::Explicit;
     let is_overwritten = matches!(request.occasion, Occasion::Routine { is_overwritten: true, .. });
-    if request.uses_lock_directory && (!is_explicit || database_writers() != Writers::None) {
+    if request.uses_lock_directory && !(is_explicit && database_writers().counts_as_closed()) {
         return Some(Refusal::LockDirectory);
     }
     match state {

@@ -82,7 +82,8 @@ fn daemon_and_command_follow_the_table_in_every_state() {
             // A command may write once a driver with a lock directory has certainly closed the file.
             if case.uses_lock_directory {
                 daemon = Some(LockDirectory);
-                command = if case.database_writers == Writers::None { command } else { daemon };
+                let may_be_open = is_open || case.database_writers == Writers::Unknown && platform::HAS_LEASES;
+                command = if may_be_open { daemon } else { command };
             }
             assert_eq!(case.decide(state), [daemon, command], "{state:?}, {case:?}");
         }
