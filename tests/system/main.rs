@@ -23,6 +23,7 @@ mod machine;
 mod meilisearch;
 mod migrations;
 mod monitoring;
+mod mounts;
 mod nats_disk;
 mod nats_versions;
 mod network_namespace;

@@ -281,6 +281,47 @@ fn wal_of_a_file_that_is_renamed_while_it_is_open_is_reported_until_it_is_put_ba
     assert_eq!(version(&saas.emit("b")), "2");
 }
 
+#[test]
+fn file_that_is_moved_away_and_back_is_not_written_without_its_wal() {
+    for changes_file_system in [false, true] {
+        let receiver = Receiver::start().expect("receiver starts");
+        receiver.always(Response::never());
+        let mut saas = Saas::prepare(&["a"], |node| _ = node.add_webhook("slow", &receiver.url()));
+        saas.node.set("database.checkpoint", "off").set_webhook("slow", "timeout", "2m");
+        saas.execute("a", EMIT);
+        saas.node.start().expect("daemon starts");
+        saas.next_message("a");
+        receiver.wait_for_requests(1, s(30)).expect("a request");
+        saas.execute("a", "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
+        receiver.always(Response::ok());
+        let move_file = |from: &Path, to: &Path| {
+            if !changes_file_system {
+                return std::fs::rename(from, to).expect("rename");
+            }
+            let copy = saas.node.dir().join("copy");
+            std::fs::copy(from, &copy).expect("copy");
+            let modified = from.metadata().and_then(|file| file.modified()).expect("read the time");
+            std::fs::File::open(&copy).and_then(|file| file.set_modified(modified)).expect("set the time");
+            std::fs::rename(copy, to).expect("rename");
+            std::fs::remove_file(from).expect("remove");
+        };
+        let path = saas.tenants.path("a");
+        let away = saas.node.dir().join("away");
+        move_file(&path, &away);
+        let marker = sidecar(&path, ".outboxd.incomplete");
+        eventually("the marker", s(30), || marker.metadata());
+        move_file(&away, &path);
+        let is_reported = |status: &Value| status["tenants"].to_string().contains("without its WAL");
+        let status = await_status(&saas.node, "the problem", s(60), is_reported);
+
+        let kept = status["database"]["orphaned_wals"][0].as_str().expect("a path");
+        std::fs::rename(kept, sidecar(&path, "-wal")).expect("put the WAL back");
+        receiver.wait_for_accepted(1, s(60)).expect("a request");
+        saas.await_value("a", "SELECT integrity_check = 'ok' FROM pragma_integrity_check", 1);
+        saas.await_value("a", "SELECT count(*) FROM t", 1);
+    }
+}
+
 /// Kills the daemon at a moment at which the file is valid without its WAL. Half a checkpoint leaves it corrupt.
 fn kill_between_checkpoints(node: &mut Node, path: &Path) {
     let wal_index = LockInspector::new(&sidecar(path, "-shm"));

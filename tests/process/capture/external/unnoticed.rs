@@ -115,6 +115,10 @@ fn application_that_has_lost_its_locks_is_read_but_not_written() {
 #[cfg(target_os = "linux")]
 #[test]
 fn driver_with_a_lock_directory_is_read_but_written_only_after_a_maintenance() {
+    use outboxd_core::capture::Captures;
+    use outboxd_core::maintenance::direct;
+    use outboxd_core::sqlite::guest::Locking;
+
     let mut shop = Shop::start();
     shop.run("db prune");
     let server = Connection::open_with_flags_and_vfs(shop.node.database(), OpenFlags::default(), "unix-dotfile");
@@ -122,11 +126,14 @@ fn driver_with_a_lock_directory_is_read_but_written_only_after_a_maintenance() {
     let spill = "PRAGMA cache_size = 1; BEGIN; INSERT INTO notes VALUES (2, hex(zeroblob(100000)))";
     server.execute_batch(spill).expect("write");
     await_status(&shop.node, "the lock", TIMEOUT, |status| status["capture"]["log"]["locked"] == true);
+    assert!(direct::open(&shop.node.database()).expect_err("a live journal").to_string().contains(".lock directory"));
     server.execute_batch("COMMIT").expect("commit");
     shop.assert_events(1, &["notes.created 2"]);
 
     // The next daemon never sees the directory.
     shop.node.stop(TIMEOUT).expect("stop");
+    let Ok(Captures::External(report)) = direct::read(&shop.outbox(), Captures::read) else { panic!("no capture") };
+    assert_eq!(report.locking(), Locking::Never, "the slow reads of commands take no lock");
     server.execute_batch("CREATE TABLE tags (id INTEGER PRIMARY KEY); INSERT INTO tags VALUES (1)").expect("migrate");
     shop.node.start().expect("start daemon");
     shop.run("maintenance -- true");
