@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use rusqlite::Connection;
-
+use super::processes::CapturedDatabase;
 use crate::control::status::Status;
 use crate::telemetry::humanize::{abridged, count};
 use crate::telemetry::shared_status::CaptureLog;
@@ -13,11 +12,14 @@ use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::guest::Snapshot;
+use outboxd_core::sqlite::journal::Journal;
 use outboxd_core::sqlite::lock_file;
 
 /// The log as `doctor` has found it.
 pub(super) struct LogReading {
     log: CaptureLog,
+    pub application: CapturedDatabase,
     /// The checks of the log as they are unless a problem replaces them.
     pub findings: Vec<Finding>,
 }
@@ -33,7 +35,11 @@ pub(super) fn read(database: &Path) -> Option<LogReading> {
         Err(error) => CaptureLog { problem: report::describe_failure(&error, path), ..CaptureLog::default() },
     };
     let note = log.is_locked_out.then(|| Finding::ok("change log", format!("not checked; {}", CaptureLog::LOCKED_OUT)));
-    Some(LogReading { log, findings: Vec::from_iter(note) })
+    Some(LogReading { log, application: captured_database(&report, None), findings: Vec::from_iter(note) })
+}
+
+fn captured_database(report: &Report, journal: Option<Journal>) -> CapturedDatabase {
+    CapturedDatabase { path: report.application_path().into(), journal, is_read_only: report.is_read_only() }
 }
 
 impl LogReading {
@@ -50,7 +56,7 @@ impl LogReading {
     }
 }
 
-fn read_application(report: &Report, conn: &Connection) -> Result<LogReading, StoreError> {
+fn read_application(report: &Report, conn: &Snapshot<'_>) -> Result<LogReading, StoreError> {
     let path = report.application_path();
     let unread = report.unread(conn)?;
     let mut findings = vec![describe(report, unread, &report.outdated(conn)?)];
@@ -60,7 +66,7 @@ fn read_application(report: &Report, conn: &Connection) -> Result<LogReading, St
     }
     let is_stranded = report::has_pending_events(conn) && !lock_file::has_relay(path);
     let log = CaptureLog { unread: unread.unwrap_or(0), is_stranded, ..report.unattended(conn)?.into() };
-    Ok(LogReading { log, findings })
+    Ok(LogReading { log, application: captured_database(report, Some(conn.journal)), findings })
 }
 
 /// `unread` is `None` if the log has a gap.

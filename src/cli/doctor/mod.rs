@@ -120,8 +120,12 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
         found.extend(application_file::check(file, Locking::of_capture(!uses_triggers)));
     }
     found.extend(connection_cost::check(context.database()));
-    let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
-    found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
+    if let Some(reading) = &change_log {
+        found.extend(processes::check_external(&reading.application, context.database(), &neighbours, pid));
+    } else {
+        let alone = diagnostics.as_ref().is_some_and(|diagnostics| diagnostics.has_only_our_tables);
+        found.extend(processes::check(&neighbours, alone, crate::platform::CAN_INSPECT_PROCESSES));
+    }
     let running = daemon::status(&daemon);
     let mut status = running.cloned().unwrap_or_else(|| with_peers(stored_status(context), context, configured));
     if let Some(reading) = &change_log {

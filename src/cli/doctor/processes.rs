@@ -2,7 +2,8 @@
 //!
 //! - SQLite before 3.51.3 can lose commits when a checkpoint races with a WAL restart
 //!   (<https://sqlite.org/wal.html#walresetbug>, also fixed in 3.50.7 and 3.44.6). The bug occurs in the process that
-//!   checkpoints, so outboxd's own SQLite version does not protect the database.
+//!   checkpoints, so outboxd's own SQLite version does not protect the database. In the external setup, this risk
+//!   concerns the application's file as well as outboxd's file.
 //! - In WAL mode, a transaction that spans attached databases is only atomic within each file.
 //!
 //! This module reads executables, libraries and the headers of other files. It never opens a file that SQLite locks in
@@ -18,6 +19,18 @@ use memchr::memmem;
 use crate::platform;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::sqlite::connection::FileIdentity;
+use outboxd_core::sqlite::journal::Journal;
+
+/// The name of the check of the SQLite versions.
+const OTHER_PROGRAMS: &str = "other programs";
+
+/// The application's file of an external capture.
+pub(super) struct CapturedDatabase {
+    pub path: PathBuf,
+    /// `None` if the file cannot be read.
+    pub journal: Option<Journal>,
+    pub is_read_only: bool,
+}
 
 /// Another process that has the database open.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,9 +179,52 @@ pub(super) fn check(processes: &[OtherProcess], alone: bool, can_inspect: bool) 
     if can_inspect {
         return vec![check_sqlite_versions(processes), check_attached(processes, alone)];
     }
+    vec![not_inspected()]
+}
+
+fn not_inspected() -> Finding {
     let detail = "not checked on macOS: whether other processes use a SQLite with the WAL-reset bug (fixed in \
                   3.51.3), or write to ATTACHed databases";
-    vec![Finding::ok("other programs", detail)]
+    Finding::ok(OTHER_PROGRAMS, detail)
+}
+
+/// Checks the processes of both files of an external capture. Attached databases are no risk here, because no
+/// application writes its events to the outbox.
+pub(super) fn check_external(
+    application: &CapturedDatabase,
+    outbox: &Path,
+    outbox_users: &[OtherProcess],
+    daemon: Option<u32>,
+) -> Vec<Finding> {
+    if !platform::CAN_INSPECT_PROCESSES {
+        return vec![not_inspected()];
+    }
+    let mut found = vec![with_path(check_application(application, daemon), &application.path)];
+    if !outbox_users.is_empty() {
+        found.push(with_path(check_sqlite_versions(outbox_users), outbox));
+    }
+    found
+}
+
+fn with_path(finding: Finding, path: &Path) -> Finding {
+    Finding { detail: format!("{}: {}", path.display(), finding.detail), ..finding }
+}
+
+/// Warns of the WAL-reset bug only if the daemon writes to the application's WAL. Any such write can restart the WAL
+/// during a checkpoint of the application.
+fn check_application(application: &CapturedDatabase, daemon: Option<u32>) -> Finding {
+    let detail = match application.journal {
+        _ if application.is_read_only => {
+            "a read-only capture neither writes nor checkpoints, so it cannot trigger SQLite's WAL-reset bug"
+        }
+        Some(Journal::Rollback) => "SQLite's WAL-reset bug does not affect a rollback journal",
+        None => "not checked, because the file cannot be read",
+        Some(Journal::Wal) => {
+            let users = list(&application.path, daemon);
+            return check_versions_of(users.iter().map(|process| process.pid));
+        }
+    };
+    Finding::ok(OTHER_PROGRAMS, detail)
 }
 
 /// Warns if a process may write its data and its events to different databases.
@@ -194,17 +250,16 @@ fn check_attached(processes: &[OtherProcess], alone: bool) -> Finding {
 
 /// Warns if a process uses a SQLite version with the WAL-reset bug.
 fn check_sqlite_versions(processes: &[OtherProcess]) -> Finding {
-    const NAME: &str = "other programs";
     let list = |all: &[&OtherProcess]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let old: Vec<&OtherProcess> =
         processes.iter().filter(|n| n.sqlite.is_some_and(SqliteVersion::has_reset_bug)).collect();
     if old.is_empty() {
         let all: Vec<&OtherProcess> = processes.iter().collect();
         let none = "no other process visible to this user has the database open";
-        return Finding::ok(NAME, if all.is_empty() { none.to_owned() } else { list(&all) });
+        return Finding::ok(OTHER_PROGRAMS, if all.is_empty() { none.to_owned() } else { list(&all) });
     }
     Finding::warn(
-        NAME,
+        OTHER_PROGRAMS,
         format!(
             "{}: this SQLite version can lose commits when two processes checkpoint (the WAL-reset bug)",
             list(&old)

@@ -5,6 +5,8 @@ mod custom_events;
 mod faults;
 mod harmless;
 mod life_cycle;
+#[cfg(target_os = "linux")]
+mod other_programs;
 mod queries;
 mod read_only;
 #[cfg(target_os = "linux")]
