@@ -5,6 +5,7 @@
 mod add_all;
 mod args;
 mod backfill;
+mod custom_events;
 mod from_log;
 pub(super) mod queries;
 mod report;

@@ -6,6 +6,7 @@ use std::time::Instant;
 use rusqlite::Connection;
 use serde::Serialize;
 
+use super::custom_events;
 use super::warner::Warner;
 use crate::cli::context::Context;
 use crate::cli::control::Session;
@@ -33,6 +34,11 @@ pub(super) fn backfill_table(
     kind: BackfillKind,
     dry_run: bool,
 ) -> Result<TableReport, CliError> {
+    if custom_events::is_emit_table(context, table)? {
+        custom_events::settle(context, dry_run)?;
+        let result = BackfillProgress { table: table.into(), event_type: String::new(), rows: 0, finished: !dry_run };
+        return Ok(TableReport { result, webhooks: Vec::new(), dry_run, is_emit_table: true });
+    }
     let mut result = direct::read(context.database(), |conn| remaining(conn, table, kind))?;
     warner.warn(context, std::slice::from_ref(&result.table))?;
     if !dry_run {
@@ -41,7 +47,7 @@ pub(super) fn backfill_table(
             .map_err(|error| with_resume_hint(error, result.rows))?;
     }
     let webhooks = if dry_run { Subscriptions::read(context)?.receivers(&result.event_type) } else { Vec::new() };
-    Ok(TableReport { result, webhooks, dry_run })
+    Ok(TableReport { result, webhooks, dry_run, is_emit_table: false })
 }
 
 /// The event types of each webhook, by name.
@@ -80,10 +86,15 @@ pub(super) struct TableReport {
     webhooks: Vec<String>,
     #[serde(skip)]
     dry_run: bool,
+    #[serde(skip)]
+    is_emit_table: bool,
 }
 
 impl Report for TableReport {
     fn text(&self, out: &mut Output) {
+        if self.is_emit_table {
+            return out.line(custom_events::describe(self.dry_run));
+        }
         let BackfillProgress { table, event_type, rows, .. } = &self.result;
         let events = count(rows.unsigned_abs(), "event");
         out.line(format!("{table}: {} {events} {event_type}", created_label(self.dry_run)));
@@ -125,6 +136,8 @@ pub(super) struct TablesReport {
     /// Whether a table that still exists was skipped.
     #[serde(skip)]
     is_partial: bool,
+    #[serde(skip)]
+    includes_emit_table: bool,
 }
 
 /// Backfills several tables.
@@ -138,6 +151,10 @@ pub(super) fn backfill_tables(
     let tables = direct::read(context.database(), |conn| select(conn, which))?;
     warner.warn(context, &tables)?;
     let outcomes = run(context, &tables, kind, dry_run)?;
+    let includes_emit_table = which == TableSelection::All && custom_events::are_unsettled(context)?;
+    if includes_emit_table {
+        custom_events::settle(context, dry_run)?;
+    }
     let existing = direct::read(context.database(), backfill::existing_tables)?;
     let is_partial = outcomes.iter().any(|outcome| outcome.skipped && existing.contains(&outcome.result.table));
     let if_empty = match which {
@@ -145,7 +162,7 @@ pub(super) fn backfill_tables(
         TableSelection::Missed => "no table has missed changes",
         TableSelection::Incomplete(_) => "no table needs a backfill",
     };
-    Ok(TablesReport { tables: outcomes, if_empty, dry_run, is_partial })
+    Ok(TablesReport { tables: outcomes, if_empty, dry_run, is_partial, includes_emit_table })
 }
 
 fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress, StoreError> {
@@ -240,6 +257,9 @@ impl TablesReport {
 
 impl Report for TablesReport {
     fn text(&self, out: &mut Output) {
+        if self.includes_emit_table {
+            out.line(custom_events::describe(self.dry_run));
+        }
         if self.tables.is_empty() {
             return out.line(self.if_empty);
         }

@@ -9,6 +9,7 @@ mod life_cycle;
 mod other_programs;
 mod queries;
 mod read_only;
+mod repeated_versions;
 #[cfg(target_os = "linux")]
 mod stopping;
 mod stream;

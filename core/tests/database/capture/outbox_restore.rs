@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::restore::PreparedRestore;
+use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::schema::emit_table;
 use outboxd_core::webhook::{store, summary};
 use serde_json::Value;
@@ -238,4 +239,17 @@ fn carried_custom_event_that_is_discarded_before_the_start_is_not_read_again() {
     file.daemon = Some(Daemon::start(settings));
     file.daemon().settle();
     assert!(file.history().is_empty());
+}
+
+#[test]
+fn emit_table_that_is_created_after_the_restore_repeats_no_versions() {
+    let mut file = Kind::External.captured(ORDERS, &of("orders"));
+    file.add_webhook(false);
+    file.back_up_outbox();
+    file.restore_after(|path| replace_file(path, None));
+    file.run(&emit_table::script());
+    file.settle();
+    let external = CaptureStats::read(file.outbox()).unwrap().external.unwrap();
+    assert!(external.emit_table.is_some());
+    assert_eq!(external.receivers_ahead, ["orders"]);
 }

@@ -305,6 +305,7 @@ impl Planner<'_> {
             removed: self.removed,
             layouts: for_queries.layouts,
             resumed,
+            takes_over_emit_table: given.is_takeover && has_emit_table,
             position: given.position,
             schema: None,
         };

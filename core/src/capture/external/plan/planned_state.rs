@@ -23,6 +23,8 @@ pub(crate) struct PlannedState {
     pub(super) layouts: Vec<Arc<Layout>>,
     /// The tables whose capture began after the backup from which the outbox was restored.
     pub(super) resumed: Vec<String>,
+    /// Another outbox has read the emit table so far, and its version counters are lost.
+    pub(super) takes_over_emit_table: bool,
     pub(crate) position: Position,
     /// The fingerprint of the schema that this state was planned for. `None` until all triggers are in place.
     pub(crate) schema: Option<i64>,
@@ -67,8 +69,11 @@ impl PlannedState {
                 restored::resume_capture(tx, id, record)?;
             }
         }
+        if self.takes_over_emit_table {
+            restored::unsettle_custom_events(tx)?;
+        }
         if self.schema.is_some() {
-            restored::record_plan(tx)?;
+            restored::record_plan(tx, &self.file)?;
         }
         Ok(())
     }

@@ -5,11 +5,13 @@
 //! another state. The replaced database or the stream shows which rows had events after the backup.
 //!
 //! Without the replaced database, it is unknown what webhooks have received. The tables are then *unsettled*: they are
-//! reported until they have been backfilled.
+//! reported until they have been backfilled. Custom events are unsettled too, because their versions may repeat. They
+//! cannot be sent again, so their backfill only ends the report.
 
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
+use crate::capture::external::emit;
 use crate::capture::external::log::row;
 use crate::capture::external::store::comparison::{Purpose, Repair};
 use crate::capture::external::store::{self, CapturedFile, READ, Record, State, WRITE};
@@ -28,12 +30,15 @@ pub(crate) const DOUBTED: i64 = 0;
 /// than this outbox knows. The aggregate type follows the prefix.
 const AHEAD_KEY: &str = "receivers ahead ";
 
+/// Stands for all custom events after [`AHEAD_KEY`]. No aggregate type is empty.
+const CUSTOM_EVENTS: &str = "";
+
 /// The key in `outboxd_meta` that a backup has until the first complete plan after its restore. That plan must look for
 /// tables whose capture began after the backup.
 const UNPLANNED_KEY: &str = "capture restored";
 
-/// Marks all tables in a backup as unsettled, because the receivers of webhooks will be ahead of the backup. Also makes
-/// the backup require a new plan.
+/// Marks all tables and the custom events of a backup as unsettled, because the receivers of webhooks will be ahead of
+/// the backup. Also makes the backup require a new plan.
 pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
@@ -41,6 +46,8 @@ pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
         "UPDATE outboxd_meta SET value = json_set(value, '$.schema', NULL) WHERE key = ?1 AND json_valid(value)";
     if schema::stored_sql(conn, ddl::LOG_TABLES[2].name)?.is_some() {
         conn.execute(SQL, [AHEAD_KEY]).step(WRITE)?;
+        // The application may create its emit table after the backup.
+        unsettle_custom_events(conn)?;
         conn.execute("REPLACE INTO outboxd_meta (key, value) VALUES (?1, 1)", [UNPLANNED_KEY]).step(WRITE)?;
         conn.execute(REQUIRE_PLAN, [store::CURSOR_KEY]).step(WRITE)?;
     }
@@ -52,7 +59,14 @@ pub(crate) fn is_unplanned(conn: &Connection) -> Result<bool> {
     Ok(schema::meta_get(conn, UNPLANNED_KEY)?.is_some())
 }
 
-pub(crate) fn record_plan(tx: &Transaction<'_>) -> Result<()> {
+/// Records a complete plan. The first plan after a restore settles the custom events if neither file shows any.
+pub(crate) fn record_plan(tx: &Transaction<'_>, file: &CapturedFile) -> Result<()> {
+    if !is_unplanned(tx)? {
+        return Ok(());
+    }
+    if !file.has_emit_table && !emit::store::exists(tx)? {
+        settle_custom_events(tx)?;
+    }
     tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [UNPLANNED_KEY]).step(WRITE).map(drop)
 }
 
@@ -88,6 +102,20 @@ pub(crate) fn take_unsettled(tx: &Transaction<'_>, replaced: &Connection) -> Res
 /// Marks one table as settled, after all its rows have been sent again.
 pub(crate) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
+}
+
+/// Records that webhooks may have custom events with higher versions than this outbox has assigned.
+pub(crate) fn unsettle_custom_events(conn: &Connection) -> Result<()> {
+    const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value) VALUES (?1 || ?2, 1)";
+    conn.execute(SQL, [AHEAD_KEY, CUSTOM_EVENTS]).step(WRITE).map(drop)
+}
+
+pub(crate) fn settle_custom_events(tx: &Transaction<'_>) -> Result<()> {
+    settle(tx, CUSTOM_EVENTS)
+}
+
+pub(crate) fn has_unsettled_custom_events(conn: &Connection) -> Result<bool> {
+    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, CUSTOM_EVENTS]).step(READ)
 }
 
 /// Returns the names of the unsettled tables among the `captured` records.

@@ -28,6 +28,7 @@ use crate::capture::external::log::{self, Continuity, layout};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::{Comparison, Priority};
 use crate::capture::external::store::{Record, State};
+use crate::schema::emit_table;
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Locking, Snapshot};
@@ -39,8 +40,8 @@ pub use application_file::{
     describe_failure, drop_triggers, has_pending_events, outbox_path, recorded_outbox, require_only_emit_table,
 };
 pub(crate) use application_file::{objects, uninstall};
-pub use requests::request_backfill;
 pub(crate) use requests::{continue_resync, request_verification};
+pub use requests::{request_backfill, settle_custom_events};
 pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count_captures};
 
 /// The stored state of an external capture, from which commands get what they show.
@@ -112,9 +113,23 @@ impl Report {
         self.records().filter(|record| record.definition.is_some())
     }
 
-    /// Returns the captured tables whose webhooks may have later events than the restored outbox.
+    /// Returns the tables whose webhooks may have later events than this outbox. The emit table can be among them.
     pub(crate) fn receivers_ahead(&self, own: &Connection) -> Result<Vec<String>> {
-        restored::unsettled(own, self.captured())
+        let mut tables = restored::unsettled(own, self.captured())?;
+        if self.has_unsettled_custom_events(own)? {
+            tables.push(emit_table::NAME.into());
+        }
+        Ok(tables)
+    }
+
+    /// Returns whether `table` names the emit table, and the capture reads that table.
+    pub fn is_emit_table(&self, table: &str) -> bool {
+        self.state.file.has_emit_table && table.eq_ignore_ascii_case(emit_table::NAME)
+    }
+
+    /// Returns whether new custom events may repeat versions, because the outbox was restored or lost.
+    pub fn has_unsettled_custom_events(&self, own: &Connection) -> Result<bool> {
+        Ok(self.state.file.has_emit_table && restored::has_unsettled_custom_events(own)?)
     }
 
     /// Returns the tables that need a backfill.

@@ -9,10 +9,12 @@ use crate::capture::common::markers::{Scan, Start};
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::table;
 use crate::capture::external::log::triggers::sample_triggers;
+use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::{Comparison, Purpose};
 use crate::capture::external::store::event_kind::EventKind;
 use crate::capture::external::store::{self, Record, read_sets};
 use crate::outbox::audit;
+use crate::schema::emit_table;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::Locking;
 use crate::sqlite::sql_text::quote;
@@ -102,6 +104,12 @@ pub fn request_backfill(tx: &Transaction<'_>, actor: &str, table: &str, kind: Ba
     store::begin_comparison(tx, id, Purpose::Backfill(kind))?;
     store::fence(tx)?;
     audit::write(tx, actor, "capture backfill", &record.table, "begun")
+}
+
+/// Performs the backfill of the emit table, which only ends the report that custom events may repeat versions.
+pub fn settle_custom_events(tx: &Transaction<'_>, actor: &str) -> Result<()> {
+    restored::settle_custom_events(tx)?;
+    audit::write(tx, actor, "capture backfill", emit_table::NAME, "repeated versions acknowledged")
 }
 
 /// Hands the scan of a resync to the reader if the scan `is_new`. Returns the number of events that the scan has

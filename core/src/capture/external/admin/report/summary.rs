@@ -37,7 +37,7 @@ pub struct ExternalCaptures {
     /// What the comparisons of each captured table have found.
     pub verified: Vec<TableVerification>,
     /// The tables whose rows may be newer at a webhook than in the restored database. A table is listed until its next
-    /// backfill.
+    /// backfill. `outboxd_emit` is listed if new custom events may repeat versions.
     pub receivers_ahead: Vec<String>,
     /// The erased rows that a comparison has found again, as `TYPE/ID`. A row is listed until it is erased again. At
     /// most 100.
