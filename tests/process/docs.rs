@@ -7,6 +7,7 @@
 mod capture;
 mod copy;
 mod installation;
+mod new_server;
 mod references;
 mod tasks;
 

@@ -19,6 +19,8 @@ const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent 
     `created`";
 const CUSTOM_EVENTS_REPEAT: &str = "custom events that are still in outboxd_emit are read again, so webhooks may \
     receive them twice, with the same id";
+const APPLICATION_FIRST: &str = "if the application's file must be restored too, as on a new server, restore it before \
+    you start the daemon; otherwise every row that the file lacks is sent as deleted";
 
 #[derive(Debug)]
 pub(super) enum LaterEvents {
@@ -74,7 +76,7 @@ impl LaterEvents {
             ),
             Self::Unknown => "no events were carried over, because the previous file is missing or unreadable".into(),
         };
-        vec![summary, ROWS_ARE_MERGED.into(), CUSTOM_EVENTS_REPEAT.into()]
+        vec![summary, ROWS_ARE_MERGED.into(), CUSTOM_EVENTS_REPEAT.into(), APPLICATION_FIRST.into()]
     }
 }
 
