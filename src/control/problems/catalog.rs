@@ -20,6 +20,7 @@ use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceC
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::Level::{self, Fail, Warn};
 use outboxd_core::reports::statistics::{Disk, InboxCounts, OutboxCounts, Retries, WebhookBacklog};
+use outboxd_core::schema::emit_table;
 use outboxd_core::sqlite::orphaned_wal;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -779,6 +780,7 @@ impl Problem<'_> {
             }
             Self::EmitRejected { table } => custom_events::describe_rejected(table),
             Self::EventsStranded { application } => custom_events::describe_stranded(application),
+            Self::ReceiversAhead { tables: [table] } if table == emit_table::NAME => custom_events::describe_versions(),
             Self::ReceiversAhead { tables } => {
                 let what = format!(
                     "webhooks may have received changes to {} that are newer than the restored backup",
@@ -786,7 +788,7 @@ impl Problem<'_> {
                 );
                 let fix = format!(
                     "reset the stored versions in receivers that compare versions, run `{}`, and then delete from \
-                     each receiver the rows that the backfill did not send",
+                     each receiver the captured rows that the backfill did not send",
                     suggest!(CaptureBackfill, "--all")
                 );
                 Description::new("Receivers may differ from the restored tables", format!("{what}; {fix}"))

@@ -20,6 +20,18 @@ pub(super) fn describe_rejected(table: &EmitTableStatus) -> Description {
         .with_items(items, advice)
 }
 
+/// Describes the versions that a lost outbox has assigned, and that this outbox may assign again.
+pub(super) fn describe_versions() -> Description {
+    const FOUND: &str = "outboxd's file was lost or restored, so new custom events may have versions that webhooks \
+                         have already received";
+    let fix = format!(
+        "reset the stored versions in receivers that compare versions, and then run `{}`, which sends nothing and ends \
+         this report",
+        suggest!(CaptureBackfill, "outboxd_emit")
+    );
+    Description::new("Custom events may repeat versions", format!("{FOUND}; {fix}")).in_doctor(FOUND, fix)
+}
+
 /// Describes the pending events in the outbox of a captured file that no daemon serves.
 pub(super) fn describe_stranded(application: &str) -> Description {
     // The options of this daemon do not apply to that outbox.

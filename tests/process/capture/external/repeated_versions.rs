@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::custom_events::emit;
 use super::{Shop, TIMEOUT};
 use crate::support::await_status;
+use crate::support::doctor::DoctorReport;
 
 const PROBLEM: &str = "receivers_ahead";
 
@@ -65,6 +66,7 @@ fn versions_that_a_restore_takes_back_are_reported_until_the_remedy() {
         shop.node.start().expect("start daemon");
         assert_eq!(shop.deliver_custom_event(), 2);
         shop.await_receivers_ahead(&["outboxd_emit"]);
+        DoctorReport::run(&shop.node).assert_finding("receivers", "warn", "custom events", "backfill outboxd_emit");
         assert!(shop.run(remedy).contains("outboxd_emit: cleared"));
         shop.await_receivers_ahead(&[]);
     }
