@@ -110,7 +110,7 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     if config.tenant_pattern().is_some() {
         return Ok((of_tenants(&TenantSet::list(context)?), "statistics are read from the tenants' files".into()));
     }
-    if let Err(error) = separate_wal::ensure_absent(context.database()) {
+    if let Err(error) = separate_wal::diagnose(context.database()) {
         let mut status = stopped(context, &DatabaseStats::default());
         status.database.problems.unwritable = error.to_string();
         status.troubles = problems::list(&status);

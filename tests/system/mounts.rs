@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
+use std::time::Duration;
 
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::locks::LockInspector;
@@ -240,8 +241,14 @@ fn inline_daemon_and_commands_do_not_open_a_mounted_file() {
     host.node.spawn().expect("start daemon");
     host.await_log(REMEDY);
     host.await_report(REMEDY, true);
+    drop(application);
+    host.node.kill().expect("kill daemon");
+    // The container still has its WAL.
+    host.assert_refused("maintenance -- true", REMEDY);
+    host.node.spawn().expect("start daemon");
+    host.await_report(REMEDY, true);
     assert!(host.contents() == before);
-    application.close();
+    host.start_application(Mount::File).close();
     host.await_events(1);
     assert_eq!(host.request(CHECK), "ok|10");
 }
@@ -265,6 +272,20 @@ fn inline_daemon_closes_a_file_that_is_mounted_later_and_leaves_no_wal_to_corrup
         host.start_daemon();
         host.await_events(1);
         assert_eq!(host.request(CHECK), "ok|10");
+    }
+}
+
+#[test]
+fn brief_connections_on_the_host_do_not_hide_a_mounted_file() {
+    let mut host = Host::inline();
+    host.node.set("database.checkpoint", "off");
+    host.start_daemon();
+    let _application = host.start_application(Mount::File);
+    let mut polls = 0..120;
+    while !host.node.log().contains(REMEDY) {
+        assert!(polls.next().is_some(), "{}", host.node.log());
+        host.node.cli(&["events", "list"]).expect("run command");
+        std::thread::sleep(Duration::from_secs(1));
     }
 }
 

@@ -6,12 +6,14 @@
 //! the sign counts only once it has lasted.
 //!
 //! This process then remembers a *sighting* of the file, because the end of the lock proves nothing. A program that was
-//! killed still has its WAL, and applies it when its container starts again.
+//! killed still has its WAL, and applies it when its container starts again. A marker file passes the sighting on to
+//! commands and to the next daemon.
 
+mod sighted_file;
 mod sighting;
 
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -19,16 +21,17 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 use crate::platform;
-use crate::sqlite::connection::{self, FileIdentity, sidecar};
+use crate::sqlite::connection::{self, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::wal::index::WalIndexHeader;
 use crate::sqlite::{descriptors, orphaned_wal};
-use sighting::{Holders, Presence, Sighting, Writes};
+use sighted_file::SightedFile;
+pub(crate) use sighted_file::marker_path;
+use sighting::{Holders, Presence};
 
 /// What is wrong with the database, and the remedy.
-pub const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see, as happens if \
+pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see, as happens if \
     a container mounts only the database file; stop that program cleanly, mount the directory instead \
     (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`), and start the program again";
 
@@ -45,22 +48,12 @@ const LISTING_SAMPLE: u32 = 16;
 
 static SIGHTED: Mutex<Vec<SightedFile>> = Mutex::new(Vec::new());
 
-struct SightedFile {
-    path: PathBuf,
-    identity: Option<FileIdentity>,
-    sighting: Sighting,
-    /// The stamp at the last check.
-    stamp: FileStamp,
-    /// The program has opened the file read-only, so its WAL has no commits.
-    is_harmless: bool,
-}
-
-/// What becomes of our WAL once the other program's checkpoint has made it useless.
+/// Whether a check may change the files beside the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StaleWal {
-    SetAside,
-    /// For a caller that must not change any file.
-    Kept,
+pub(crate) enum Sidecars {
+    /// The check keeps the marker up to date, and sets our WAL aside once that is stale.
+    Maintained,
+    Untouched,
 }
 
 /// Fails if the database must not be written or checkpointed. See [`exists`].
@@ -68,21 +61,34 @@ pub enum StaleWal {
 /// # Errors
 /// [`StoreError::SeparateWal`].
 pub fn ensure_absent(database: &Path) -> Result<()> {
-    if exists(database, StaleWal::SetAside) { Err(StoreError::SeparateWal { path: database.into() }) } else { Ok(()) }
+    check(database, Sidecars::Maintained)
+}
+
+/// Like [`ensure_absent`], for a caller that only reports the result.
+pub fn diagnose(database: &Path) -> Result<()> {
+    check(database, Sidecars::Untouched)
+}
+
+fn check(database: &Path, sidecars: Sidecars) -> Result<()> {
+    if exists(database, sidecars) { Err(StoreError::SeparateWal { path: database.into() }) } else { Ok(()) }
 }
 
 /// Returns whether another program may have commits in a separate WAL. The first call that finds the sign blocks until
 /// the sign has ended or has lasted.
-pub fn exists(database: &Path, stale_wal: StaleWal) -> bool {
+pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
     let Ok(path) = database.canonicalize() else { return false };
-    let presence = follow(&path, stale_wal);
-    if let Some((Presence::Connected, is_harmless)) = presence {
-        return !is_harmless;
+    let presence = follow(&path, sidecars);
+    match presence {
+        Presence::Connected => return true,
+        Presence::Reading => return false,
+        Presence::Interrupted | Presence::Ended => {}
     }
-    match await_lasting_sign(&path) {
-        Some(holder) => record(path, holder),
-        None => presence.is_some(),
-    }
+    let Some(holder) = await_lasting_sign(&path) else { return presence == Presence::Interrupted };
+    let mut sighted = SIGHTED.lock();
+    sighted.retain(|file| file.path != path);
+    sighted.extend(SightedFile::new(&path, holder));
+    drop(sighted);
+    matches!(follow(&path, sidecars), Presence::Connected | Presence::Interrupted)
 }
 
 /// Takes one sample of the sign, without opening a file. Only [`exists`] can tell whether the sign means anything.
@@ -90,45 +96,16 @@ pub fn is_suspected(database: &LockInspector, index: &LockInspector) -> bool {
     index.index_user().is_none() && database.shared_holder().is_some()
 }
 
-/// Updates the sighting of a file. Returns its state and whether it is harmless, or `None` if there is no sighting left.
-fn follow(path: &Path, stale_wal: StaleWal) -> Option<(Presence, bool)> {
+/// Updates the sighting of a file, if this process or the marker has one.
+fn follow(path: &Path, sidecars: Sidecars) -> Presence {
     let mut sighted = SIGHTED.lock();
-    let position = sighted.iter().position(|file| file.path == path)?;
-    let mut file = sighted.swap_remove(position);
-    if FileIdentity::from_path(path) != file.identity {
-        return None;
+    let remembered = sighted.extract_if(.., |file| file.path == path).next();
+    let Some(mut file) = remembered.or_else(|| SightedFile::from_marker(path)) else { return Presence::Ended };
+    let presence = file.update(sidecars);
+    if presence != Presence::Ended {
+        sighted.push(file);
     }
-    // The stamp is read first, so that the checkpoint of a closing program counts as later than its lock.
-    let stamp = FileStamp::read(path)?;
-    let holders = read_holders(path);
-    let writes = Writes {
-        to_database: stamp.has_database_writes_since(&file.stamp),
-        to_wal: stamp.has_wal_writes_since(&file.stamp),
-    };
-    file.stamp = stamp;
-    let presence = file.sighting.observe(holders, writes, Instant::now());
-    if stale_wal == StaleWal::SetAside && file.sighting.is_our_wal_stale() && !file.is_harmless {
-        set_aside(path);
-    }
-    match presence {
-        Presence::Connected => file.is_harmless |= is_only_read(path, holders.database),
-        Presence::Interrupted if !file.is_harmless => {}
-        Presence::Interrupted | Presence::Ended => return None,
-    }
-    let is_harmless = file.is_harmless;
-    sighted.push(file);
-    Some((presence, is_harmless))
-}
-
-/// Records a new sighting, and returns whether the program can write.
-fn record(path: PathBuf, holder: i32) -> bool {
-    let Some(stamp) = FileStamp::read(&path) else { return false };
-    let is_harmless = is_only_read(&path, Some(holder));
-    let identity = FileIdentity::from_path(&path);
-    let mut sighted = SIGHTED.lock();
-    sighted.retain(|file| file.path != path);
-    sighted.push(SightedFile { path, identity, sighting: Sighting::new(holder), stamp, is_harmless });
-    !is_harmless
+    presence
 }
 
 fn read_holders(path: &Path) -> Holders {
@@ -145,28 +122,34 @@ fn read_holders(path: &Path) -> Holders {
     }
 }
 
-/// Returns the holder of the shared lock if the sign lasts, and `None` as soon as one sample lacks the sign.
+/// Returns the holder of the shared lock if the sign lasts, and `None` as soon as the sign has ended.
 fn await_lasting_sign(path: &Path) -> Option<i32> {
     let started = Instant::now();
     let mut samples = 0;
+    let mut last_sign = None;
     loop {
-        let Holders { database: Some(holder), index: None } = read_holders(path) else { return None };
-        samples += 1;
-        // A program that has read its own -shm file as a plain file has lost its locks on that file.
-        if samples == LISTING_SAMPLE && platform::is_written_by(holder, &sidecar(path, "-wal")) {
-            return None;
-        }
-        if samples >= MIN_SAMPLES && started.elapsed() >= LASTING {
-            return Some(holder);
+        let holders = read_holders(path);
+        let holder = holders.database?;
+        if let Some(index_user) = holders.index {
+            // A brief command on our side of the mount must not hide a program that has shown the sign for a while.
+            let (previous, seen_at): (i32, Instant) = last_sign?;
+            let is_hidden = holder == previous && index_user != holder;
+            if !is_hidden || samples < MIN_SAMPLES || seen_at.elapsed() >= LASTING {
+                return None;
+            }
+        } else {
+            last_sign = Some((holder, Instant::now()));
+            samples += 1;
+            // A program that has read its own -shm file as a plain file has lost its locks on that file.
+            if samples == LISTING_SAMPLE && platform::is_written_by(holder, &sidecar(path, "-wal")) {
+                return None;
+            }
+            if samples >= MIN_SAMPLES && started.elapsed() >= LASTING {
+                return Some(holder);
+            }
         }
         std::thread::sleep((started.elapsed() / 4).clamp(MIN_INTERVAL, MAX_INTERVAL));
     }
-}
-
-/// Returns whether `holder` is connected although no process, not even this one, has the database open for writing.
-fn is_only_read(path: &Path, holder: Option<i32>) -> bool {
-    let has_writers = descriptors::keep_open(path).and_then(|kept| kept.with(platform::is_open_for_writing)?);
-    has_writers == Some(false) && read_holders(path).database == holder
 }
 
 /// Takes our WAL away from the database, unless a process has the WAL open.
@@ -223,7 +206,7 @@ pub fn close(conn: Connection, database: &Path, expendable: &ExpendableCommits) 
     }
     drop(conn);
     // Without our connections, a program that only reads can be recognized.
-    if !exists(database, StaleWal::SetAside) {
+    if !exists(database, Sidecars::Maintained) {
         return;
     }
     let header = index.header();

@@ -12,6 +12,7 @@ use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::{lock_file, orphaned_wal};
 use crate::tenants::pattern::TenantPattern;
@@ -172,7 +173,8 @@ pub fn clear_name(database: &Path, now: Millis) -> Result<Option<PathBuf>> {
 
 fn side_files(database: &Path) -> Vec<PathBuf> {
     let of_sqlite = ["-wal", "-shm", "-journal"].map(|suffix| sidecar(database, suffix));
-    let own = [lock_file::lock_path(database), orphaned_wal::marker_path(database)];
+    let own =
+        [lock_file::lock_path(database), orphaned_wal::marker_path(database), separate_wal::marker_path(database)];
     of_sqlite.into_iter().chain(own).chain(session::files(database)).collect()
 }
 

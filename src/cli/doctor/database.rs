@@ -74,7 +74,7 @@ pub(super) fn unreadable(context: &Context, error: &StoreError) -> Finding {
 fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>), StoreError> {
     let path = context.database();
     lock::check(path)?;
-    separate_wal::ensure_absent(path)?;
+    separate_wal::diagnose(path)?;
     let conn = direct::open(path)?;
     let mut findings = vec![match connection::file_system_warning(path) {
         None => Finding::ok("database", path.display().to_string()),

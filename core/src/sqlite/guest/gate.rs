@@ -14,7 +14,7 @@ use crate::sqlite::connection::sidecar;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::{self, Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::separate_wal::{self, StaleWal};
+use crate::sqlite::separate_wal::{self, Sidecars};
 use crate::sqlite::{descriptors, permissions};
 use crate::{platform, suggest};
 
@@ -166,7 +166,7 @@ pub(super) enum FileState {
 impl FileState {
     /// `database` must be canonical.
     pub(super) fn read(database: &Path) -> Result<Self> {
-        if separate_wal::exists(database, StaleWal::SetAside) {
+        if separate_wal::exists(database, Sidecars::Maintained) {
             return Ok(Self::HasSeparateWal);
         }
         let files = Files::open(database).map_err(|error| explain(&error, database))?;

@@ -20,7 +20,7 @@ use crate::sqlite::connection::{self, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::{Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::separate_wal::{self, StaleWal};
+use crate::sqlite::separate_wal::{self, Sidecars};
 use crate::sqlite::stamp::FINE_GRANULARITY;
 use crate::sqlite::{descriptors, permissions};
 
@@ -274,10 +274,10 @@ impl GuestReader {
     }
 
     /// See [`separate_wal::exists`]. A file that was closed stays closed.
-    pub(crate) fn has_separate_wal(&self, stale_wal: StaleWal) -> bool {
+    pub(crate) fn has_separate_wal(&self, sidecars: Sidecars) -> bool {
         let Ok(path) = self.path.canonicalize() else { return false };
         let Some(identity) = FileIdentity::from_path(&path) else { return false };
-        let exists = separate_wal::exists(&path, stale_wal);
+        let exists = separate_wal::exists(&path, sidecars);
         if !self.is_open() {
             descriptors::close(path, identity);
         }

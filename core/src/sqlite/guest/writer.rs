@@ -11,7 +11,7 @@ use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::locks::LockInspector;
-use crate::sqlite::separate_wal::{self, StaleWal};
+use crate::sqlite::separate_wal::{self, Sidecars};
 use crate::sqlite::wal;
 use crate::sqlite::writes::pacer::Pacer;
 use crate::sqlite::writes::yielder::Yielder;
@@ -209,7 +209,7 @@ impl GuestWriter {
             let started = Instant::now();
             let result = job(&tx)?;
             if yielder.may_commit(&tx)? {
-                if separate_wal::exists(&connection.path, StaleWal::Kept) {
+                if separate_wal::exists(&connection.path, Sidecars::Maintained) {
                     return Ok(None);
                 }
                 connection.ensure_in_place()?;

@@ -24,6 +24,8 @@ pub(super) struct Writes {
 pub(super) enum Presence {
     /// The program still has its lock.
     Connected,
+    /// The program is connected, but cannot write.
+    Reading,
     /// The program has gone without a checkpoint, so its WAL may still have commits.
     Interrupted,
     /// The program has checkpointed its WAL, or the database is in use with our WAL.

@@ -13,7 +13,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::guest::gate::{self, Occasion, Request, STABLE};
 use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::journal::Journal;
-use crate::sqlite::separate_wal::StaleWal;
+use crate::sqlite::separate_wal::Sidecars;
 use crate::sqlite::stamp::FileStamp;
 
 /// How often the reader looks for a separate WAL. A program that commits to such a WAL causes no notification.
@@ -105,8 +105,8 @@ impl ApplicationFile {
         if has_rollback_journal || self.single_wal_at.is_some_and(|at| now < at + SEPARATE_WAL_INTERVAL) {
             return false;
         }
-        let stale_wal = if settings.read_only { StaleWal::Kept } else { StaleWal::SetAside };
-        let exists = self.reader.has_separate_wal(stale_wal);
+        let sidecars = if settings.read_only { Sidecars::Untouched } else { Sidecars::Maintained };
+        let exists = self.reader.has_separate_wal(sidecars);
         self.single_wal_at = if exists { None } else { Some(now) };
         exists
     }

@@ -32,7 +32,7 @@ use crate::schema::emit_table;
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::{Locking, Snapshot};
-use crate::sqlite::separate_wal::{self, StaleWal};
+use crate::sqlite::separate_wal;
 use crate::suggest;
 use crate::suggestion::spelling::did_you_mean;
 use application_file::file_of;
@@ -81,11 +81,7 @@ impl Report {
 
     /// Fails if the snapshots of the application's file lack the commits in a separate WAL.
     pub fn ensure_single_wal(&self) -> Result<()> {
-        let path = self.application_path();
-        if separate_wal::exists(path, StaleWal::Kept) {
-            return Err(StoreError::SeparateWal { path: path.into() });
-        }
-        Ok(())
+        separate_wal::diagnose(self.application_path())
     }
 
     pub fn unattended(&self, application: &Connection) -> Result<Unattended> {
