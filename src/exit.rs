@@ -36,6 +36,7 @@ impl Exit {
             | StoreError::NoTables { .. }
             | StoreError::Replaced { .. }
             | StoreError::SeparateWal { .. }
+            | StoreError::LostLocks { .. }
             | StoreError::SyncFailed { .. }
             | StoreError::Busy(_)
             | StoreError::Full(_)

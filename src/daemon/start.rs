@@ -266,6 +266,7 @@ async fn open(
                 }
                 StoreError::Busy(_) if may_wait => "waiting for another program to unlock the database",
                 StoreError::Maintenance { .. } if may_wait => "waiting for maintenance to finish",
+                StoreError::LostLocks { .. } if may_wait => "waiting for a restart of the application",
                 StoreError::SeparateWal { .. } if may_wait => "waiting for a program with a separate WAL to stop",
                 _ => return Err(store_failure(error)),
             };

@@ -116,7 +116,7 @@ impl Problem {
             StoreError::Busy(_) | StoreError::Full(_) | StoreError::Io(_) | StoreError::Crashed(_) => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, format!("{text}; nothing was written")).retry_after(1)
             }
-            StoreError::Maintenance { .. } | StoreError::SeparateWal { .. } => {
+            StoreError::Maintenance { .. } | StoreError::SeparateWal { .. } | StoreError::LostLocks { .. } => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry_after(5)
             }
             StoreError::Refused(_) | StoreError::Conflict(_) | StoreError::Constraint(_) => {

@@ -406,3 +406,29 @@ fn command_that_may_not_take_a_lease_leaves_an_unlocked_wal_alone() {
     assert_eq!(host.request(CHECK), "ok|30");
     assert!(prune().status.success(), "a closed file is no obstacle");
 }
+
+#[test]
+fn commands_keep_the_wal_of_an_inline_application_that_has_lost_its_locks() {
+    let host = Host::inline();
+    let mut application = host.start_application(Mount::Directory);
+    application.run(&format!("{TEN_NOTES} SELECT length(readfile('app.db'));"));
+    host.node.cli(&["db", "prune"]).expect("run command").ok().expect("the -shm file is still locked");
+    application.run(&format!("{TEN_NOTES} SELECT length(readfile('app.db-shm'));"));
+    for command in ["db prune", "db init", "events list", "maintenance -- true"] {
+        host.assert_refused(command, "restart the application");
+    }
+    application.run(TEN_NOTES);
+    drop(application);
+    assert_eq!(host.request(CHECK), "ok|30");
+}
+
+#[test]
+fn tenant_whose_application_has_lost_its_locks_is_served_after_a_restart() {
+    let mut host = Host::tenants();
+    let mut application = host.start_application(Mount::Directory);
+    application.run(&format!("{EMIT} SELECT length(readfile('acme.db')), length(readfile('acme.db-shm'));"));
+    host.node.start().expect("start daemon");
+    await_status(&host.node, "the report", TIMEOUT, |status| status.to_string().contains("restart the application"));
+    drop(application);
+    host.await_events(1);
+}

@@ -26,6 +26,7 @@ use crate::platform::{self, FileSystem};
 use crate::sqlite::descriptors;
 use crate::sqlite::error::{Result, SqliteError, Step, StoreError};
 use crate::sqlite::journal::{self, Journal};
+use crate::sqlite::lost_locks::LostLocks;
 use crate::sqlite::orphaned_wal;
 use crate::sqlite::permissions;
 use crate::sqlite::separate_wal;
@@ -266,8 +267,16 @@ fn connect_once(path: &Path, access: Access, settings: &ConnectionSettings) -> R
     if access != Access::Read {
         journal::ensure_safe_to_roll_back(path)?;
     }
+    // As in `open_suitable`, `Access::Create` must keep no descriptor.
+    let lost_locks = if access == Access::Create { LostLocks::None } else { LostLocks::of(path) };
+    if lost_locks == LostLocks::All {
+        return Err(StoreError::LostLocks { path: path.into() });
+    }
     let conn = Connection::open(uri(path, access)).step("open the database")?;
     configure(&conn, access, &settings)?;
+    if lost_locks == LostLocks::OnDatabase {
+        conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).step("configure the connection")?;
+    }
     Ok(conn)
 }
 

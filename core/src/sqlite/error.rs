@@ -59,6 +59,9 @@ pub enum StoreError {
     /// Another program uses the database with a WAL of its own. Every connection must be closed until that has ended.
     #[error("the latest commits of {} cannot be read, and a write could corrupt it: {}", path.display(), super::separate_wal::EXPLANATION)]
     SeparateWal { path: PathBuf },
+    /// Another process uses the WAL without SQLite's locks, so no connection may be opened.
+    #[error("{} cannot be opened now: {}", path.display(), super::lost_locks::EXPLANATION)]
+    LostLocks { path: PathBuf },
     /// Syncing committed transactions failed, so their durability is unknown.
     #[error("cannot sync the WAL of {} to disk ({why}); check the disk", path.display())]
     SyncFailed { path: PathBuf, why: String },

@@ -21,6 +21,7 @@ pub mod journal;
 pub(crate) mod key_order;
 pub mod lock_file;
 pub mod locks;
+mod lost_locks;
 pub(crate) mod math;
 pub mod orphaned_wal;
 pub mod permissions;

@@ -302,6 +302,7 @@ impl Inspector<'_> {
             | StoreError::Full(_)
             | StoreError::Maintenance { .. }
             | StoreError::SeparateWal { .. }
+            | StoreError::LostLocks { .. }
             | StoreError::Replaced { .. } => Inspection::Unavailable(why),
             _ => Inspection::Unusable(why),
         }

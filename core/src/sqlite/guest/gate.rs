@@ -15,7 +15,7 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::journal::{self, Journal, lock_directory};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::separate_wal::{self, Sidecars};
-use crate::sqlite::{descriptors, permissions};
+use crate::sqlite::{descriptors, lost_locks, permissions};
 use crate::{platform, suggest};
 
 /// How long the files must have been unchanged before the daemon opens them, if a restore may be in progress.
@@ -62,11 +62,7 @@ pub(crate) enum Occasion {
 /// Why the file must not be opened now. Displays as the reason and the remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error(
-        "a process has the database's WAL open without SQLite's locks, and another connection could crash that \
-         process; restart the application. An application loses its locks when it reads its own database as a plain \
-         file, for example to make a backup"
-    )]
+    #[error("{}", lost_locks::EXPLANATION)]
     LostLocks,
     #[error(
         "the application locks the database with a .lock directory, which outboxd's own locks would ignore; stop the \
