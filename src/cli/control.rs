@@ -24,7 +24,7 @@ use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
 use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
+use outboxd_core::sqlite::connection::{self, ConnectionSettings, Synchronous};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::sqlite::wal;
 use outboxd_core::sqlite::writes::yielder::Yielder;
@@ -147,7 +147,7 @@ fn open(context: &Context) -> Result<Connection, StoreError> {
     let path = context.database();
     let settings =
         ConnectionSettings { busy_timeout: context.config().database.busy_timeout, ..ConnectionSettings::default() };
-    let mut conn = connection::open(path, Access::Write, &settings)?.conn;
+    let mut conn = connection::open_outbox(path, &settings)?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)
 }

@@ -150,7 +150,7 @@ impl Store {
             std::fs::canonicalize(&options.path).map_err(|_| StoreError::missing_or_inaccessible(&options.path))?;
         let mut opened = match existing {
             Some(conn) => connection::reopen(conn, &path, &settings)?,
-            None => connection::open(&path, Access::Write, &settings)?,
+            None => connection::open_outbox(&path, &settings)?,
         };
         opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;

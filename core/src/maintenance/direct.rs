@@ -47,7 +47,7 @@ pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) 
 }
 
 fn open_to_write(path: &Path) -> Result<Connection> {
-    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)
 }

@@ -24,7 +24,7 @@ use crate::outbox::audit;
 use crate::outbox::lost_places;
 use crate::outbox::rows::timestamp;
 use crate::schema::{meta_get, meta_set, webhooks};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
+use crate::sqlite::connection::{self, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::webhook::store::outcomes;
@@ -319,7 +319,7 @@ pub fn prune(
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;

@@ -23,7 +23,7 @@ use crate::capture::{self, CaptureResult, Captures, Difference};
 use crate::maintenance;
 use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::connection::{self, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 
 pub use crate::capture::inline::reconcile::Observer;
@@ -166,7 +166,7 @@ impl Maintenance {
 
     /// Opens the database, and converts it back to WAL mode if necessary.
     fn open(&self, observer: &dyn Observer) -> Result<Connection> {
-        let opened = connection::open(&self.database, Access::Write, &self.settings)?;
+        let opened = connection::open_outbox(&self.database, &self.settings)?;
         for note in &opened.notes {
             observer.info(note);
         }

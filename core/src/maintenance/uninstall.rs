@@ -10,7 +10,7 @@ use crate::capture::external::{LOG_TABLE, application};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, emit_table, webhooks};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::connection::{self, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::writer::GuestWriter;
 use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
@@ -59,7 +59,7 @@ pub fn uninstall(path: &Path, execute: bool, force: bool) -> Result<UninstallPla
     {
         return uninstall_log(plan, path, execute);
     }
-    let mut conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
     // That connection has rolled back a hot journal, if there was one.
     if let Some(plan) = plan_log_only(&conn, path, force)? {
         return uninstall_log(plan, path, execute);

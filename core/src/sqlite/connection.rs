@@ -150,26 +150,50 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
 /// directory, or in rollback-journal mode and in use. Other common errors are [`StoreError::NoFile`],
 /// [`StoreError::NotADatabase`], [`StoreError::ReadOnly`] and [`StoreError::Denied`].
 pub fn open(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
-    open_with(path, access, || connect(path, access, settings))
+    open_with(path, access, Conversion::Always, || connect(path, access, settings))
 }
 
-/// Like [`open`] for writing, with a writable connection to `path` that exists already and keeps its parsed schema.
+/// Like [`open`] for writing, for a caller that goes on to refuse a file without an outbox. Such a file keeps its
+/// journal mode.
+pub fn open_outbox(path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
+    open_with(path, Access::Write, Conversion::OfOutbox, || connect(path, Access::Write, settings))
+}
+
+/// Which files a writable connection converts to WAL mode.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Conversion {
+    Always,
+    OfOutbox,
+}
+
+impl Conversion {
+    fn applies_to(self, conn: &Connection) -> Result<bool> {
+        Ok(self == Self::Always || conn.table_exists(None, "outboxd_meta").step("read the schema")?)
+    }
+}
+
+/// Like [`open_outbox`], with a writable connection to `path` that exists already and keeps its parsed schema.
 pub fn reopen(conn: Connection, path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
     let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
-    open_with(path, Access::Write, || {
+    open_with(path, Access::Write, Conversion::OfOutbox, || {
         configure(&conn, Access::Write, &settings).map_err(|e| e.with_path(path))?;
         Ok(conn)
     })
 }
 
-fn open_with(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<OpenedConnection> {
+fn open_with(
+    path: &Path,
+    access: Access,
+    conversion: Conversion,
+    connect: impl FnOnce() -> Result<Connection>,
+) -> Result<OpenedConnection> {
     if access != Access::Read {
         orphaned_wal::ensure_safe_to_write(path)?;
     }
     let existed = FileIdentity::from_path(path);
     let conn = open_suitable(path, access, connect)?;
-    let is_converted =
-        access != Access::Read && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some();
+    let may_convert = access != Access::Read && conversion.applies_to(&conn)?;
+    let is_converted = may_convert && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some();
     let wal_conversion = is_converted.then(|| {
         format!(
             "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \

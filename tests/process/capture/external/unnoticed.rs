@@ -214,3 +214,13 @@ fn own_wal_is_checkpointed_despite_the_setting_unless_a_replicator_has_the_outbo
     drop(replicator);
     eventually("a checkpoint", TIMEOUT, || if size() > 5_000_000 { Ok(()) } else { Err(size()) });
 }
+
+#[test]
+fn command_that_refuses_a_file_without_an_outbox_leaves_its_journal_mode_alone() {
+    let mut shop = Shop::new();
+    shop.node.unset("capture").set("database.path", "app.db").write_config().expect("write config");
+    for command in ["db prune", "pause", "maintenance -- true", "db uninstall", "run"] {
+        assert!(shop.refusal(command).contains("no outboxd tables"), "{command}");
+        assert_eq!(shop.count("SELECT journal_mode = 'delete' FROM pragma_journal_mode"), 1, "{command}");
+    }
+}
