@@ -108,6 +108,19 @@ impl Shop {
         });
     }
 
+    /// Waits until the log has only its marker. With a rollback journal, the daemon would not prune it for an hour.
+    fn await_empty_log(&self) {
+        eventually("an empty log", TIMEOUT, || {
+            if self.journal_mode != Some("wal") {
+                self.run("db prune");
+            }
+            match self.count("SELECT count(*) FROM outboxd_changes") {
+                1 => Ok(()),
+                rows => Err(rows),
+            }
+        });
+    }
+
     /// Returns the events that have arrived, without repeated deliveries.
     fn events(&self) -> Vec<Value> {
         let mut ids = HashSet::new();

@@ -128,7 +128,7 @@ fn restored_outbox_also_sends_the_rows_that_are_back_in_their_state_of_the_backu
     shop.execute(
         "DELETE FROM pairs; INSERT INTO notes VALUES (1, 'first'); UPDATE notes SET body = 'second' WHERE id = 2",
     );
-    shop.await_count("SELECT count(*) FROM outboxd_changes", 1);
+    shop.await_empty_log();
     shop.node.stop(TIMEOUT).expect("stop");
 
     run(&shop.node, "db restore backup.db");

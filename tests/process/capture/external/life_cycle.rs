@@ -89,8 +89,7 @@ fn write_through_kills(mut shop: Shop) {
     shop.assert_replay_equals_table();
     shop.await_idle();
     assert_eq!(shop.events().len(), 1 + changes);
-    // Only the marker stays.
-    shop.await_count("SELECT count(*) FROM outboxd_changes", 1);
+    shop.await_empty_log();
 }
 
 #[test]

@@ -94,6 +94,7 @@ fn restored_outbox_catches_up_without_repeating_a_version() {
         pair.execute("UPDATE notes SET body = 'b'; UPDATE notes SET body = 'c'; INSERT INTO notes VALUES (4, 'a')");
         pair.await_equal();
         eventually("the log to be pruned", TIMEOUT, || {
+            run(&pair.source, "db prune");
             match application::query_i64(&pair.source.database(), "SELECT count(*) FROM outboxd_changes") {
                 Ok(1) => Ok(()),
                 other => Err(format!("{other:?}")),
