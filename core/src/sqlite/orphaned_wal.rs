@@ -210,7 +210,11 @@ pub(crate) fn missing_from(database: &Path) -> Option<PathBuf> {
     let (first_line, wal) = contents.split_at(contents.iter().position(|byte| *byte == b'\n')? + 1);
     let wal = PathBuf::from(OsStr::from_bytes(wal));
     if matches!(wal.try_exists(), Ok(false)) {
-        let _ = std::fs::remove_file(marker_path(database));
+        let is_removed = std::fs::remove_file(marker_path(database)).is_ok();
+        if is_removed && let Some(former_name) = wal.file_name().and_then(database_name) {
+            // This removes the marker at the file's former path too.
+            missing_from(&wal.with_file_name(former_name));
+        }
         return None;
     }
     let file = database.metadata().ok()?;
