@@ -46,7 +46,7 @@ fn journal_mode_is_kept_from_the_first_capture_to_its_removal() {
         let mut file = captured(mode);
         file.run("INSERT INTO t VALUES (1, 1); ALTER TABLE t ADD COLUMN b");
         file.settle();
-        file.daemon().idle_for(60);
+        file.daemon().idle_for(3_660);
         assert_eq!(file.log_length(), 0);
         assert_eq!(file.history(), ["t.created 1 1"]);
 
@@ -224,6 +224,9 @@ fn idle_file_is_not_written_while_it_may_be_copied() {
         let file = captured(mode);
         file.run("INSERT INTO t VALUES (1, 1)");
         file.daemon().catch_up();
+        if mode != "wal" {
+            file.daemon().idle_for(3_580);
+        }
         for (file_use, log_length) in [(FileUse::Opened, 1), (FileUse::Other, 0)] {
             file.daemon().record_use(file_use);
             file.daemon().idle_for(60);

@@ -138,6 +138,8 @@ impl Simulator {
         settings.read_only = plan.mode != Mode::Triggers;
         settings.batch_rows = plan.batch_rows;
         settings.chunk_rows = plan.chunk_rows;
+        // Prunes must coincide with faults in every journal mode.
+        settings.short_log_delay = Duration::ZERO;
         if let Some(bug) = bug {
             bug.misconfigure(&mut settings);
         }

@@ -85,6 +85,8 @@ pub struct ReaderSettings {
     pub batch_rows: usize,
     /// The maximum number of rows in one chunk of a comparison.
     pub chunk_rows: usize,
+    /// With a rollback journal, how long a short log is left unpruned.
+    pub short_log_delay: Duration,
 }
 
 impl ReaderSettings {
@@ -98,6 +100,7 @@ impl ReaderSettings {
             read_only: false,
             batch_rows: BATCH_ROWS,
             chunk_rows: CHUNK_ROWS,
+            short_log_delay: schedule::ROLLBACK_SHORT_LOG,
         }
     }
 

@@ -37,7 +37,7 @@ const IDLE: Duration = Duration::from_secs(3);
 const ROLLBACK_IDLE: Duration = Duration::from_secs(13);
 
 /// With a rollback journal, how long a short log is left alone. Every prune can fail a read that has no busy timeout.
-const ROLLBACK_SHORT_LOG: Duration = Duration::from_secs(3_600);
+pub(super) const ROLLBACK_SHORT_LOG: Duration = Duration::from_secs(3_600);
 
 /// How often the reader reconsiders a write that is postponed because a program may be copying the file.
 const COPY_RECHECK: Duration = Duration::from_secs(2);
@@ -98,6 +98,8 @@ pub(super) struct Observation {
     pub(super) verify_at: Option<Instant>,
     pub(super) emitted: EmitState,
     pub(super) mode: Mode,
+    /// Normally [`ROLLBACK_SHORT_LOG`].
+    pub(super) short_log_delay: Duration,
 }
 
 /// How changes are found.
@@ -410,15 +412,18 @@ impl Schedule {
         let idle_since = self.idle_since(seen, now);
         let idle = if seen.journal == Journal::Rollback { ROLLBACK_IDLE } else { IDLE };
         let mut due_at = idle_since + idle;
+        let mut copy_ends_at = seen.changed_at + MAX_COPY_TIME;
         let can_wait = seen.emitted.removable == Removable::None && !log.is_disk_nearly_full();
         if seen.journal == Journal::Rollback
             && can_wait
             && let Some((_, since)) = self.prunable_since
         {
-            due_at = due_at.max(since + ROLLBACK_SHORT_LOG);
+            let delayed_until = since + seen.short_log_delay;
+            due_at = due_at.max(delayed_until);
+            copy_ends_at = copy_ends_at.max(delayed_until + MAX_COPY_TIME);
         }
         due_at -= jitter(seen.log_end());
-        let waits_for_copy = seen.copy != CopyEvidence::None && now < seen.changed_at + MAX_COPY_TIME;
+        let waits_for_copy = seen.copy != CopyEvidence::None && now < copy_ends_at;
         if waits_for_copy && due_at <= now { now + COPY_RECHECK } else { due_at }
     }
 

@@ -232,6 +232,7 @@ impl Steps {
             release_at,
             verify_at: self.comparer.verify_at(context),
             mode: self.mode(context),
+            short_log_delay: context.settings.short_log_delay,
             emitted: EmitState {
                 has_unread: view.has_unread_emitted,
                 has_correction: view.has_correction,

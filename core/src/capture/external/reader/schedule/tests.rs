@@ -22,6 +22,7 @@ fn idle(position: i64, last: i64) -> Observation {
         release_at: None,
         verify_at: None,
         mode: Mode::Triggers,
+        short_log_delay: ROLLBACK_SHORT_LOG,
         compare_at: None,
         emitted: EmitState::default(),
     }
@@ -175,10 +176,11 @@ fn short_log_waits_for_an_hour_in_rollback_mode_unless_events_or_the_disk_need_t
     let first_prune = |seen: Observation| {
         let mut schedule = Schedule::default();
         let mut decide = |second| schedule.decide(&seen, *START + Duration::from_secs(second));
-        (0..4_000).find(|second| matches!(decide(*second), Action::Prune { .. }))
+        (0..5_000).find(|second| matches!(decide(*second), Action::Prune { .. }))
     };
     let short = Observation { journal: Journal::Rollback, ..idle(9, 9) };
     assert_eq!(first_prune(short), Some(3_600));
+    assert_eq!(first_prune(Observation { copy: CopyEvidence::Open, ..short }), Some(4_200));
     let emitted = EmitState { removable: Removable::Some, ..EmitState::default() };
     assert_eq!(first_prune(Observation { emitted, ..short }), Some(13));
     let log = short.log.map(|log| LogRange { free_bytes: 6 << 20, ..log });
