@@ -20,6 +20,8 @@ use crate::{capture, suggest};
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
     const SQL: &str = "SELECT lower(name) FROM sqlite_master WHERE type = 'table'";
+    // The daemon may be creating the tables of the webhooks.
+    let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("read the schema")?;
     let existing: Vec<String> = conn.fetch_all(SQL, [], |r| r.get(0)).step("read the schema")?;
     let tables = ddl::objects().chain(webhooks::expected(conn)?).filter(|object| object.kind == "table");
     Ok(tables.map(|object| object.name).filter(|name| !existing.iter().any(|t| t == name)).collect())

@@ -17,6 +17,7 @@ use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{store, summary};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
 /// 2026-10-07 01:20:00 UTC.
@@ -317,6 +318,26 @@ fn restart_keeps_the_published_events_that_a_webhook_has_not_reached() {
     db.register(&["billing"], true).unwrap();
     assert_eq!(db.positions(), "billing 2");
     assert_eq!(db.list("SELECT seq FROM outboxd_webhook_deliveries"), "1");
+}
+
+#[test]
+fn tables_that_are_created_during_the_check_are_not_missing() {
+    let db = Arc::new(TestDb::new());
+    let conn = db.conn();
+    let daemon = db.clone();
+    let mut queries = 0;
+    let create_before_second_query = move |context: AuthContext<'_>| {
+        if context.action == AuthAction::Select {
+            queries += 1;
+            if queries == 2 {
+                daemon.register(&["billing"], true).unwrap();
+            }
+        }
+        Authorization::Allow
+    };
+    conn.authorizer(Some(create_before_second_query)).unwrap();
+    assert_eq!(dropped_tables::missing_tables(&conn).unwrap(), [""; 0]);
+    assert!(webhooks::exist(&db.conn()).unwrap());
 }
 
 #[test]
