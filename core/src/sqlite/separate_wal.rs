@@ -31,9 +31,10 @@ pub(crate) use sighted_file::marker_path;
 use sighting::{Holders, Presence};
 
 /// What is wrong with the database, and the remedy.
-pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see, as happens if \
-    a container mounts only the database file; stop that program cleanly, mount the directory instead \
-    (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`), and start the program again";
+pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
+    container mounts only the database file, leave the daemon running, stop that program cleanly, and mount the \
+    directory instead, as docs/containers.md describes. If the database was renamed while it was open, close it in \
+    every program, and rename its old -wal file to match";
 
 /// How long the sign must last, and in how many samples. The number matters if this process was suspended meanwhile.
 const LASTING: Duration = Duration::from_secs(2);
@@ -185,6 +186,11 @@ impl ExpendableCommits {
         *until = follows_expendable.then(|| before.commits.wrapping_add(1));
     }
 
+    /// Returns whether a commit has been recorded and was not preceded by another program's.
+    pub(super) fn exist(&self) -> bool {
+        self.until.lock().is_some()
+    }
+
     fn are_all_in(&self, header: WalIndexHeader) -> bool {
         *self.until.lock() == Some(header.commits)
     }
@@ -205,14 +211,26 @@ pub fn close(conn: Connection, database: &Path, expendable: &ExpendableCommits) 
         let _ = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
     }
     drop(conn);
-    // Without our connections, a program that only reads can be recognized.
+    handle_remaining_wal(database, expendable);
+}
+
+/// Sets our WAL aside if the database has a separate WAL and no data depends on ours. All of our connections must be
+/// closed, because only then can a program that only reads be recognized.
+pub(super) fn handle_remaining_wal(database: &Path, expendable: &ExpendableCommits) {
     if !exists(database, Sidecars::Maintained) {
         return;
     }
-    let header = index.header();
+    let header = LockInspector::new(&sidecar(database, "-shm")).header();
     if header.is_checkpointed() || expendable.are_all_in(header) {
         set_aside(database);
+        return;
     }
+    tracing::warn!(
+        wal = %sidecar(database, "-wal").display(),
+        "the WAL beside the database has commits that the program with the separate WAL cannot see; once that program \
+         has written the database, this WAL would corrupt it. The daemon then sets the WAL aside, so it must be running \
+         before any program opens the database in this directory"
+    );
 }
 
 #[cfg(test)]

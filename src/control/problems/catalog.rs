@@ -1067,11 +1067,12 @@ fn describe_orphaned_wals(files: &[String]) -> Description {
     let items = shortlist(files.iter().cloned());
     let listed = items.join(", ");
     let advice = format!(
-        "A database was moved, replaced or deleted without the WAL that has its latest commits; {}.",
+        "A database was moved, replaced or deleted without the WAL that has its latest commits, or a container has \
+         written the database through a separate WAL; {}.",
         orphaned_wal::ADVICE
     );
     Description::new(&headline, format!("{listed}. {advice}"))
-        .in_doctor(format!("{headline}, with commits that a moved database may lack: {listed}"), orphaned_wal::ADVICE)
+        .in_doctor(format!("{headline}, with commits that a database may lack: {listed}"), orphaned_wal::ADVICE)
         .with_items(items, advice)
 }
 

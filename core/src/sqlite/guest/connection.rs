@@ -14,6 +14,7 @@ use super::reader::explain;
 use crate::sqlite::connection::{self, ConnectionSettings, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::locks::LockInspector;
+use crate::sqlite::separate_wal::{self, ExpendableCommits};
 use crate::sqlite::{descriptors, orphaned_wal};
 
 /// The busy timeout covers a read that collides with a commit in rollback mode, or with a connection that is closing.
@@ -31,6 +32,8 @@ pub(super) struct GuestConnection {
     wal: Option<FileIdentity>,
     /// Whether another process, the *peer*, held the locks of a WAL-mode connection when this connection was opened.
     had_peer: bool,
+    /// Our commits to the WAL. They are prunes and updates of triggers, which the daemon repeats if they are lost.
+    pub(super) commits: ExpendableCommits,
     _descriptors: RwLockReadGuard<'static, ()>,
 }
 
@@ -43,7 +46,15 @@ impl GuestConnection {
         let had_peer = LockInspector::new(&path).database_header().is_wal && gate::has_locked_wal(&path);
         let conn = connection::open_as_guest(&path, &ConnectionSettings { busy_timeout, ..SETTINGS })?;
         let wal = FileIdentity::from_path(&sidecar(&path, "-wal"));
-        Ok(Self { conn: Some(conn), path, identity, wal, had_peer, _descriptors })
+        Ok(Self {
+            conn: Some(conn),
+            path,
+            identity,
+            wal,
+            had_peer,
+            commits: ExpendableCommits::default(),
+            _descriptors,
+        })
     }
 
     /// Opens the file, and holds a read transaction until the result is dropped.
@@ -88,6 +99,11 @@ impl Drop for GuestConnection {
             return;
         }
         if !self.had_peer {
+            drop(self.conn.take());
+            // A program that has connected meanwhile has prevented the checkpoint, and may have a separate WAL.
+            if self.commits.exist() && orphaned_wal::has_frames(&self.path) {
+                separate_wal::handle_remaining_wal(&self.path, &self.commits);
+            }
             return;
         }
         // SQLite rejects only an unknown option.

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use super::connection::GuestConnection;
 use super::gate::{self, Request};
-use crate::sqlite::connection::{self, Synchronous};
+use crate::sqlite::connection::{self, Synchronous, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::journal::{self, Journal};
 use crate::sqlite::locks::LockInspector;
@@ -197,6 +197,7 @@ impl GuestWriter {
         job: impl Fn(&Transaction<'_>) -> Result<T>,
     ) -> Result<Option<T>> {
         connection::set_busy_timeout(self.urgency.lock_timeout());
+        let index = LockInspector::new(&sidecar(&connection.path, "-shm"));
         let yielder = Yielder::new(&connection.path);
         if self.urgency == Urgency::DuringMigration {
             yielder.schema_changed();
@@ -213,8 +214,12 @@ impl GuestWriter {
                     return Ok(None);
                 }
                 connection.ensure_in_place()?;
+                let before = index.header();
                 tx.commit().step(COMMIT)?;
                 self.lock_held_for = Some(started.elapsed());
+                if index.header().commits != before.commits {
+                    connection.commits.record(before);
+                }
                 return Ok(Some(result));
             }
         }
@@ -260,6 +265,45 @@ impl GuestWriter {
             Urgency::Optional => Err(StoreError::busy(STEP, "that process has a transaction open")),
             Urgency::Required | Urgency::DuringMigration => begin(READERS_TIMEOUT),
             Urgency::Command => begin(self.urgency.lock_timeout()),
+        }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::fs::File;
+
+    use nix::fcntl::{FcntlArg, fcntl};
+    use nix::libc;
+
+    use super::*;
+    use crate::sqlite::orphaned_wal;
+
+    /// Takes the lock of a program with a separate WAL. Unlike SQLite's locks, this one shows within its own process.
+    fn connect_with_separate_wal(path: &Path) -> File {
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let lock = libc::flock { l_type: libc::F_RDLCK as _, l_whence: 0, l_start: 0x4000_0002, l_len: 510, l_pid: 0 };
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&lock)).unwrap();
+        file
+    }
+
+    #[test]
+    fn wal_that_a_program_has_kept_from_its_checkpoint_is_set_aside_unless_it_has_other_commits() {
+        const INSERT: &str = "INSERT INTO t VALUES (1)";
+        for has_other_commit in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().canonicalize().unwrap().join("a.db");
+            let execute = |sql| Connection::open(&path).unwrap().execute_batch(sql).unwrap();
+            execute("PRAGMA journal_mode = WAL; CREATE TABLE t (a)");
+            let mut writer = GuestWriter::new(&path, Request::explicit(false), Urgency::Command);
+            writer.write(|tx| tx.execute_batch(INSERT).step("insert")).unwrap();
+            if has_other_commit {
+                execute(INSERT);
+            }
+            let _program = connect_with_separate_wal(&path);
+            drop(writer);
+            assert_eq!(orphaned_wal::has_frames(&path), has_other_commit);
+            assert_eq!(orphaned_wal::of_database(&path).is_empty(), has_other_commit);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::{Sidecars, read_holders, set_aside};
 use crate::platform;
 use crate::sqlite::connection::{FileIdentity, sidecar};
 use crate::sqlite::stamp::FileStamp;
-use crate::sqlite::{descriptors, lock_file};
+use crate::sqlite::{descriptors, lock_file, orphaned_wal};
 
 const MAX_MARKER_BYTES: u64 = 4_096;
 
@@ -74,11 +74,19 @@ impl SightedFile {
     pub(super) fn update(&mut self, sidecars: Sidecars) -> Presence {
         // The stamp is read before the locks, so that the checkpoint of a closing program counts as later than its lock.
         let current = Marker::new(&self.path, self.last.holder).filter(|file| file.identity == self.last.identity);
+        let earlier = self.last;
         let presence = current.map_or(Presence::Ended, |current| self.observe(current));
-        if sidecars == Sidecars::Maintained {
-            if current.is_some() && self.sighting.is_our_wal_stale() && !self.is_only_read {
+        if current.is_some() && self.sighting.is_our_wal_stale() && !self.is_only_read {
+            if sidecars == Sidecars::Maintained {
                 set_aside(&self.path);
             }
+            if presence == Presence::Ended && orphaned_wal::has_frames(&self.path) {
+                // Nothing may open the database with that WAL. The next check must find the same writes.
+                self.last = earlier;
+                return Presence::Interrupted;
+            }
+        }
+        if sidecars == Sidecars::Maintained {
             self.store(presence);
         }
         presence

@@ -26,7 +26,7 @@ pub(super) enum Presence {
     Connected,
     /// The program is connected, but cannot write.
     Reading,
-    /// The program has gone without a checkpoint, so its WAL may still have commits.
+    /// The program has gone. Its WAL may still have commits, or our WAL is stale and has not been set aside.
     Interrupted,
     /// The program has checkpointed its WAL, or the database is in use with our WAL.
     Ended,
@@ -51,7 +51,9 @@ impl Sighting {
     }
 
     pub(super) fn observe(&mut self, holders: Holders, writes: Writes, now: Instant) -> Presence {
-        let may_be_own_checkpoint = self.index_user.is_some() || holders.index.is_some();
+        // A command or a shell on our side of the mount uses our WAL too, and must not hide the program.
+        let is_connected = holders.database == Some(self.holder) && holders.index != holders.database;
+        let may_be_own_checkpoint = is_connected && (self.index_user.is_some() || holders.index.is_some());
         if writes.to_wal {
             self.is_our_wal_stale = false;
         } else if writes.to_database && !may_be_own_checkpoint {
@@ -61,12 +63,15 @@ impl Sighting {
             Some((known, since)) if known == user => (user, since),
             _ => (user, now),
         });
-        // A command or a shell on our side of the mount uses our WAL too, and must not hide the program.
-        if holders.database == Some(self.holder) && holders.index != holders.database {
+        if is_connected {
             return Presence::Connected;
         }
         let is_our_wal_in_use = self.index_user.is_some_and(|(_, since)| since + LASTING <= now);
-        if writes.to_database || writes.to_wal || is_our_wal_in_use { Presence::Ended } else { Presence::Interrupted }
+        if is_our_wal_in_use {
+            self.is_our_wal_stale = false;
+            return Presence::Ended;
+        }
+        if writes.to_database || writes.to_wal { Presence::Ended } else { Presence::Interrupted }
     }
 }
 
@@ -88,6 +93,8 @@ mod tests {
         for (story, observations, presence, is_stale) in [
             ("it checkpoints", [(SEPARATE, CHECKPOINT), (SEPARATE, NOTHING)], Connected, true),
             ("it closes", [(SEPARATE, NOTHING), (NOBODY, CHECKPOINT)], Ended, true),
+            ("a command reads after it has closed", [(SEPARATE, NOTHING), (SHARING, CHECKPOINT)], Ended, true),
+            ("it returns and checkpoints our WAL", [(SHARING, CHECKPOINT), (SHARING, NOTHING)], Ended, false),
             ("it is killed", [(NOBODY, NOTHING), (NOBODY, NOTHING)], Interrupted, false),
             ("a shell stays beside it", [(BOTH, NOTHING), (BOTH, NOTHING)], Connected, false),
             ("our WAL is checkpointed", [(BOTH, COMMIT), (SEPARATE, CHECKPOINT)], Connected, false),
