@@ -221,6 +221,8 @@ fn capture_reports_a_file_that_is_mounted_later_and_sends_the_commits_once_they_
         if !is_read_only {
             host.assert_refused("db prune", REMEDY);
         }
+        host.assert_refused("erase --aggregate notes/99 --reason test --yes", REMEDY);
+        host.assert_refused("maintenance -- true", REMEDY);
         application.run(TEN_NOTES);
         application.close();
         host.await_events(20);
@@ -238,6 +240,8 @@ fn inline_daemon_and_commands_do_not_open_a_mounted_file() {
     for command in ["db init", "db prune", "pause", "doctor --json"] {
         host.assert_refused(command, REMEDY);
     }
+    let backup = host.node.cli(&["db", "backup", "copy.db"]).expect("run command");
+    assert!(backup.code == Some(0) && backup.stdout.contains("may be incomplete"), "{backup:?}");
     host.node.spawn().expect("start daemon");
     host.await_log(REMEDY);
     host.await_report(REMEDY, true);
@@ -312,6 +316,23 @@ fn wal_with_the_commits_of_a_third_program_is_set_aside_only_once_it_is_stale() 
 }
 
 #[test]
+fn next_daemon_sets_aside_a_wal_that_has_become_stale_since_the_last_one() {
+    let mut host = Host::inline();
+    host.node.set("database.checkpoint", "off");
+    host.start_daemon();
+    host.request(TEN_NOTES);
+    let mut application = host.start_application(Mount::File);
+    host.await_log("the database is closed");
+    host.node.stop(TIMEOUT).expect("stop daemon");
+    assert!(host.node.log().contains("this WAL would corrupt it"), "{}", host.node.log());
+    application.run(&TEN_NOTES.repeat(2));
+    application.close();
+    host.await_report(REMEDY, true);
+    host.start_daemon();
+    assert_eq!(host.request(CHECK), "ok|20", "{}", host.node.log());
+}
+
+#[test]
 fn mounted_file_of_a_tenant_is_served_after_its_application_has_closed_it() {
     let mut host = Host::tenants();
     host.request(EMIT);
@@ -323,6 +344,23 @@ fn mounted_file_of_a_tenant_is_served_after_its_application_has_closed_it() {
     assert!(host.contents() == before);
     application.close();
     host.await_events(2);
+    assert_eq!(host.request(CHECK), "ok|10");
+}
+
+#[test]
+fn tenant_that_is_renamed_while_its_application_has_it_open_waits_for_its_wal() {
+    let mut host = Host::tenants();
+    let mut application = host.start_application(Mount::Directory);
+    application.run(&format!("{TEN_NOTES} {EMIT}"));
+    let renamed = host.database.with_file_name("renamed.db");
+    let old_wal = sidecar(&host.database, "-wal");
+    std::fs::rename(&host.database, &renamed).expect("rename database");
+    host.database = renamed;
+    host.node.start().expect("start daemon");
+    await_status(&host.node, "the report", TIMEOUT, |status| status.to_string().contains("rename its old -wal file"));
+    application.close();
+    std::fs::rename(old_wal, sidecar(&host.database, "-wal")).expect("rename WAL");
+    host.await_events(1);
     assert_eq!(host.request(CHECK), "ok|10");
 }
 

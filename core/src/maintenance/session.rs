@@ -71,6 +71,10 @@ impl Maintenance {
         }
         let mut conn = self.open(observer)?;
         schema::require_current(&conn, &self.database)?;
+        if let Captures::External(report) = Captures::read(&conn)? {
+            // The command is about to write the application's file.
+            report.ensure_single_wal()?;
+        }
         // Changes that were missed earlier are recorded here, so that they are not taken for the command's.
         for done in self.update_captures(&mut conn, observer)? {
             if capture::inline::has_unsent_values(&conn, &done)? {

@@ -19,6 +19,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::backup::{self, BackupReport};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
+use outboxd_core::sqlite::separate_wal;
 use outboxd_core::suggest;
 
 #[derive(Serialize)]
@@ -31,7 +32,10 @@ pub(super) struct BackedUp {
 
 pub(super) fn backup(context: &Context, file: &Path) -> Result<BackedUp, CliError> {
     let _progress = Progress::spinner(context, "backup");
-    let BackupReport { file, bytes, events, notes } = backup::backup(context.database(), file)?;
+    let BackupReport { file, bytes, events, mut notes } = backup::backup(context.database(), file)?;
+    if let Err(error) = separate_wal::diagnose(context.database()) {
+        notes.push(format!("the backup may be incomplete, because {error}"));
+    }
     Ok(BackedUp { file: file.display().to_string(), bytes, events, notes })
 }
 

@@ -22,6 +22,7 @@ use crate::schema::{self, SchemaLayout};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::gate::{self, Occasion, Request};
 use crate::sqlite::guest::{GuestReader, Locking};
+use crate::sqlite::separate_wal;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
@@ -68,6 +69,8 @@ impl LoggedRows {
                 found.renumbered.insert(record.spec.aggregate_type.clone());
             }
         }
+        // The rows may be in commits that no snapshot shows.
+        separate_wal::diagnose(&state.file.path)?;
         found.may_lack_locks = may_lack_locks(own, &state.file.path)?;
         let searched = read_log(own, &state.file.path, |snapshot| found.clone().search(snapshot, &state, aggregates))?;
         let mut found = searched.unwrap_or(found);
