@@ -92,7 +92,7 @@ pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
     matches!(follow(&path, sidecars), Presence::Connected | Presence::Interrupted)
 }
 
-/// Takes one sample of the sign, without opening a file. Only [`exists`] can tell whether the sign means anything.
+/// Takes one sample of the sign, without opening a file. Only [`exists`] can decide whether the sign means anything.
 pub fn is_suspected(database: &LockInspector, index: &LockInspector) -> bool {
     index.index_user().is_none() && database.shared_holder().is_some()
 }

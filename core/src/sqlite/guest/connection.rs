@@ -32,7 +32,7 @@ pub(super) struct GuestConnection {
     wal: Option<FileIdentity>,
     /// Whether another process, the *peer*, held the locks of a WAL-mode connection when this connection was opened.
     had_peer: bool,
-    /// Our commits to the WAL. They are prunes and updates of triggers, which the daemon repeats if they are lost.
+    /// Our commits to the WAL. They prune the log or change the triggers, so losing them loses no event.
     pub(super) commits: ExpendableCommits,
     _descriptors: RwLockReadGuard<'static, ()>,
 }
