@@ -50,11 +50,12 @@ impl LookupState {
     /// Returns the cached index if it is still valid for these requests, or else a new one.
     fn index(&self, created: &str, was_truncated: bool, requests: &[LookupRequest]) -> Arc<Mutex<SearchIndex>> {
         let mut slot = lock(&self.index);
-        let current = slot.take().filter(|(index, used)| {
-            !was_truncated && used.elapsed() < INDEX_IDLE_TIMEOUT && lock(index).applies_to(created, requests)
-        });
-        let index =
-            current.map_or_else(|| Arc::new(Mutex::new(SearchIndex::new(created, requests))), |(index, _)| index);
+        let cached = slot.take().filter(|(_, used)| !was_truncated && used.elapsed() < INDEX_IDLE_TIMEOUT);
+        let index = match cached {
+            Some((index, _)) if lock(&index).applies_to(created, requests) => index,
+            Some((index, _)) => Arc::new(Mutex::new(lock(&index).successor(created, requests))),
+            None => Arc::new(Mutex::new(SearchIndex::new(created, requests))),
+        };
         slot.insert((index, Instant::now())).0.clone()
     }
 }
@@ -198,4 +199,32 @@ fn compare(search: &mut StreamSearch<'_>, message: &InboundMessage) {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn request(source: &str) -> [LookupRequest; 1] {
+        [LookupRequest {
+            subjects: Vec::new(),
+            msg_id: format!("{source}:1"),
+            payload: "{}".into(),
+            refill: None,
+            lower_bound: 0,
+            stream_created: "first".into(),
+        }]
+    }
+
+    #[test]
+    fn tenants_share_one_pass_over_the_stream() {
+        let state = LookupState::default();
+        let index = |created, source| state.index(created, false, &request(source));
+        assert!(!lock(&index("first", "a")).applies_to("first", &request("b")));
+        let shared = index("first", "b");
+        for source in ["a", "c", "b"] {
+            assert!(Arc::ptr_eq(&shared, &index("first", source)), "{source}");
+        }
+        assert!(!lock(&index("second", "a")).applies_to("second", &request("b")));
+    }
 }

@@ -1,7 +1,8 @@
 //! A cache of what earlier searches have read from a stream.
 //!
 //! After a crash, in-doubt events are looked up in many small groups, and each group would read the same part of the
-//! stream. The index records where that part holds messages of our source. When it is full, it starts over.
+//! stream. The index records where that part holds messages of our source, or of all sources if several are looked up.
+//! When it is full, it starts over.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -48,6 +49,16 @@ impl SearchIndex {
             absences: HashMap::new(),
             highest: 0,
         }
+    }
+
+    /// Creates the empty index that replaces this one, which does not [apply](Self::applies_to) to these messages.
+    ///
+    /// A second source in the same stream leads to an index of all sources. Tenants would otherwise evict each other's
+    /// progress, and could all time out for ever.
+    #[must_use]
+    pub fn successor(&self, created: &str, requests: &[LookupRequest]) -> Self {
+        let index = Self::new(created, requests);
+        if self.stream_created == created { Self { prefix: String::new(), ..index } } else { index }
     }
 
     /// Returns whether this index can be used to search that stream for these messages.
