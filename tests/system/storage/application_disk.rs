@@ -62,7 +62,12 @@ fn delivered_custom_events_are_deleted_from_a_full_disk() {
         std::fs::write(&reserve, vec![1; 64 << 10]).expect("reserve space");
         std::fs::write(disk.0.join("filler"), vec![1; 4 << 20]).expect_err("the disk fills up");
 
-        node.start().expect("start daemon");
+        // Until the daemon responds, `status` opens the file itself. That can look like a copy, which postpones a prune.
+        node.spawn().expect("start daemon");
+        eventually("the start", TIMEOUT, || match node.log() {
+            log if log.matches("outboxd started").count() == 2 => Ok(()),
+            log => Err(log),
+        });
         await_status(&node, "the deliveries", TIMEOUT, |status| {
             receiver.accepted().len() as i64 >= EVENTS && status["outbox"]["pending"] == 0
         });
