@@ -12,7 +12,7 @@ use crate::telemetry::humanize::file_sizes;
 use outboxd_core::capture;
 use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
-use outboxd_core::sqlite::disk_forecast::DiskForecast;
+use outboxd_core::sqlite::disk_forecast::{DiskForecast, DiskUsage};
 use outboxd_core::sqlite::error::StoreError;
 
 /// How often the free disk space is sampled.
@@ -39,8 +39,7 @@ struct DiskHistory {
 
 struct Sample {
     sizes: FileSizes,
-    /// The space that outboxd's file can use, including its free pages.
-    available_bytes: Option<u64>,
+    outbox: Option<DiskUsage>,
     application: Option<ApplicationFile>,
 }
 
@@ -50,9 +49,23 @@ impl Sample {
         let application = capture::application_path(conn).unwrap_or_default();
         Ok(Self {
             sizes: statistics::sizes(path),
-            available_bytes: statistics::available_bytes(conn, path)?,
+            outbox: statistics::disk_usage(conn, path)?,
             application: application.map(|file| ApplicationFile::read(&file, path)),
         })
+    }
+
+    /// Returns the usage of the databases on one disk, or `None` if its free space is unknown.
+    fn usage(&self, disk: Disk<'_>) -> Option<DiskUsage> {
+        // A rollback journal is left out, because it ends with its transaction.
+        let size = |file: &ApplicationFile| file.sizes.bytes + file.sizes.wal_bytes;
+        match disk {
+            Disk::Application(file) => Some(DiskUsage { used: size(file), available: file.sizes.disk_free_bytes? }),
+            Disk::Outbox { .. } => {
+                let outbox = self.outbox?;
+                let application = self.application.as_ref().filter(|file| file.shares_disk);
+                Some(DiskUsage { used: outbox.used + application.map_or(0, size), ..outbox })
+            }
+        }
     }
 }
 
@@ -76,12 +89,12 @@ impl DiskMonitor {
     fn record(&mut self, sample: &Sample, path: &str, now: Millis, tenant: Option<&str>) {
         self.application.full_at = None;
         for disk in Disk::all(path, sample.sizes, sample.application.as_ref()) {
-            let (history, available_bytes) = match disk {
-                Disk::Outbox { .. } => (&mut self.outbox, sample.available_bytes),
-                Disk::Application(file) => (&mut self.application, file.sizes.disk_free_bytes),
+            let history = match disk {
+                Disk::Outbox { .. } => &mut self.outbox,
+                Disk::Application(_) => &mut self.application,
             };
-            let Some(bytes_left) = available_bytes else { continue };
-            history.forecast(disk, bytes_left, now, tenant);
+            let Some(usage) = sample.usage(disk) else { continue };
+            history.forecast(disk, usage, now, tenant);
             // In any other case a full disk fails the daemon's own writes, which is logged.
             if sample.application.is_some() {
                 history.warn_if_low(disk);
@@ -91,8 +104,8 @@ impl DiskMonitor {
 }
 
 impl DiskHistory {
-    fn forecast(&mut self, disk: Disk<'_>, bytes_left: u64, now: Millis, tenant: Option<&str>) {
-        self.forecast.record(now, bytes_left);
+    fn forecast(&mut self, disk: Disk<'_>, usage: DiskUsage, now: Millis, tenant: Option<&str>) {
+        self.forecast.record(now, usage);
         let full_in = self.forecast.time_until_full();
         self.full_at = full_in.map(|left| now.saturating_add(left));
         let Some(full_in) = full_in else { return };
@@ -104,7 +117,7 @@ impl DiskHistory {
             let hours = full_in as f64 / 3_600_000.0;
             tracing::warn!(
                 tenant,
-                bytes_left,
+                bytes_left = usage.available,
                 hours = (hours * 10.0).round() / 10.0,
                 files = file_sizes(&disk.files()),
                 "{} will fill up at the current rate",
@@ -136,14 +149,15 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Returns the forecasts of both disks after the application's has lost half of its space in a minute.
-    fn forecasts(shares_disk: bool) -> [Option<Millis>; 2] {
+    /// Returns the forecasts of both disks after the application's has lost half of its space in a minute, of which
+    /// the application's file has taken `growth`.
+    fn forecasts(shares_disk: bool, growth: u64) -> [Option<Millis>; 2] {
         let mut monitor = DiskMonitor::default();
-        for (now, free) in [(0, 200 * MIB), (60_000, 100 * MIB)] {
-            let sizes = FileSizes { disk_free_bytes: Some(free), ..FileSizes::default() };
+        for (now, bytes, free) in [(0, 0, 200 * MIB), (60_000, growth, 100 * MIB)] {
+            let sizes = FileSizes { bytes, disk_free_bytes: Some(free), ..FileSizes::default() };
             let sample = Sample {
                 sizes: FileSizes::default(),
-                available_bytes: Some(if shares_disk { free } else { 900 * MIB }),
+                outbox: Some(DiskUsage { used: MIB, available: if shares_disk { free } else { 900 * MIB } }),
                 application: Some(ApplicationFile { sizes, shares_disk, ..ApplicationFile::default() }),
             };
             monitor.record(&sample, "outboxd.db", now, None);
@@ -153,7 +167,13 @@ mod tests {
 
     #[test]
     fn each_file_system_has_one_forecast() {
-        assert_eq!(forecasts(false), [None, Some(120_000)]);
-        assert_eq!(forecasts(true), [Some(120_000), None]);
+        assert_eq!(forecasts(false, 100 * MIB), [None, Some(120_000)]);
+        assert_eq!(forecasts(true, 100 * MIB), [Some(120_000), None]);
+    }
+
+    #[test]
+    fn writes_of_other_programs_cause_no_forecast() {
+        assert_eq!(forecasts(false, 0), [None, None]);
+        assert_eq!(forecasts(true, 0), [None, None]);
     }
 }

@@ -27,6 +27,7 @@ use crate::outbox::rows::{integer, key, timestamp};
 use crate::outbox::{lease, pause};
 use crate::schema::{self, repair};
 use crate::sqlite::connection;
+use crate::sqlite::disk_forecast::DiskUsage;
 use crate::sqlite::disk_space::DiskSpace;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -420,12 +421,14 @@ pub fn sizes(path: &Path) -> FileSizes {
     }
 }
 
-/// Returns the bytes available to the database: free disk space, its free pages, and its WAL, which is reused. Returns
-/// `None` if the file system does not report free space.
-pub fn available_bytes(conn: &Connection, path: &Path) -> Result<Option<u64>> {
+/// Returns the size of the database's used pages, and the bytes available to it: free disk space, its free pages, and
+/// its WAL, which is reused. Returns `None` if the file system does not report free space.
+pub fn disk_usage(conn: &Connection, path: &Path) -> Result<Option<DiskUsage>> {
     let pragma = |sql: &str| conn.query_row(sql, [], |row| unsigned(row, 0));
+    let pages = pragma("PRAGMA page_count").step("count the pages")?;
     let free = pragma("PRAGMA freelist_count").step("count the free pages")?;
     let page = pragma("PRAGMA page_size").step("read the page size")?;
     let FileSizes { wal_bytes, disk_free_bytes, .. } = sizes(path);
-    Ok(disk_free_bytes.map(|disk| disk + free * page + wal_bytes))
+    let used = pages.saturating_sub(free) * page;
+    Ok(disk_free_bytes.map(|disk| DiskUsage { used, available: disk + free * page + wal_bytes }))
 }

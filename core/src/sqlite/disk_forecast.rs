@@ -1,7 +1,7 @@
-//! Predicts when the disk will be full at the current rate.
+//! Predicts when the databases on a disk will have filled it, at their current rate of growth.
 //!
-//! The forecast uses free space, not what the outbox writes, because other programs fill the same disk. It performs no
-//! I/O: the caller supplies times and sizes.
+//! The rate is not taken from the free space, because a build or a download of another program says nothing about the
+//! next hours. The forecast performs no I/O: the caller supplies times and sizes.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use crate::event::Millis;
 
 /// How long samples are kept. A slow trend takes an hour to show.
 const WINDOW: Millis = 3_600_000;
-/// The period over which the rate is measured. It is short, so that a finished file copy stops counting and a recent
+/// The period over which the rate is measured. It is short, so that a finished import stops counting and a recent
 /// outage is not diluted by the hourly mean.
 const RECENT: Millis = 600_000;
 /// The shortest period that gives a meaningful rate.
@@ -22,17 +22,26 @@ const NOISE: u64 = 16 << 20;
 const HOUR: Millis = 3_600_000;
 const DAY: Millis = 24 * HOUR;
 
-/// Samples of the free disk space over the last hour.
+/// The state of a disk at one time.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskUsage {
+    /// The bytes that the databases use.
+    pub used: u64,
+    /// The bytes by which they can still grow.
+    pub available: u64,
+}
+
+/// The samples of the last hour.
 #[derive(Clone, Debug, Default)]
-pub struct DiskForecast(VecDeque<(Millis, u64)>);
+pub struct DiskForecast(VecDeque<(Millis, DiskUsage)>);
 
 impl DiskForecast {
-    /// Records that `free` bytes were available at `now`. Discards the history if the clock went backwards.
-    pub fn record(&mut self, now: Millis, free: u64) {
+    /// Records a sample. Discards the history if the clock went backwards.
+    pub fn record(&mut self, now: Millis, usage: DiskUsage) {
         if self.0.back().is_some_and(|(at, _)| *at > now) {
             self.0.clear();
         }
-        self.0.push_back((now, free));
+        self.0.push_back((now, usage));
         while self.0.front().is_some_and(|(at, _)| now - at > WINDOW) {
             self.0.pop_front();
         }
@@ -42,16 +51,17 @@ impl DiskForecast {
     /// little history. A short history only yields short-term forecasts.
     pub fn time_until_full(&self) -> Option<Millis> {
         let &(started, first) = self.0.front()?;
-        let &(now, free) = self.0.back()?;
+        let &(now, last) = self.0.back()?;
         // A small disk has a lower threshold.
-        let is_trend = first.saturating_sub(free) >= NOISE.min(first / 20).max(1);
+        let threshold = NOISE.min(first.available / 20).max(1);
+        let is_trend = last.used.saturating_sub(first.used) >= threshold;
         let &(since, before) = self.0.iter().find(|(at, _)| now - at <= RECENT)?;
         let span = now - since;
-        let consumed = before.saturating_sub(free);
-        if span < MIN_SPAN || consumed == 0 || !is_trend {
+        let growth = last.used.saturating_sub(before.used);
+        if span < MIN_SPAN || growth == 0 || !is_trend {
             return None;
         }
-        let full_in = (free as f64 / consumed as f64 * span as f64) as Millis;
+        let full_in = (last.available as f64 / growth as f64 * span as f64) as Millis;
         (now - started >= TRUSTED_SPAN || full_in < 2 * HOUR).then_some(full_in)
     }
 
@@ -67,11 +77,30 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
+    impl DiskForecast {
+        /// Records a sample of a disk to which no other program writes.
+        fn record_free(&mut self, now: Millis, available: u64) {
+            self.record(now, DiskUsage { used: 100 * GIB - available, available });
+        }
+    }
+
+    #[test]
+    fn other_programs_reduce_the_space_but_do_not_set_the_rate() {
+        for (growth, expected) in [(0, None), (GIB / 32, Some(64 * 32 * 60_000))] {
+            let mut forecast = DiskForecast::default();
+            for minute in 0..=16 {
+                let usage = DiskUsage { used: minute * growth, available: (80 - minute) * GIB };
+                forecast.record(minute.cast_signed() * 60_000, usage);
+            }
+            assert_eq!(forecast.time_until_full(), expected);
+        }
+    }
+
     /// Simulates a disk that loses `per_minute` bytes each minute.
     fn after(minutes: i64, start: u64, per_minute: u64) -> DiskForecast {
         let mut forecast = DiskForecast::default();
         for minute in 0..=minutes {
-            forecast.record(minute * 60_000, start - per_minute * minute.unsigned_abs());
+            forecast.record_free(minute * 60_000, start - per_minute * minute.unsigned_abs());
         }
         forecast
     }
@@ -91,11 +120,11 @@ mod tests {
         let mut left = 100 * GIB;
         for minute in 51..=62 {
             left -= GIB;
-            forecast.record(minute * 60_000, left);
+            forecast.record_free(minute * 60_000, left);
         }
         assert_eq!(forecast.time_until_full(), Some(88 * 60_000), "an outage that began twelve minutes ago");
         for minute in 63..=73 {
-            forecast.record(minute * 60_000, left);
+            forecast.record_free(minute * 60_000, left);
         }
         assert_eq!(forecast.time_until_full(), None, "the outage has ended");
     }
@@ -106,14 +135,14 @@ mod tests {
         // 60 x 100 KiB is below the noise threshold.
         assert_eq!(after(100, 10 * GIB, 100 << 10).time_until_full(), None);
         let mut grows = DiskForecast::default();
-        (0..100).for_each(|n| grows.record(n * 60_000, GIB + n.unsigned_abs()));
+        (0..100).for_each(|n| grows.record_free(n * 60_000, GIB + n.unsigned_abs()));
         assert_eq!(grows.time_until_full(), None);
         assert_eq!(DiskForecast::default().time_until_full(), None);
     }
 
     #[test]
     fn short_history_alarms_only_when_urgent() {
-        // Five minutes at 20 MiB leave 8 hours, but that may have been a file copy.
+        // Five minutes at 20 MiB leave 8 hours, but that may have been an import.
         assert!(!after(5, 10 * GIB, 20 << 20).is_alarming());
         assert!(after(5, 10 * GIB, 200 << 20).is_alarming());
         assert_eq!(after(0, GIB, 0).time_until_full(), None);
@@ -122,17 +151,17 @@ mod tests {
     #[test]
     fn small_disk_has_a_lower_threshold() {
         let mut forecast = DiskForecast::default();
-        forecast.record(0, 20 << 20);
-        forecast.record(60_000, 10 << 20);
+        forecast.record_free(0, 20 << 20);
+        forecast.record_free(60_000, 10 << 20);
         assert_eq!(forecast.time_until_full(), Some(60_000));
-        forecast.record(120_000, 0);
+        forecast.record_free(120_000, 0);
         assert_eq!(forecast.time_until_full(), Some(0));
     }
 
     #[test]
     fn backwards_clock_resets_the_history() {
         let mut forecast = after(100, 10 * GIB, 20 << 20);
-        forecast.record(0, GIB);
+        forecast.record_free(0, GIB);
         assert_eq!(forecast.time_until_full(), None);
     }
 }

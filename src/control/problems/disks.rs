@@ -6,6 +6,7 @@ use super::description::Description;
 use crate::telemetry::humanize::{bytes, duration, file_sizes};
 use outboxd_core::reports::statistics::Disk;
 use outboxd_core::sqlite::connection::parent_dir;
+use outboxd_core::suggest;
 
 pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
     let free = bytes(free);
@@ -27,10 +28,10 @@ pub(super) fn describe_filling(disk: Disk<'_>, seconds: f64) -> Description {
         Disk::Outbox { .. } => "it",
         Disk::Application(_) => "the application's disk",
     };
-    let detail = "This estimate assumes the current rate of growth.".into();
+    let detail = "This estimate assumes that the databases keep growing at their current rate.".into();
     let found = format!("{subject} {state} at the current rate of growth");
-    let fix = "free up space, and find out what is writing to the disk with `du -x --max-depth=2 /`";
-    describe(disk, &state, detail, found, fix)
+    let fix = format!("free up space, and look for a backlog with `{}`", suggest!(Status));
+    describe(disk, &state, detail, found, &fix)
 }
 
 /// Adds the files to the `detail` for `status` and to what `doctor` has `found`.

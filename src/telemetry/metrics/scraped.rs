@@ -62,13 +62,13 @@ const DAEMON_GAUGES: MetricTable<fn(&LiveStatus, Millis) -> f64> = &[
     }),
     (
         "disk_full_in_seconds",
-        "Estimated time until the disk is full at the recent rate of growth, +Inf if free space is not shrinking",
+        "Estimated time until the disk is full at the databases' recent rate of growth, +Inf if they are not growing",
         |live, now| live.database.disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
         "application_disk_full_in_seconds",
         "Estimated time until the disk of the application's file is full in the external setup, +Inf if the outbox is \
-         on the same disk or free space is not shrinking",
+         on the same disk or the file is not growing",
         |live, now| live.database.application_disk_full_in(now).unwrap_or(f64::INFINITY),
     ),
     (
