@@ -15,7 +15,7 @@ use crate::cli::{CliError, Exit, render};
 use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problems};
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
-use crate::control::socket;
+use crate::control::{socket, starting};
 use outboxd_core::dev::DevDirectory;
 use outboxd_core::event::Millis;
 use outboxd_core::schema;
@@ -191,6 +191,11 @@ impl Context {
     /// Sends a request to the daemon, if one is running.
     pub(crate) fn send(&self, request: &Request) -> RequestOutcome {
         client::send_request(&self.sockets, socket::owner(self.config.configured_path()), request, now())
+    }
+
+    /// Returns whether a daemon is starting. Call it after a request has found no daemon.
+    pub(super) fn is_daemon_starting(&self) -> bool {
+        starting::is_starting(&self.sockets)
     }
 
     /// Returns the request for the status of the database, which may be a tenant's.

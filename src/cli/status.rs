@@ -19,6 +19,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::orphaned_wals;
 use crate::control::problems::{self, ProblemLevel, ProblemTopic, StatusProblem};
 use crate::control::protocol::Request;
+use crate::control::starting::STARTING;
 use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
@@ -60,6 +61,7 @@ pub(crate) fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
     let health = match context.send(&Request::Health) {
         RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
+        RequestOutcome::NoDaemon if context.is_daemon_starting() => not_alive(STARTING.into()),
         RequestOutcome::NoDaemon => {
             not_alive(format!("no daemon is running on {}", context.config().configured_path().display()))
         }
@@ -84,11 +86,18 @@ pub(crate) fn read(context: &Context) -> Result<(Status, Value), CliError> {
                 .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
             return Ok((status, raw));
         }
+        RequestOutcome::NoDaemon if context.is_daemon_starting() => (DaemonState::Starting, STARTING.to_owned()),
         RequestOutcome::NoDaemon => (DaemonState::Stopped, "no daemon is running".to_owned()),
         RequestOutcome::Forbidden(fault) => (DaemonState::Running, fault.what),
         RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => (DaemonState::Halted, fault.what),
     };
-    let (mut status, origin) = read_files(context)?;
+    let (mut status, origin) = match read_files(context) {
+        // The daemon may be about to create the file, or may be waiting for the same lock.
+        Err(_) if state == DaemonState::Starting => {
+            (stopped(context, &DatabaseStats::default()), "statistics are unavailable".into())
+        }
+        read => read?,
+    };
     // A maintenance says more about the daemon than the lack of a reply does.
     if status.state != DaemonState::Maintenance {
         status.state = state;

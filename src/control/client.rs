@@ -26,7 +26,8 @@ use outboxd_core::suggestion::Target;
 pub(crate) enum RequestOutcome {
     /// The daemon replied.
     Replied(Reply),
-    /// The socket does not exist or has no listener. The request was not sent.
+    /// The socket does not exist or has no listener, or its daemon is still [starting](super::starting).
+    /// The request was not sent.
     NoDaemon,
     /// A daemon is running, but this user may not use it. The request was not sent.
     Forbidden(Fault),
@@ -65,7 +66,7 @@ fn exchange(path: &Path, owner: Option<u32>, request: &Request, now: Millis) -> 
     let mut reader = BufReader::new(&stream);
     let greeting: Greeting = match read_line(&mut reader, GREETING_TIMEOUT) {
         Ok(greeting) => greeting,
-        // A connection that is closed without a greeting means that the daemon has just exited.
+        // A connection that is closed without a greeting means that the daemon is starting, or has just exited.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return RequestOutcome::NoDaemon,
         Err(error) => return unresponsive(path, &error),
     };

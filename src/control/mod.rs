@@ -14,6 +14,7 @@ pub(crate) mod protocol;
 pub(crate) mod rates;
 pub mod server;
 pub(crate) mod socket;
+pub(crate) mod starting;
 pub(crate) mod stats;
 pub(crate) mod status;
 pub mod tenants;

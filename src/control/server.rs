@@ -35,8 +35,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// Serves the control socket until `stop` is cancelled. A failure to bind is shown in the status and retried every
-/// second.
+/// second. `bound` is the listener for the first attempt, if the caller has one.
 pub(crate) async fn run(
+    mut bound: Option<SocketListener>,
     services: Services,
     webhooks: watch::Receiver<Vec<WebhookTester>>,
     candidates: Vec<PathBuf>,
@@ -46,7 +47,8 @@ pub(crate) async fn run(
     let path = socket::choose(&candidates).to_path_buf();
     let handler = Arc::new(ControlHandler { services: services.clone(), webhooks, database: database.clone() });
     while !stop.is_cancelled() {
-        match SocketListener::bind(&path, socket_mode(&database), &services.sockets) {
+        let bind = || SocketListener::bind(&path, socket_mode(&database), &services.sockets);
+        match bound.take().map_or_else(bind, Ok) {
             Ok(listener) => {
                 services.process_status.update(|status| {
                     status.admin.listen = listener.path().display().to_string();

@@ -5,10 +5,10 @@
 //! Startup takes a configuration that the caller has loaded and proceeds in this order:
 //!
 //! 1. If running as root, switch to the user who owns the database.
-//! 2. Build the HTTP clients of the webhooks, and open the database.
+//! 2. Build the HTTP clients of the webhooks, bind the control socket, and open the database.
 //! 3. Start connecting to NATS if it is enabled, without waiting for the connection.
 //! 4. Start the actors.
-//! 5. Start HTTP and the control socket.
+//! 5. Start HTTP, and answer requests on the control socket.
 //! 6. Send `READY=1` to the service manager.
 //!
 //! With a file per tenant, [`tenants`] opens the files and starts their actors as they have work.

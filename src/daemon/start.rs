@@ -11,6 +11,8 @@ use crate::control::dashboard_keys::DashboardKeys;
 use crate::control::history::{self, History};
 use crate::control::ingest::Ingest;
 use crate::control::rates::RateMeter;
+use crate::control::socket::{self, PreboundSockets, SocketListener};
+use crate::control::starting::StartupSocket;
 use crate::control::tenants::TenantServices;
 use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::broker::BrokerLink;
@@ -46,6 +48,8 @@ pub(super) struct Startup {
     pub(super) metrics: Metrics,
     pub(super) webhooks: WebhookClients,
     control: (mpsc::Sender<ControlMsg>, mpsc::Receiver<ControlMsg>),
+    /// The control socket, if it was bound before the database was opened.
+    listener: Option<SocketListener>,
 }
 
 impl Startup {
@@ -72,7 +76,18 @@ impl Startup {
         let config = environment.user.with_readable_files(&loaded.config);
         let webhooks = WebhookClients::start(&config, shared_status.clone())?;
         let control = mpsc::channel(16);
-        Ok(Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control })
+        Ok(Self {
+            loaded,
+            options,
+            environment,
+            config,
+            clock,
+            shared_status,
+            metrics,
+            webhooks,
+            control,
+            listener: None,
+        })
     }
 
     /// Starts the listeners and tells the service manager that the daemon is ready. `path` is that of the database, or
@@ -86,7 +101,8 @@ impl Startup {
         store: CurrentStore,
         path: &Path,
     ) -> Daemon<D> {
-        let Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control } = self;
+        let Self { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control, listener } =
+            self;
         let Environment { signals, notifier, logging, user, work } = environment;
         let services = Services {
             process_status: shared_status.process.clone(),
@@ -105,8 +121,13 @@ impl Startup {
         let stop_listeners = CancellationToken::new();
         let (http_settings, settings_rx) = watch::channel(http_settings(&config));
         let http = tokio::spawn(http::run(services.clone(), settings_rx, stop_listeners.clone()));
-        let sockets = control::socket::candidates(config.admin.socket.as_deref(), path);
+        let sockets = socket::candidates(config.admin.socket.as_deref(), path);
+        // The path of the socket can change when the database is created, because links are then resolved.
+        let listener = listener.filter(|listener| listener.path() == socket::choose(&sockets));
+        // A command that follows the notification must find the socket.
+        let listener = listener.or_else(|| bind_control_socket(&config, path, &user.sockets));
         tokio::spawn(control::server::run(
+            listener,
             services.clone(),
             webhooks.testers(),
             sockets,
@@ -154,10 +175,11 @@ impl Daemon {
         environment: Environment,
     ) -> Result<Self, StartError> {
         let mut startup = Startup::new(loaded, options, environment)?;
-        let Startup { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control } =
+        let Startup { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control, .. } =
             &mut startup;
-        let Environment { signals, notifier, work, .. } = environment;
+        let Environment { signals, notifier, work, user, .. } = environment;
         log_capture::check_flags(&options.load, config).map_err(|why| fail(Exit::Config, "cannot start", &why))?;
+        let socket = StartupSocket::hold(bind_control_socket(config, &config.database.path, &user.sockets));
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
         if loaded.is_nats_implicitly_disabled {
@@ -195,11 +217,18 @@ impl Daemon {
         let current = CurrentStore::from(store.clone());
         let ingest = Ingest::new(current.clone(), context.writer.clone());
         let services = database_services(&context, &database, current.clone(), config, ingest);
+        startup.listener = socket.release().await;
         let mut daemon = startup.finish(database, broker, services, None, current, store.path());
         daemon.broker.watch_for_duplicate(&daemon.database.source, &daemon.database.status, &daemon.stop_listeners);
         daemon.maintenance_lock = maintenance_lock;
         Ok(daemon)
     }
+}
+
+/// Returns `None` on failure. The server then tries again, and reports the reason.
+fn bind_control_socket(config: &Config, database: &Path, prebound: &PreboundSockets) -> Option<SocketListener> {
+    let candidates = socket::candidates(config.admin.socket.as_deref(), database);
+    SocketListener::bind(socket::choose(&candidates), control::server::socket_mode(database), prebound).ok()
 }
 
 /// Returns what the handlers of requests use of an open database.

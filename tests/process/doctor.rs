@@ -677,3 +677,22 @@ fn every_check_has_a_failing_case() {
     checks.retain(|name| !["warn", "fail"].iter().any(|level| tests.contains(&format!("(\"{name}\",\"{level}\""))));
     assert!(checks.is_empty(), "no test triggers these checks: {checks:?}");
 }
+
+#[test]
+fn daemon_that_waits_at_its_start_is_not_reported_as_absent() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    let other = application::open(&node.database()).expect("open database");
+    execute_on(&other, "PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT");
+    node.spawn().expect("start daemon");
+    eventually("the daemon to wait", s(30), || match node.log() {
+        log if log.contains("waiting for another program") => Ok(()),
+        log => Err(log),
+    });
+    DoctorReport::run(&node).assert_finding("daemon", "warn", "a daemon is starting", "log");
+
+    // A killed daemon leaves its socket behind.
+    node.kill().expect("kill daemon");
+    drop(other);
+    DoctorReport::run(&node).assert_finding("daemon", "warn", "no daemon is running", "systemctl start");
+}

@@ -365,6 +365,9 @@ fn startup_waits_for_a_locked_database() {
     await_opens(&node.database(), 12);
     assert!(node.daemon().expect("started").try_wait().is_none(), "{}", node.log());
     assert!(node.log().lines().count() < 10, "retries are not logged individually: {}", node.log());
+    assert_eq!(node.state().expect("a status"), "starting");
+    let probe = node.cli(&["status", "--check"]).expect("it ran");
+    assert!(probe.code == Some(69) && probe.stdout.contains("a daemon is starting"), "{probe:?}");
     drop(other);
     node.wait_until_ready().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");

@@ -1,5 +1,7 @@
 //! Checks the daemon and the state of the events. What is wrong with either is in the catalog of problems.
 
+use std::time::{Duration, Instant};
+
 use super::nats;
 use crate::cli::CliError;
 use crate::cli::broker_use::BrokerUse;
@@ -7,6 +9,7 @@ use crate::cli::context::Context;
 use crate::cli::render::duration;
 use crate::config::{DEFAULT_WEBHOOK, LoadedConfig};
 use crate::control::problems;
+use crate::control::starting::STARTING;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
@@ -16,8 +19,25 @@ use outboxd_core::suggest;
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
 pub(super) type StatusResult = Result<Option<Status>, CliError>;
 
+/// How long a daemon that was launched just before `doctor` may take to bind its socket, and then to answer.
+const LAUNCH_TIME: Duration = Duration::from_millis(300);
+const STARTUP_TIME: Duration = Duration::from_secs(8);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits for a daemon that is starting, because the other checks would report what that daemon is about to set up.
 pub(super) fn query_status(context: &Context) -> StatusResult {
-    context.ask(&context.status_request())
+    let began = Instant::now();
+    loop {
+        if let Some(status) = context.ask(&context.status_request())? {
+            return Ok(Some(status));
+        }
+        let limit = if context.is_daemon_starting() { STARTUP_TIME } else { LAUNCH_TIME };
+        if began.elapsed() >= limit {
+            return Ok(None);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
@@ -35,6 +55,9 @@ pub(super) fn check(
     let mut findings = match daemon {
         Ok(Some(status)) => check_running(status, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
+        Ok(None) if context.is_daemon_starting() => {
+            vec![Finding::warn(NAME, STARTING, "read the daemon's log, for a service with `journalctl --unit outboxd`")]
+        }
         Ok(None) => {
             let run = match context.broker_use() {
                 BrokerUse::LastRunHadNone if config.relay.enabled => suggest!(Run, "--webhook", "URL"),

@@ -78,7 +78,7 @@ fn exit(worst: Option<Level>) -> Exit {
 /// it showed would be out of date in a moment.
 fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Finding> {
     let mut found = vec![database::unreadable(context, maintenance)];
-    if let Ok(Some(status)) = daemon::query_status(context) {
+    if let Ok(Some(status)) = context.ask::<Status>(&context.status_request()) {
         found.extend(daemon::check_running(&status, None));
         problems::merge(&mut found, Diagnosis::of_status(&status));
     }
