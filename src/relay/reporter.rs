@@ -51,6 +51,10 @@ impl TelemetryReporter {
                     self.status.record_progress();
                 }
             }
+            // The filter for repeated lines compares a field named `reason`, and this text can name the event's subject.
+            TelemetryEvent::EventRejected { event_id, reason } => {
+                tracing::warn!(tenant, event_id, response = reason, "NATS rejected an event; it is retried");
+            }
             TelemetryEvent::EventFailed { seq, event_id, reason, cause } => {
                 tracing::warn!(tenant, seq, event_id, reason, "event failed");
                 self.status.record_progress();

@@ -49,6 +49,7 @@ fn denied_subject_delays_only_its_aggregate_until_allowed() {
     await_published(&node, 50, s(20));
     assert_eq!(penalized_events(&node), 0);
     assert_delivered(&world);
+    assert_eq!(node.log().matches("NATS rejected an event").count(), 1, "{}", node.log());
     assert!(!node.log().contains("s3cr3t"));
 }
 

@@ -124,6 +124,12 @@ impl PublisherStateMachine {
         let history = AttemptHistory { attempts, failing_since, times_parked };
         let action = next_action::next_action(result, history, &self.settings.retry, cx.now, cx.random());
         cx.emit(TelemetryEvent::ActionChosen { seq, action: action.clone() });
+        if let NextAction::Record(RowUpdate::RetryAt { reason, .. }) | NextAction::Park { reason, .. } = &action
+            && failing_since.is_none()
+            && times_parked == 0
+        {
+            cx.emit(TelemetryEvent::EventRejected { event_id: head.event.event_id.clone(), reason: reason.clone() });
+        }
         if matches!(
             action,
             NextAction::Park { in_doubt: true, .. } | NextAction::AwaitConnection { in_doubt: true, .. }

@@ -31,6 +31,8 @@ pub enum TelemetryEvent {
     FoundInStream { created: Option<Millis>, stream_seq: u64 },
     /// An event was not acked, and the publisher chose this action.
     ActionChosen { seq: Seq, action: NextAction },
+    /// The stream rejected an event for the first time, and the event will be sent again.
+    EventRejected { event_id: String, reason: String },
     /// An event became a dead letter.
     EventFailed { seq: Seq, event_id: String, reason: String, cause: FailureCause },
     /// Row updates were committed, `published` of which marked an event as published.

@@ -142,6 +142,11 @@ pub enum WebhookReport {
         elapsed: Millis,
         created: Vec<Option<Millis>>,
     },
+    /// An event has begun to wait for retries, and blocks its aggregate. `status` is `None` without a response.
+    EventRejected {
+        event_id: String,
+        status: Option<u16>,
+    },
     EventFailed {
         seq: Seq,
         event_id: String,

@@ -41,6 +41,16 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 }
             }
         }
+        // The body of the response is left out. It may quote the event, and would make each line a new one to the
+        // filter for repeated lines.
+        WebhookReport::EventRejected { event_id, status } => tracing::warn!(
+            tenant,
+            webhook,
+            event_id,
+            response = status.map_or("none".into(), |status| format!("HTTP {status}")),
+            see = suggest!(EventsShow, &event_id).to_string(),
+            "the webhook rejected an event; it is retried, and the later events of its aggregate wait"
+        ),
         WebhookReport::EventFailed { seq, event_id, reason } => {
             tracing::warn!(tenant, webhook, seq, event_id, reason, "event failed at a webhook");
             context.shared_status.record_progress();

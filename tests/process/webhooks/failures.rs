@@ -340,3 +340,23 @@ fn event_text_becomes_neither_a_header_nor_part_of_the_url() {
     }
     assert!(!scenario.node.log().lines().any(|line| line.starts_with("X-Injected")), "event text became a log line");
 }
+
+#[test]
+fn first_rejection_of_an_event_is_logged_at_a_bounded_rate() {
+    const LINE: &str = "the webhook rejected an event";
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "crm");
+    receiver.respond(|request| Response::status(422).body(format!("quoted: {}", request.text())));
+    node.set_webhook("crm", "retry_schedule", vec!["100ms", "100ms", "10h"]).start().expect("start");
+    site.application(&node).commit(&poison_and_successor()).expect("commit");
+    receiver.wait_for_requests(3, TIMEOUT).expect("three attempts");
+    let log = node.log();
+    assert!(log.contains("HTTP 422") && log.contains("events show"), "{log}");
+    assert_eq!(log.matches(LINE).count(), 1, "{log}");
+
+    site.application(&node).commit(&EventGenerator::new("a", 100).take(100)).expect("commit");
+    receiver.wait_for_requests(303, TIMEOUT).expect("three attempts for each");
+    let log = node.log();
+    assert!(log.matches(LINE).count() < 25 && !log.contains("quoted"), "{log}");
+}

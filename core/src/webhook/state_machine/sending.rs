@@ -269,6 +269,13 @@ impl WebhookStateMachine {
         } else {
             (delivery.attempts, self.uncounted_wait(delivery, others_succeed))
         };
+        // A failure that does not count is the event's own once other events succeed. Its wait then begins to double.
+        let has_first_wait = delivery.failure.is_some_and(|failure| failure.wait <= UNCOUNTED_RETRY_DELAY);
+        let is_singled_out = others_succeed && has_first_wait;
+        if delivery.attempts == 0 && (counts || is_singled_out) {
+            let status = if let PostResult::Response { status, .. } = result { Some(*status) } else { None };
+            step.report(WebhookReport::EventRejected { event_id: delivery.event_id.clone(), status });
+        }
         let wait = wait.max(result.event_delay().map_or(0, health::limited));
         Some(Outcome::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) })
     }
