@@ -1,13 +1,20 @@
-//! `outboxd config check` and `config show`. Neither contacts the daemon, and only a declared query needs a database.
+//! `outboxd config check` and `config show`. Neither contacts the daemon. `config check` reads a database only to
+//! check a query or the SQL of a handler.
 
+use std::path::Path;
+
+use rusqlite::Connection;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, capture, context};
-use crate::config::{self, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
+use crate::config::{self, Apply, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
 use crate::telemetry::humanize::count;
-use outboxd_core::sqlite::error::chain;
+use outboxd_core::inbox::sql;
+use outboxd_core::maintenance::{direct, lock};
+use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::separate_wal;
 
 /// The result of `config check`. The exit code is 78 if there are errors.
 #[derive(Serialize)]
@@ -39,31 +46,81 @@ fn note_warnings(warnings: &[Remark], out: &mut Output) {
 /// Runs `config check`, which loads the configuration as the daemon would.
 pub(super) fn check(options: &LoadOptions) -> ConfigCheck {
     match config::load(options) {
-        Ok(loaded) => check_queries(&loaded),
+        Ok(loaded) => check_loaded(&loaded),
         Err(problems) => ConfigCheck { valid: false, path: None, errors: remarks(&problems.0), warnings: Vec::new() },
     }
 }
 
 /// Completes the check of a configuration that has loaded.
-fn check_queries(loaded: &LoadedConfig) -> ConfigCheck {
-    let remark = |key: &str, message: String| {
+fn check_loaded(loaded: &LoadedConfig) -> ConfigCheck {
+    let mut check = ConfigCheck { valid: true, path: None, errors: Vec::new(), warnings: remarks(&loaded.warnings) };
+    check.add_queries(loaded);
+    check.add_handlers(loaded);
+    check.valid = check.errors.is_empty();
+    check.path = check.valid.then(|| loaded.display_path());
+    check
+}
+
+impl Remark {
+    /// Returns a remark at the place where `key` is set.
+    fn at(loaded: &LoadedConfig, key: &str, message: String) -> Self {
         let location = loaded.origins.get(key).cloned().unwrap_or(Location::Unknown);
-        Remark { location: location.to_string(), message }
-    };
-    let mut errors = Vec::new();
-    let mut warnings = remarks(&loaded.warnings);
-    match capture::queries::refusals(&loaded.config) {
-        Ok(refusals) => {
-            for refusal in refusals {
-                errors.push(remark(&format!("capture.query[{}].sql", refusal.aggregate_type), refusal.to_string()));
+        Self { location: location.to_string(), message }
+    }
+}
+
+impl ConfigCheck {
+    fn add_queries(&mut self, loaded: &LoadedConfig) {
+        match capture::queries::refusals(&loaded.config) {
+            Ok(refusals) => {
+                for refusal in refusals {
+                    let key = format!("capture.query[{}].sql", refusal.aggregate_type);
+                    self.errors.push(Remark::at(loaded, &key, refusal.to_string()));
+                }
+            }
+            Err(error) => {
+                let message = format!("the queries were not checked: {}", chain(&error));
+                self.warnings.push(Remark::at(loaded, "capture.database", message));
             }
         }
-        Err(error) => {
-            warnings.push(remark("capture.database", format!("the queries were not checked: {}", chain(&error))))
+    }
+
+    /// Adds an error for SQL with which the daemon refuses to start, and a warning for what the database still lacks.
+    fn add_handlers(&mut self, loaded: &LoadedConfig) {
+        let config = &loaded.config;
+        let mut handlers = config.inboxes().flat_map(|inbox| &inbox.handler);
+        if !handlers.any(|handler| handler.apply == Apply::Sql) {
+            return;
+        }
+        let inboxes = config.inbox_settings(&config.source);
+        let problems = match open_database(&config.database.path) {
+            Ok(conn) => sql::check_inboxes(&conn, &inboxes),
+            Err(error) => {
+                let message = format!("the handlers were not checked against the tables: {}", chain(&error));
+                self.warnings.push(Remark::at(loaded, "database.path", message));
+                sql::check_without_database(&inboxes).unwrap_or_default()
+            }
+        };
+        for found in problems {
+            let location = loaded.display_path();
+            if found.problem.is_transient() {
+                let message = format!(
+                    "{found}; until a migration or a correction solves this, the handler's events wait and a reload is \
+                     rejected"
+                );
+                self.warnings.push(Remark { location, message });
+            } else {
+                self.errors.push(Remark { location, message: found.to_string() });
+            }
         }
     }
-    let valid = errors.is_empty();
-    ConfigCheck { valid, path: valid.then(|| loaded.display_path()), errors, warnings }
+}
+
+/// Opens the database, unless that could disturb a maintenance or a program with a separate WAL.
+fn open_database(path: &Path) -> Result<Connection, StoreError> {
+    lock::check(path)?;
+    separate_wal::diagnose(path)?;
+    direct::open(path)
 }
 
 impl Report for ConfigCheck {
@@ -151,6 +208,27 @@ mod tests {
             ["nats.user"],
             "only the masked value differs"
         );
+    }
+
+    #[test]
+    fn handler_that_stops_the_daemon_is_an_error_and_a_missing_table_or_database_is_a_warning() {
+        // The numbers of errors and warnings, without and with the database.
+        for (sql, expected) in [
+            ("DELETE FROM assets WHERE asset_id = :aggregate_id", [(0, 1), (0, 0)]),
+            ("DELETE FROM stock", [(0, 1), (0, 1)]),
+            ("BEGIN; DELETE FROM assets; COMMIT", [(2, 1), (2, 0)]),
+            ("DELETE assets", [(1, 1), (1, 0)]),
+            ("DELETE FROM processed_events", [(1, 1), (1, 0)]),
+            ("DELETE FROM assets WHERE asset_id = :id", [(0, 1), (1, 0)]),
+        ] {
+            let handler = format!("[[inbox.handler]]\nevent_type = '*'\napply = 'sql'\nsql = '{sql}'");
+            let (dir, options) = file(&format!("database.path = 'app.db'\n[inbox]\nenabled = true\n{handler}"));
+            let before = check(&options);
+            assert!(!dir.path().join("app.db").exists());
+            outboxd_core::maintenance::init(&dir.path().join("app.db"), "test", true).unwrap();
+            let counts = [before, check(&options)].map(|check| (check.errors.len(), check.warnings.len()));
+            assert_eq!(counts, expected, "{sql}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
-use crate::daemon::inboxes::{self, HandlerProblem, RunningInboxes};
+use crate::daemon::inboxes::{self, RunningInboxes};
 use crate::daemon::log_capture::LogCapture;
 use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
@@ -74,8 +74,9 @@ impl Database {
         let source = resolve_source(&config, store).await?;
         let paused = store.read(pause::read).await.map_err(store_failure)?;
         let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
-        for HandlerProblem { text, is_transient } in problems {
-            if !is_transient {
+        for found in problems {
+            let text = found.to_string();
+            if !found.problem.is_transient() {
                 return Err(fail(Exit::Config, "invalid inbox handler", &text));
             }
             // Not fatal: a running daemon also tolerates this while a migration changes the schema.

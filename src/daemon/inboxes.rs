@@ -14,8 +14,7 @@ use crate::telemetry::shared_status::ConsumerStatus;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::sql;
-use outboxd_core::inbox::types::HandlerAction;
+use outboxd_core::inbox::sql::{self, HandlerProblem};
 use outboxd_core::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.
@@ -93,13 +92,6 @@ impl RunningInboxes {
     }
 }
 
-/// A problem with a statement of an `sql` handler.
-pub(super) struct HandlerProblem {
-    pub(super) text: String,
-    /// The statement refers to something that is missing from the schema, which a migration may still add.
-    pub(super) is_transient: bool,
-}
-
 /// Builds the inboxes with their handlers, and checks the statements of `sql` handlers against the schema.
 pub(super) async fn load(
     config: &Config,
@@ -109,21 +101,9 @@ pub(super) async fn load(
 ) -> Result<(Inboxes, Vec<HandlerProblem>), StoreError> {
     let settings = config.inbox_settings(source);
     let handlers = handlers.clone();
-    let has_several = config.inboxes().count() > 1;
     store
         .read(move |conn| {
-            let mut problems = Vec::new();
-            for inbox in &settings {
-                let suffix = if has_several { format!(" of {}", inbox.durable) } else { String::new() };
-                for (event_type, action) in &inbox.handlers {
-                    let HandlerAction::Sql { statements, foreign_keys } = action else { continue };
-                    let found = sql::check_handler(conn, statements, *foreign_keys);
-                    problems.extend(found.into_iter().map(|problem| HandlerProblem {
-                        text: format!("inbox.handler {event_type:?}{suffix}: {problem}"),
-                        is_transient: problem.is_transient(),
-                    }));
-                }
-            }
+            let problems = sql::check_inboxes(conn, &settings);
             Ok((Inboxes::new(conn, settings, &handlers, &TableCopier)?, problems))
         })
         .await

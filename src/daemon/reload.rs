@@ -49,7 +49,7 @@ impl Reconfigurable for Database {
     async fn prepare(&self, config: &Config, handlers: &Handlers) -> Result<Inboxes, String> {
         let checked = inboxes::load(config, &self.source, handlers, &self.store).await;
         let (inboxes, problems) = checked.map_err(|error| chain(&error))?;
-        let mut texts: Vec<String> = problems.into_iter().map(|problem| problem.text).collect();
+        let mut texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
         texts.extend(refused_queries(self, config).await.iter().map(ToString::to_string));
         if texts.is_empty() { Ok(inboxes) } else { Err(texts.join("; ")) }
     }

@@ -14,8 +14,9 @@ use crate::inbound::identity::InboundEvent;
 use crate::inbound::parameters::{parameter_problem, parameter_value};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
-use crate::inbox::types::Disposition;
-use crate::sqlite::error::{StoreError, chain};
+use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
+use crate::schema;
+use crate::sqlite::error::{Step, StoreError, chain};
 use crate::sqlite::sql_text::tokens;
 
 /// An error in the SQL of a handler.
@@ -60,6 +61,41 @@ pub fn check_handler(conn: &Connection, sql: &str, foreign_keys: bool) -> Vec<Sq
         Ok(()) => check(conn, sql),
         Err(error) => vec![SqlProblem { line: 1, message: chain(&error) }],
     }
+}
+
+/// A problem in the SQL of one of the configured handlers.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("inbox.handler {event_type:?}{}: {problem}", durable.as_ref().map(|name| format!(" of {name}")).unwrap_or_default())]
+pub struct HandlerProblem {
+    /// The handler's inbox, if there are several.
+    pub durable: Option<String>,
+    pub event_type: String,
+    pub problem: SqlProblem,
+}
+
+/// Checks every SQL handler of `inboxes`. See [`check`].
+pub fn check_inboxes(conn: &Connection, inboxes: &[InboxSettings]) -> Vec<HandlerProblem> {
+    let mut problems = Vec::new();
+    for inbox in inboxes {
+        let durable = (inboxes.len() > 1).then(|| inbox.durable.clone());
+        for (event_type, action) in &inbox.handlers {
+            let HandlerAction::Sql { statements, foreign_keys } = action else { continue };
+            for problem in check_handler(conn, statements, *foreign_keys) {
+                problems.push(HandlerProblem { durable: durable.clone(), event_type: event_type.clone(), problem });
+            }
+        }
+    }
+    problems
+}
+
+/// Like [`check_inboxes`], but returns only the problems that no table of the application can solve.
+pub fn check_without_database(inboxes: &[InboxSettings]) -> Result<Vec<HandlerProblem>, StoreError> {
+    const STEP: &str = "check the SQL of the handlers";
+    let conn = Connection::open_in_memory().step(STEP)?;
+    conn.execute_batch(&schema::script()).step(STEP)?;
+    let mut problems = check_inboxes(&conn, inboxes);
+    problems.retain(|found| !found.problem.is_transient());
+    Ok(problems)
 }
 
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {

@@ -106,8 +106,7 @@ fn application_settings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
     Ok(findings)
 }
 
-/// Checks the statements of `sql` handlers as the daemon does at startup. `config check` cannot, since it has no
-/// schema.
+/// Checks the statements of `sql` handlers as the daemon does at startup.
 fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
     const NAME: &str = "inbox handler";
     let mut findings = Vec::new();
