@@ -25,6 +25,7 @@ use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
 use outboxd_core::capture::Captures;
+use outboxd_core::capture::external::admin::report::describe_failure;
 use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
 use outboxd_core::maintenance::{direct, lock, session};
@@ -144,18 +145,27 @@ fn read_files(context: &Context) -> Result<(Status, String), CliError> {
     Ok((status, "statistics are read from the database".into()))
 }
 
-/// Counts the changes that wait in the application's file, in the external setup.
+/// Counts the changes that wait in the application's file of the external setup, or says why it cannot be read.
 fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
     let Captures::External(report) = Captures::read(outbox)? else { return Ok(None) };
     if let Err(error) = report.ensure_single_wal() {
         return Ok(Some(CaptureLog { problem: error.to_string(), ..CaptureLog::default() }));
     }
-    report.read_application(|snapshot| {
+    let log = report.read_application(|snapshot| {
         let Some(unread) = report.unread(snapshot)? else { return Ok(None) };
         let custom = if report.is_read_only() { EmitBacklog::default() } else { EmitBacklog::read(outbox, snapshot)? };
         let unread = unread.max(custom.unread);
         Ok(Some(CaptureLog { unread, custom_rows: custom.rows, ..report.unattended(snapshot)?.into() }))
-    })
+    });
+    match log {
+        // A lock passes, and the daemon's user may have the access that this user lacks.
+        Err(StoreError::Busy(_) | StoreError::NoAccess { .. }) => Ok(None),
+        Err(error) => {
+            let problem = describe_failure(&error, report.application_path());
+            Ok(Some(CaptureLog { problem, ..CaptureLog::default() }))
+        }
+        log => log,
+    }
 }
 
 /// Checks that no maintenance is running on the file, or on all tenants.

@@ -159,3 +159,17 @@ fn reload_warns_when_both_images_would_starve_a_filter() {
     let output = shop.run("reload");
     assert!(output.contains("warning: ") && output.contains("'$.after.id'"), "{output}");
 }
+
+#[test]
+fn status_without_a_daemon_reports_a_missing_file_but_not_a_locked_one() {
+    let mut shop = Shop::start();
+    shop.node.stop(TIMEOUT).expect("stop");
+    let application = shop.connect();
+    application.execute_batch("BEGIN EXCLUSIVE; DELETE FROM notes").expect("lock the file");
+    crate::support::assert_no_problems(&shop.node.status().expect("a status"));
+    drop(application);
+
+    std::fs::remove_file(shop.node.database()).expect("remove the file");
+    let troubles = shop.node.status().expect("a status")["troubles"].to_string();
+    assert!(troubles.contains("capture_stopped") && troubles.contains("does not exist"), "{troubles}");
+}
