@@ -1,9 +1,11 @@
 //! The error type of the command line.
 
 use std::fmt;
+use std::path::Path;
 
 use crate::exit::Exit;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggestion::spelling::nearest;
 
 /// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,13 +79,35 @@ impl From<std::io::Error> for CliError {
 /// Picks the exit code for a database error, whose message already names the file and the fix.
 impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
-        Self::new(Exit::of(&error), chain(&error))
+        let fix = match &error {
+            StoreError::NoFile { path } => advise_similar_file(path),
+            _ => None,
+        };
+        Self { exit: Exit::of(&error), message: chain(&error), fix }
     }
+}
+
+/// Points to a file in the same directory of whose name `missing` may be a misspelling.
+pub(super) fn advise_similar_file(missing: &Path) -> Option<String> {
+    let entries = std::fs::read_dir(missing.parent()?).ok()?.flatten();
+    let files = entries.filter(|entry| entry.path().is_file());
+    let names = files.filter_map(|entry| entry.file_name().into_string().ok());
+    let name = nearest(missing.file_name()?.to_str()?, names)?;
+    Some(format!("correct the path if you meant {}", missing.with_file_name(name).display()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mistyped_database_points_to_the_similar_file() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("plant.db"), "").unwrap();
+        let fix = |name| CliError::from(StoreError::NoFile { path: dir.path().join(name) }).fix;
+        assert!(fix("plnat.db").is_some_and(|fix| fix.ends_with("/plant.db")));
+        assert_eq!(fix("office.db"), None);
+    }
 
     #[test]
     fn error_displays_the_message_and_the_fix() {

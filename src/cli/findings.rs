@@ -11,6 +11,9 @@ use outboxd_core::maintenance::check::{Finding, Level};
 /// This check always passes, but its advice is shown like a warning.
 pub(super) const CONNECTION_COST: &str = "connection cost";
 
+/// `status` refers to this check for the reasons, so its findings are shown although they pass.
+pub(super) const SKIPPED_TABLES: &str = "skipped tables";
+
 /// How findings are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -41,7 +44,8 @@ pub(super) fn show(findings: &[Finding], format: Format) -> Result<Exit, CliErro
 }
 
 fn needs_attention(finding: &Finding) -> bool {
-    finding.level != Level::Ok || finding.check == CONNECTION_COST && !finding.fix.is_empty()
+    let has_advice = finding.check == CONNECTION_COST && !finding.fix.is_empty();
+    finding.level != Level::Ok || has_advice || finding.check == SKIPPED_TABLES
 }
 
 fn text(findings: &[Finding], format: Format, colours: bool) -> String {

@@ -49,7 +49,10 @@ pub enum StoreError {
     #[error("cannot {}", .0.step)]
     Sqlite(#[source] SqliteError),
 
-    #[error("there is no database at {}; create one with `{init}`", path.display(), init = suggest!(DbInit))]
+    #[error(
+        "there is no database at {}; check --database or database.path. Only a new database needs `{init}`",
+        path.display(), init = suggest!(DbInit)
+    )]
     NoFile { path: PathBuf },
     #[error("{} is not a SQLite database", path.display())]
     NotADatabase { path: PathBuf },

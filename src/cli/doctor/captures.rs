@@ -5,6 +5,7 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::cli::capture::verification::describe_verification;
+use crate::cli::findings::SKIPPED_TABLES;
 use crate::control::status::CaptureStatus;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::declared::SkippedTable;
@@ -58,7 +59,6 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
 }
 
 fn describe_skipped(captures: &Captures, skipped: &SkippedTable) -> Finding {
-    const NAME: &str = "skipped tables";
     let SkippedTable { table, reason, .. } = skipped;
     let detail = format!("{table}: {reason}");
     if skipped.is_held_since_upgrade {
@@ -66,16 +66,16 @@ fn describe_skipped(captures: &Captures, skipped: &SkippedTable) -> Finding {
             "the current rules would capture the table, but an upgrade publishes nothing new; include the key, or add \
              {table:?} to capture.skip_tables"
         );
-        return Finding::warn(NAME, detail, fix);
+        return Finding::warn(SKIPPED_TABLES, detail, fix);
     }
     if matches!(captures, Captures::External(report) if report.is_held_as_temporary(table)) {
         let fix = format!(
             "if the table is permanent, wait until the daemon captures it, or add {table:?} to capture.tables; no row \
              is lost"
         );
-        return Finding::warn(NAME, detail, fix);
+        return Finding::warn(SKIPPED_TABLES, detail, fix);
     }
-    Finding::ok(NAME, detail)
+    Finding::ok(SKIPPED_TABLES, detail)
 }
 
 fn describe_real_id(aggregate: &AggregateKey) -> Finding {

@@ -7,6 +7,7 @@ use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
 use crate::cli::doctor::processes::OtherProcess;
+use crate::cli::error::advise_similar_file;
 use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
@@ -130,7 +131,8 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::NotADatabase { .. } if is_tenant => {
             format!("move the file away, or replace it with `{restore}`", restore = suggest!(DbRestore, "COPY"))
         }
-        StoreError::NoFile { .. } => format!("run `{init}`, or correct database.path", init = suggest!(DbInit)),
+        StoreError::NoFile { path } => advise_similar_file(path)
+            .unwrap_or_else(|| format!("correct the path, or run `{}` for a new database", suggest!(DbInit))),
         StoreError::NoTables { .. } => suggest!(DbInit).to_string(),
         StoreError::Captured { outbox, .. } => format!("run `{}`", suggest!(Doctor, "--database", outbox.display())),
         StoreError::HasEmitTable { .. } => {

@@ -173,3 +173,16 @@ fn status_without_a_daemon_reports_a_missing_file_but_not_a_locked_one() {
     let troubles = shop.node.status().expect("a status")["troubles"].to_string();
     assert!(troubles.contains("capture_stopped") && troubles.contains("does not exist"), "{troubles}");
 }
+
+#[test]
+fn plain_doctor_explains_the_skipped_tables_that_status_leaves_out() {
+    let shop = Shop::new_in("wal");
+    for number in 1..=7 {
+        shop.execute(&format!("CREATE VIRTUAL TABLE search{number} USING fts5 (body)"));
+    }
+    let shop = shop.with_first_event();
+    let status = run(&shop.node, "status");
+    assert!(status.contains("says why") && !status.contains("search7: "), "{status}");
+    let doctor = shop.node.cli(&["doctor"]).expect("it ran").stdout;
+    assert!(doctor.contains("search7: "), "{doctor}");
+}
