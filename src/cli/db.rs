@@ -8,6 +8,8 @@ mod migrate;
 pub(super) mod prune;
 mod uninstall;
 
+use std::path::PathBuf;
+
 use crate::cli::context::{self, Context};
 use crate::cli::findings::Format;
 use crate::cli::progress::Progress;
@@ -29,13 +31,11 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
     let creatable = |load: &LoadOptions| Context::load_with(load, Presence::Optional)?.valid();
     match command {
         DbCommand::Init { file, example, json } => {
-            let load = LoadOptions { database: file.or(load.database.clone()), ..load.clone() };
-            load.target(Target::current().tenants.clone()).install();
-            let context = creatable(&load)?;
+            let context = creatable(&with_file(&load, file))?;
             Scope::of(context)?.run("init", FileUse::Initialize, json, |context| init::init(context, example, json))
         }
-        DbCommand::Migrate { dry_run, failed, compat, json } => {
-            let context = existing()?;
+        DbCommand::Migrate { file, dry_run, failed, compat, json } => {
+            let context = Context::load_any(&with_file(&load, file))?.valid()?;
             let options = MigrateOptions {
                 failed_hold: failed.is_some(),
                 debezium: compat.is_some(),
@@ -66,6 +66,13 @@ pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, Cl
             json.print(&uninstall::uninstall(&Context::load_lenient(&load)?, yes, force)?)
         }
     }
+}
+
+/// Treats a command's file argument as `--database`, also in the commands that its messages suggest.
+fn with_file(load: &LoadOptions, file: Option<PathBuf>) -> LoadOptions {
+    let load = LoadOptions { database: file.or(load.database.clone()), ..load.clone() };
+    load.target(Target::current().tenants.clone()).install();
+    load
 }
 
 /// Runs `db check`. Exits with 1 if a check fails.

@@ -188,7 +188,7 @@ No other command creates a missing database.
 
 ## db migrate
   outboxd db migrate --dry-run                   Show the plan and how long writers would wait
-  outboxd db migrate
+  outboxd db migrate shop.db
   outboxd db migrate --compat debezium           For applications that insert into `outbox`
 
 Make a backup first with `outboxd db backup FILE`. The migration runs in one transaction, so an

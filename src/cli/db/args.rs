@@ -21,6 +21,9 @@ pub(in crate::cli) enum DbCommand {
     },
     /// Upgrade outboxd's tables, or take over an existing (classic) outbox table
     Migrate {
+        /// Database file [default: database.path]
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: Option<PathBuf>,
         /// Show the plan, dependent objects, unusual rows and estimated lock time without changing anything
         #[arg(long)]
         dry_run: bool,
