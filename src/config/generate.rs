@@ -18,6 +18,9 @@ const HEADER: &str = "\
 # connection. Changing a key marked [restart] makes the whole reload fail; restart the daemon instead.
 ";
 
+/// The keys that must stay unset, because their defaults depend on `--webhook` and on `database.path`.
+const DEPENDENT_DEFAULTS: [&str; 2] = ["nats.enabled", "relay.subject"];
+
 /// Returns the default `config.toml`, which lists every key with its default and description. Tables that are absent by
 /// default are commented out.
 pub fn default_file() -> String {
@@ -53,8 +56,7 @@ fn push_key<T>(text: &mut String, key: &Key<T>, prefix: &str) {
             push_key(text, key, "# ");
         }
     } else {
-        // The default subject depends on database.path, so it must stay unset when that is edited.
-        let prefix = if key.path == "relay.subject" { "# " } else { prefix };
+        let prefix = if DEPENDENT_DEFAULTS.contains(&key.path) { "# " } else { prefix };
         text.push_str(&format!("{prefix}{} = {}\n", key.split().1, key.default));
     }
 }

@@ -223,7 +223,10 @@ impl ConfigParser {
             return;
         }
         let is_for_nats = |path: &str| path.starts_with("nats.") || path.starts_with("stream.");
-        if let Some(((path, _), location)) = locations.iter().find(|((path, _), _)| is_for_nats(path)) {
+        let server = locations.get_key_value(&("nats.urls", 0));
+        if let Some(((path, _), location)) =
+            server.or_else(|| locations.iter().find(|((path, _), _)| is_for_nats(path)))
+        {
             let message = format!(
                 "{path} has no effect, because --webhook runs without a broker; set nats.enabled (or {}) to true to \
                  publish to the stream as well, or to false to silence this warning",

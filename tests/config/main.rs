@@ -160,16 +160,23 @@ fn config_toml_contains_the_defaults() {
 }
 
 #[test]
-fn config_toml_sets_every_key_except_handlers_webhooks_and_the_subject() {
+fn config_toml_sets_every_key_except_handlers_webhooks_and_dependent_defaults() {
     let loaded = parse(&checked_in_file()).unwrap();
     let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
     let all: BTreeSet<&str> = KEYS
         .iter()
         .filter(|key| is_in_defaults(key))
         .map(|key| key.path)
-        .filter(|path| !["inbox.handler", "relay.subject"].contains(path))
+        .filter(|path| !["inbox.handler", "nats.enabled", "relay.subject"].contains(path))
         .collect();
     assert_eq!(set, all);
+}
+
+#[test]
+fn webhook_flag_needs_no_broker_beside_config_toml() {
+    let webhook = Some("https://example.com/events".to_owned());
+    let options = outboxd::config::LoadOptions { text: Some(checked_in_file()), webhook, ..Default::default() };
+    assert!(!outboxd::config::load(&options).unwrap().config.nats.enabled);
 }
 
 #[test]
