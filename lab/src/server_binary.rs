@@ -61,8 +61,25 @@ fn find() -> Result<PathBuf, LabError> {
         return Ok(found);
     }
     let found = fetch_pinned(REQUIREMENT)?;
+    if target_dir().is_none() {
+        return verify_hash(found);
+    }
     // A file in Cargo's target directory is as trustworthy as this executable, which is there too.
-    if target_dir().is_some() { Ok(found) } else { verify_hash(found) }
+    // The link is only a convenience, and the directory may be read-only.
+    let _ = link_as_nats_server(&found);
+    Ok(found)
+}
+
+/// Gives a downloaded server its usual name, so that the README can put its directory on the `PATH`.
+fn link_as_nats_server(server: &Path) -> std::io::Result<()> {
+    let link = server.with_file_name("nats-server");
+    let name = Path::new(server.file_name().unwrap_or_default());
+    match std::fs::read_link(&link) {
+        Ok(current) if current == name => return Ok(()),
+        Ok(_) => std::fs::remove_file(&link)?,
+        Err(_) => {}
+    }
+    std::os::unix::fs::symlink(name, link)
 }
 
 /// Returns `path` if the file has the hash of the pinned server.
