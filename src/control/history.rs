@@ -34,6 +34,8 @@ pub(crate) struct Sample {
     pub pending: Option<u64>,
     pub failed: Option<u64>,
     pub oldest_pending_age_seconds: Option<f64>,
+    /// The age of the oldest event that waits for a retry at the stream, and so is not due. Null if there is none.
+    pub oldest_retrying_age_seconds: Option<f64>,
     pub published_per_second: f64,
     pub applied_per_second: f64,
     /// The time from commit to the acknowledgement by the stream or, without one, by a webhook. Null if nothing was
@@ -61,6 +63,8 @@ pub(crate) struct WebhookSample {
     pub pending: u64,
     /// The age of the oldest event that is due at any webhook.
     pub oldest_pending_age_seconds: f64,
+    /// The age of the oldest event that waits for a retry at any webhook. Null if there is none.
+    pub oldest_retrying_age_seconds: Option<f64>,
     /// An event counts once for each webhook that accepts it.
     pub delivered_per_second: f64,
     /// The time from commit to the response. Null if nothing was delivered.
@@ -70,13 +74,16 @@ pub(crate) struct WebhookSample {
 
 impl WebhookSample {
     /// Returns the backlog of the configured webhooks, or `None` if there is no such webhook.
-    fn of_backlog(webhooks: &[WebhookCounts]) -> Option<Self> {
-        let backlogs = || webhooks.iter().filter(|webhook| webhook.is_configured).map(|webhook| webhook.backlog);
+    fn of_backlog(webhooks: &[WebhookCounts], now: Millis) -> Option<Self> {
+        let configured = || webhooks.iter().filter(|webhook| webhook.is_configured);
+        let backlogs = || configured().map(|webhook| webhook.backlog);
+        let retry_ages = configured().filter_map(|webhook| webhook.retries.as_ref()?.oldest_age_seconds(now));
         Some(Self {
             pending: backlogs().map(|backlog| backlog.pending).max()?,
             oldest_pending_age_seconds: backlogs()
                 .map(|backlog| backlog.oldest_pending_age_seconds)
                 .reduce(f64::max)?,
+            oldest_retrying_age_seconds: retry_ages.reduce(f64::max),
             ..Self::default()
         })
     }
@@ -86,6 +93,7 @@ impl WebhookSample {
         Self {
             pending: self.pending.max(before.pending),
             oldest_pending_age_seconds: self.oldest_pending_age_seconds.max(before.oldest_pending_age_seconds),
+            oldest_retrying_age_seconds: max(self.oldest_retrying_age_seconds, before.oldest_retrying_age_seconds),
             delivered_per_second: mean(before.delivered_per_second, samples, self.delivered_per_second),
             latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
             latency_p95_seconds: max(self.latency_p95_seconds, before.latency_p95_seconds),
@@ -111,6 +119,7 @@ impl Sample {
             pending: self.pending.max(before.pending),
             failed: self.failed.max(before.failed),
             oldest_pending_age_seconds: max(self.oldest_pending_age_seconds, before.oldest_pending_age_seconds),
+            oldest_retrying_age_seconds: max(self.oldest_retrying_age_seconds, before.oldest_retrying_age_seconds),
             published_per_second: mean(before.published_per_second, samples, self.published_per_second),
             applied_per_second: mean(before.applied_per_second, samples, self.applied_per_second),
             latency_p50_seconds: max(self.latency_p50_seconds, before.latency_p50_seconds),
@@ -207,10 +216,11 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             if services.tenants.is_some() {
                 return Ok((services.database.stats)().await?.counts);
             }
-            store.get()?.read_for_monitoring(move |conn| statistics::counts_without_retries(conn, at)).await
+            store.get()?.read_for_monitoring(move |conn| statistics::counts(conn, at)).await
         };
         let counts = counts.await.ok();
         let outbox = counts.as_ref().map(|counts| counts.outbox);
+        let retry_age = counts.as_ref().and_then(|counts| counts.retries.as_ref()?.oldest_age_seconds(at));
         let live = services.shared_status().snapshot();
         let nats = live.nats();
         let now = CounterSnapshot::read(&services);
@@ -219,7 +229,7 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
         let rate = |now: u64, then: u64| if seconds < 1.0 { 0.0 } else { now.saturating_sub(then) as f64 / seconds };
         let latency = |quantile| now.deliveries.quantile_since(&last.deliveries, quantile);
         let webhook_latency = |quantile| now.webhook_deliveries.quantile_since(&last.webhook_deliveries, quantile);
-        let backlog = counts.as_ref().and_then(|counts| WebhookSample::of_backlog(&counts.webhooks));
+        let backlog = counts.as_ref().and_then(|counts| WebhookSample::of_backlog(&counts.webhooks, at));
         let webhooks = backlog.map(|backlog| WebhookSample {
             delivered_per_second: rate(now.webhook_deliveries.total(), last.webhook_deliveries.total()),
             latency_p50_seconds: webhook_latency(0.5),
@@ -231,6 +241,7 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             pending: outbox.map(|outbox| outbox.pending),
             failed: outbox.map(|outbox| outbox.failed),
             oldest_pending_age_seconds: outbox.map(|outbox| outbox.oldest_pending_age_seconds),
+            oldest_retrying_age_seconds: retry_age,
             published_per_second: rate(now.totals.published, last.totals.published),
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
@@ -288,9 +299,9 @@ mod tests {
             backlog: statistics::WebhookBacklog { pending, oldest_pending_age_seconds, ..Default::default() },
             ..WebhookCounts::default()
         };
-        assert_eq!(WebhookSample::of_backlog(&[webhook(false, 9, 9.0)]), None);
+        assert_eq!(WebhookSample::of_backlog(&[webhook(false, 9, 9.0)], 0), None);
         let webhooks =
-            WebhookSample::of_backlog(&[webhook(true, 5, 1.0), webhook(true, 2, 3.0), webhook(false, 9, 9.0)]);
+            WebhookSample::of_backlog(&[webhook(true, 5, 1.0), webhook(true, 2, 3.0), webhook(false, 9, 9.0)], 0);
         let drained = Sample { webhooks: Some(WebhookSample::default()), ..sample(2, 0) };
         let merged = drained.merged(&Sample { webhooks, ..sample(1, 0) }, 1).webhooks.unwrap();
         assert_eq!((merged.pending, merged.oldest_pending_age_seconds), (5, 3.0));

@@ -177,12 +177,6 @@ pub fn counts(conn: &Connection, now: Millis) -> Result<Counts> {
     Ok(counts)
 }
 
-/// Like [`counts`], without the stream's retries, for which thousands of pending rows are read from the table.
-pub fn counts_without_retries(conn: &Connection, now: Millis) -> Result<Counts> {
-    let tx = conn.unchecked_transaction().step(COUNT)?;
-    read_counts(&tx, now)
-}
-
 fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
     let letters = dead_letters(tx).step(COUNT)?;

@@ -11,7 +11,7 @@ const reading = new Map();
 
 /**
  * `series` are `{ name, pick }`, the first one filled. The x axis runs from `from` to `to`, and is shaded before
- * `started`. `outage` is a `{ name, pick }` that tells which samples get a band.
+ * `started`. `outage` is a `{ name, kind, pick }` that tells which samples get a band of the class `kind`.
  */
 export function chart({ title, unit, samples, series, form, from, to, started, outage }) {
   const x = (at) => ((at - from) / (to - from)) * WIDTH;
@@ -53,7 +53,7 @@ export function chart({ title, unit, samples, series, form, from, to, started, o
     svg("rect", { class: name, x: start, width: Math.max(1, end - start), y: 0, height: HEIGHT });
   const bands = [
     started > from && band("unknown", 0, x(started)),
-    away.map(({ start, end }) => band("away", start, end)),
+    away.map(({ start, end }) => band(`away ${outage.kind}`, start, end)),
   ];
   const cursor = svg("line", { class: "cursor", y1: 0, y2: HEIGHT, visibility: "hidden" });
 

@@ -9,6 +9,7 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @property {number} at
  * @property {?number} pending
  * @property {?number} oldest_pending_age_seconds
+ * @property {?number} oldest_retrying_age_seconds
  * @property {number} published_per_second
  * @property {number} applied_per_second
  * @property {?number} latency_p50_seconds
@@ -22,6 +23,7 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @typedef {object} WebhookSample
  * @property {number} pending
  * @property {number} oldest_pending_age_seconds
+ * @property {?number} oldest_retrying_age_seconds
  * @property {number} delivered_per_second
  * @property {?number} latency_p50_seconds
  * @property {?number} latency_p95_seconds
@@ -38,7 +40,7 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @typedef {{ publishes: boolean, consumes: boolean }} Roles
  * @typedef {{ name?: string, pick: (sample: Sample) => ?number }} Series
  * @typedef {{ title: string, unit: import("./axes.js").Unit, series: Series[] }} Chart
- * @typedef {{ name: string, pick: (sample: Sample) => boolean }} Outage
+ * @typedef {{ name: string, kind: string, pick: (sample: Sample) => boolean }} Outage
  * @typedef {{ name: string, charts: Chart[], outage: Outage }} Group
  */
 
@@ -62,10 +64,19 @@ const INBOX = [
 /** @type {(field: keyof WebhookSample, name?: string) => Series} */
 const ofWebhooks = (field, name) => ({ name, pick: (sample) => sample.webhooks?.[field] ?? null });
 
+/**
+ * Returns the age of the oldest pending event as the overview's tile has it, also if the event waits for a retry.
+ * @param {Sample | WebhookSample} [backlog]
+ */
+function oldestAge(backlog) {
+  if (backlog?.oldest_pending_age_seconds == null) return null;
+  return Math.max(backlog.oldest_pending_age_seconds, backlog.oldest_retrying_age_seconds ?? 0);
+}
+
 /** @type {Chart[]} */
 const WEBHOOKS = [
   { title: "Largest webhook backlog", unit: "count", series: [ofWebhooks("pending")] },
-  { title: "Oldest pending at a webhook", unit: "duration", series: [ofWebhooks("oldest_pending_age_seconds")] },
+  { title: "Oldest pending at a webhook", unit: "duration", series: [{ pick: ({ webhooks }) => oldestAge(webhooks) }] },
   { title: "Delivered per second", unit: "rate", series: [ofWebhooks("delivered_per_second")] },
   {
     title: "Webhook latency",
@@ -75,10 +86,10 @@ const WEBHOOKS = [
 ];
 
 /** @type {Outage} */
-const NATS_OUTAGE = { name: "NATS unreachable", pick: (sample) => sample.nats_unreachable };
+const NATS_OUTAGE = { name: "NATS unreachable", kind: "of-nats", pick: (sample) => sample.nats_unreachable };
 
 /** @type {Outage} */
-const WEBHOOK_OUTAGE = { name: "Webhook unavailable", pick: (sample) => sample.webhook_unavailable };
+const WEBHOOK_OUTAGE = { name: "Webhook unavailable", kind: "of-hook", pick: (sample) => sample.webhook_unavailable };
 
 /**
  * @param {boolean} hasBroker
@@ -86,14 +97,14 @@ const WEBHOOK_OUTAGE = { name: "Webhook unavailable", pick: (sample) => sample.w
  */
 function outboxCharts(hasBroker) {
   // Without a stream, these are the webhooks' charts. The outbox lacks the events that an earlier stream has published.
-  /** @type {(field: "pending" | "oldest_pending_age_seconds") => Series} */
-  const backlog = (field) => ({
+  /** @type {(value: (backlog: Sample | WebhookSample) => ?number) => Series} */
+  const backlog = (value) => ({
     pick: (sample) =>
-      hasBroker || !sample.webhooks ? sample[field] : Math.max(sample[field] ?? 0, sample.webhooks[field]),
+      hasBroker || !sample.webhooks ? value(sample) : Math.max(value(sample) ?? 0, value(sample.webhooks) ?? 0),
   });
   return [
-    { title: "Pending events", unit: "count", series: [backlog("pending")] },
-    { title: "Oldest pending age", unit: "duration", series: [backlog("oldest_pending_age_seconds")] },
+    { title: "Pending events", unit: "count", series: [backlog(({ pending }) => pending)] },
+    { title: "Oldest pending age", unit: "duration", series: [backlog(oldestAge)] },
     {
       title: `${hasBroker ? "Published" : "Delivered"} per second`,
       unit: "rate",
@@ -176,7 +187,7 @@ export function historySection(status, history, range, choose) {
   );
   const legend = [
     started > from && h("li", { class: "unknown" }, "No data before the daemon started at ", time(status.started_at)),
-    ...outages.map(({ name }) => h("li", { class: "outage" }, name)),
+    ...outages.map(({ name, kind }) => h("li", { class: `outage ${kind}` }, name)),
   ];
   return h(
     "section",

@@ -223,11 +223,8 @@ const views = {
     name: "Failed",
     show: outbox.events,
     read: events,
-    badge: (status) => failures(status).total + failures(status).retrying,
-    address: (status) => {
-      const { total, retrying, address, retryingAddress } = failures(status);
-      return total === 0 && retrying > 0 ? retryingAddress : address;
-    },
+    badge: (status) => failures(status).total,
+    address: (status) => failures(status).address,
   },
   requests: {
     name: "Requests",

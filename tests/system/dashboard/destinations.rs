@@ -138,3 +138,38 @@ fn expensive_list_is_refreshed_in_proportion_to_its_cost() {
         searches => Err(searches),
     });
 }
+
+#[test]
+fn tab_tiles_and_charts_agree_about_an_event_that_waits_for_a_retry() {
+    const TILES_PER_ROW: &str = "const tiles = [...document.querySelectorAll('.figures > div')];
+        return Object.values(Object.groupBy(tiles, (tile) => tile.offsetTop)).map((row) => row.length)";
+    const COLOURS: &str = "const keys = [...document.querySelectorAll('.legend .outage')];
+        return new Set(keys.map((key) => getComputedStyle(key, '::before').backgroundColor)).size";
+    const CHARTED_AGE: &str =
+        "return document.querySelector('.charts:last-of-type > :nth-child(2) output').textContent";
+    let mut world = World::new();
+    let site = Site::new();
+    let mut node = world.node("shop");
+    let mut crm = add_tls_webhook(&mut node, "crm", &site.ca);
+    crm.always(Response::status(422));
+    node.set_webhook("crm", "retry_schedule", vec!["10h"]);
+    let (browser, _) = open(&mut node);
+    world.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Tank")]).expect("commit");
+    await_texts(&browser, ".figures > :nth-child(n+6) b", &["1", "0", "0"]);
+    await_texts(&browser, "nav .count", &[]);
+    eventually("the chart to show the event's age", TIMEOUT, || {
+        let age = browser.run(CHARTED_AGE);
+        let seconds = age.as_str().and_then(|text| text.strip_suffix(" s")?.parse::<f64>().ok());
+        if seconds.is_some_and(|seconds| seconds >= 2.0) { Ok(()) } else { Err(age) }
+    });
+    for (width, rows) in [(1360, vec![8]), (900, vec![4, 4]), (400, vec![2; 4])] {
+        browser.emulate(false, width);
+        assert_eq!(browser.run(TILES_PER_ROW), serde_json::json!(rows), "{width} pixels");
+    }
+
+    crm.stop();
+    world.nats.stop().expect("stopped");
+    world.application(&node).commit(&[NewEvent::asset("evt-2", "pump", 1, "Pump")]).expect("commit");
+    await_texts(&browser, ".legend .outage", &["NATS unreachable", "Webhook unavailable"]);
+    assert_eq!(browser.run(COLOURS), 2);
+}

@@ -52,6 +52,12 @@ impl Retries {
         self.events >= SCAN_LIMIT.unsigned_abs()
     }
 
+    /// Returns the seconds since the oldest of the events was committed.
+    pub fn oldest_age_seconds(&self, now: Millis) -> Option<f64> {
+        let created = time::parse(self.oldest_created_at.as_deref()?)?;
+        Some((now - created).max(0) as f64 / 1000.0)
+    }
+
     /// Adds the retries of another file.
     pub fn add(&mut self, other: &Self) {
         self.events += other.events;
