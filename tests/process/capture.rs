@@ -69,8 +69,11 @@ fn capture_docs_examples_work() {
     let application = open(&node);
     for (language, text) in code_blocks(include_str!("../../docs/capture/inline.md")) {
         match language.as_str() {
-            "sql" => application.execute_batch(&text).unwrap_or_else(|e| panic!("{text}: {e}")),
-            "console" => run_console_block(&node, &text),
+            "sh" => {
+                let (_, sql) = text.trim_end_matches("SQL").split_once("<<'SQL'").expect("a here-document");
+                application.execute_batch(sql).unwrap_or_else(|e| panic!("{sql}: {e}"));
+            }
+            "console" => run_console_block(&node, &text.replace(" --database shop.db", "")),
             other => panic!("unexpected {other} block"),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A page's `console` blocks run against a real daemon and nats-server. Each block is pasted at once, so a test can wait
 //! only between blocks. `systemctl` starts and stops the test's daemon, and `sudo`, `cargo`, `journalctl` and `sqlite3`
-//! are stubs.
+//! are stubs. `tests/system/pasted.rs` runs the pages that start from nothing in a real shell, without stubs.
 
 mod capture;
 mod copy;
@@ -106,7 +106,7 @@ impl Operator {
         operator.install_stub("journalctl", "cat daemon.log");
         let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None, timeout=30)\
             .executescript(sys.argv[2] if sys.argv[2:] else sys.stdin.read())";
-        operator.install_stub("sqlite3", &format!("exec python3 -c '{shell}' \"$@\""));
+        operator.install_stub("sqlite3", &format!("[ \"$1\" = -cmd ] && shift 2\nexec python3 -c '{shell}' \"$@\""));
         operator
     }
 
@@ -140,31 +140,6 @@ impl Operator {
         eventually("published", s(20), || {
             let output = self.run(&list);
             if output.contains("pending") { Err(output) } else { Ok(()) }
-        });
-    }
-
-    /// Pastes the README's blocks that pass `filter`. `dev` runs until it has shown the event that the page promises.
-    fn run_readme(&mut self, filter: impl Fn(&str) -> bool, endpoint: &str) {
-        let readme = page("README.md");
-        let mut blocks = blocks(&readme, "console").into_iter().filter(|block| filter(block));
-        while let Some(block) = blocks.next() {
-            self.paste(&block.replace("https://example.com/events", endpoint));
-            if block.contains("$ outboxd dev ") {
-                self.paste(blocks.next().expect("a change to the table"));
-                let promised = readme.lines().find(|line| line.starts_with("published ")).expect("an event");
-                eventually(promised, s(20), || {
-                    let output = self.run("cat daemon.log");
-                    if output.contains(promised) { Ok(()) } else { Err(output) }
-                });
-                self.stop();
-            }
-        }
-    }
-
-    fn await_readme_event(&mut self) {
-        eventually("the event is published", s(20), || {
-            let event = self.run("outboxd events list --database outboxd.db --aggregate orders/4711");
-            if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
         });
     }
 
@@ -398,23 +373,19 @@ fn upgrade_security_and_performance_commands_succeed() {
 }
 
 #[test]
-fn readme_commands_publish_an_event() {
-    let mut operator = Operator::without_config();
-    operator.run_readme(|block| !block.contains("--webhook"), "");
-    operator.await_readme_event();
-    operator.await_clean("--database outboxd.db");
-}
-
-#[test]
-fn readme_commands_deliver_an_event_to_an_https_endpoint() {
+fn readme_webhook_command_delivers_to_an_https_endpoint_beside_the_default_configuration() {
     let mut operator = Operator::without_config();
     let authority = Authority::new();
     // The test's CA stands in for the system's roots.
     std::fs::write(operator.home().join("roots.pem"), authority.pem()).expect("written");
     let receiver = Receiver::start_tls(authority.server(&["127.0.0.1"])).expect("a receiver");
-    operator.run_readme(|block| !block.ends_with("orders &"), &receiver.url());
-    operator.await_readme_event();
-    assert_is_sample(receiver.accepted()[0].json(), &page("README.md"));
+    let readme = page("README.md").replace("https://example.com/events", &receiver.url());
+    operator.write_config(&page("config.toml"));
+    for needle in ["CREATE TABLE orders", "--webhook", "INSERT INTO orders"] {
+        let line = readme.lines().find(|line| line.contains(needle)).expect(needle);
+        operator.run(line.trim_start_matches("$ ").trim_end_matches(" &"));
+    }
+    assert_eq!(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json()["event_type"], "orders.created");
     operator.await_clean("--database outboxd.db");
 }
 

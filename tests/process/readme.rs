@@ -19,23 +19,20 @@ fn code_block(page: &str, language: &str, needles: &[&str]) -> String {
 #[test]
 fn readme_transaction_is_published() {
     let world = World::new();
-    let mut node = world.bare_node("shop");
-    std::fs::File::create(node.database()).expect("create the database");
-    node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["orders"]);
-    let shell = code_block("README.md", "console", &["CREATE TABLE"]);
-    let create_table = shell.split('"').nth(1).expect("a quoted CREATE TABLE statement");
-    let transaction = code_block("README.md", "sql", &["outboxd_emit"]);
+    let mut node = world.bare_node("plant");
+    node.write_config().expect("write the configuration");
+    node.init(&["--example"]).expect("db init");
+    let shell = code_block("README.md", "sh", &["outboxd_emit"]);
+    let (_, transaction) = shell.trim_end_matches("SQL").split_once("<<'SQL'").expect("a here-document");
     let database = application::open(&node.database()).expect("open the database");
-    database.execute_batch(create_table).expect("create the table");
-    database.execute_batch(&outboxd_core::schema::emit_table::script()).expect("create the emit table");
-    database.execute_batch(&transaction).expect("run the transaction");
+    database.execute_batch(transaction).expect("run the transaction");
 
     node.start().expect("start the daemon");
     let messages = eventually("the event is published", s(20), || {
         world.client().messages("EVENTS").ok().filter(|messages| !messages.is_empty()).ok_or_else(|| node.log())
     });
-    assert_eq!(messages[0].subject, "events.order.42.placed");
-    assert_eq!(messages[0].header("ce-type"), "order.placed");
+    assert_eq!(messages[0].subject, "events.asset.pump-7.created");
+    assert_eq!(messages[0].header("ce-type"), "asset.created");
 }
 
 #[test]

@@ -220,7 +220,7 @@ const OTHER_PAYLOADS: [&str; 8] = [
 ];
 
 #[test]
-fn consumers_skip_the_readme_event_and_others_that_are_not_sales() {
+fn consumers_skip_events_that_are_not_sales() {
     let world = World::new();
     let mut shop = world.node("shop");
     let address = format!("127.0.0.1:{}", unused_port().expect("find a free port"));
@@ -230,9 +230,9 @@ fn consumers_skip_the_readme_event_and_others_that_are_not_sales() {
     shop.start().expect("start the daemon");
 
     let database = application::open(&shop.database()).expect("open the database");
-    let readme = include_str!("../../README.md");
-    let readme_event = readme.lines().find(|line| line.starts_with("INSERT INTO outboxd_emit"));
-    database.execute_batch(readme_event.expect("the README's event")).expect("insert the README's event");
+    const EMIT: &str = r#"INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('order', '42', 'order.placed', '{"total":99}')"#;
+    database.execute_batch(EMIT).expect("insert an order without a customer");
     // They share its aggregate, so a consumer that retried one of them would never reach the sale below.
     const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
         event_type, schema_version, payload_json) VALUES ('other-' || ?1, 'order', '42', ?1, 'order.placed', 1, ?2)";

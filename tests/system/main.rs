@@ -29,6 +29,7 @@ mod nats_versions;
 mod network_namespace;
 mod oldest_sqlite;
 mod package;
+mod pasted;
 mod privileges;
 mod rest;
 mod storage;

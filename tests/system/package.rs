@@ -16,7 +16,7 @@ const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 const PAGE: &str = include_str!("../../docs/install.md");
 
 /// Runs the page's command that builds the file `name`, with the executable under test in place of a release build.
-fn build_package(directory: &Path, name: &str) -> PathBuf {
+pub(crate) fn build_package(directory: &Path, name: &str) -> PathBuf {
     const SCRIPT: &str = "packaging/deb/build";
     let start = format!("{SCRIPT} target/deb/outboxd");
     let end = format!(" --output {name}");
@@ -51,7 +51,7 @@ fn commands(needle: &str) -> Vec<&'static str> {
 
 /// Runs documented commands in the machine, where the user is already root. Returns their output.
 #[track_caller]
-fn run_documented(machine: &Machine, script: &str) -> String {
+pub(crate) fn run_documented(machine: &Machine, script: &str) -> String {
     let script = script.replace("sudo -u outboxd ", "runuser -u outboxd -- ").replace("sudo ", "");
     let result = machine.try_run(&["sh", "-ec", &format!("cd /root\n{script}")]);
     let output = combined_output(&result);

@@ -146,7 +146,6 @@ fn custom_events_page_delivers_its_event() {
     let mut operator = Operator::without_config();
     let receiver = Receiver::start().expect("a receiver");
     let text = page("docs/capture/custom-events.md").replace("https://example.com/events", &receiver.url());
-    operator.change_shop("CREATE TABLE orders (id INTEGER PRIMARY KEY, state); INSERT INTO orders (id) VALUES (4711)");
     operator.run_block(&text, "--emit-table");
     operator.change_shop(&block(&text, "sql", "BEGIN"));
     let requests = receiver.wait_for_accepted(2, s(20)).expect("two events");

@@ -1,0 +1,67 @@
+//! Pastes whole pages into a shell, from top to bottom. The tests supply no file, variable or wait that the page does not.
+
+mod terminal;
+
+use outboxd_lab::receiver::Receiver;
+
+use super::machine::Machine;
+use super::package::{build_package, run_documented};
+use super::support::s;
+use terminal::Terminal;
+
+/// Returns the inline code of `text` that begins with `kill`.
+fn kill_command(text: &str) -> &str {
+    text.split('`').find(|code| code.starts_with("kill %")).expect("a command that stops the jobs")
+}
+
+#[test]
+fn readme_leads_from_a_clone_to_a_second_database_and_a_webhook() {
+    let mut terminal = Terminal::in_clone();
+    let receiver = Receiver::start().unwrap();
+    let readme = include_str!("../../README.md").replace("https://example.com/events", &receiver.url());
+    let (_, after_demo) = readme.split_once("docs/picture.png").unwrap();
+    let (walkthrough, rest) = after_demo.split_once("## How it works").unwrap();
+    terminal.follow(walkthrough);
+    terminal.run(kill_command(walkthrough));
+    terminal.run("wait");
+
+    terminal.follow(rest);
+    terminal.run("sqlite3 -cmd '.timeout 5000' shop.db 'DELETE FROM orders'");
+    assert_eq!(receiver.wait_for_accepted(1, s(60)).unwrap()[0].json()["event_type"], "orders.deleted");
+}
+
+#[test]
+fn walkthrough_leads_from_a_classic_table_to_the_service() {
+    let page = include_str!("../../docs/walkthrough.md");
+    let (by_hand, as_service) = page.split_once("[Build and install").unwrap();
+    let mut terminal = Terminal::in_clone();
+    terminal.follow(by_hand);
+
+    let directory = tempfile::tempdir().unwrap();
+    let machine = Machine::boot_bare();
+    machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
+    run_documented(&machine, "apt-get install ./outboxd.deb");
+    terminal.run(&format!("mv plant.db* '{}'", machine.path("root").display()));
+    run_documented(&machine, as_service.split("```").nth(1).unwrap().trim_start_matches("sh"));
+
+    run_documented(&machine, "outboxd asset update pump-7 --expected-version 2 --name Pump --material iron");
+    terminal.repeat("sqlite3 office.db 'SELECT material, version FROM assets'", "iron|3");
+    terminal.run(kill_command(as_service));
+}
+
+#[test]
+fn inline_capture_page_runs_in_an_empty_directory() {
+    let mut terminal = Terminal::with_installed_programs();
+    terminal.follow(include_str!("../../docs/capture/inline.md"));
+    assert_eq!(terminal.run("sqlite3 shop.db 'SELECT count(*) FROM outbox_events'"), "7\n");
+}
+
+#[test]
+fn copy_page_runs_in_an_empty_directory() {
+    let (single, merged) = include_str!("../../docs/copy.md").split_once("## Merging several sources").unwrap();
+    let mut terminal = Terminal::with_installed_programs();
+    terminal.follow(single);
+    terminal.repeat("outboxd copy compare shop.db remote.db", "the copy is equal: 5 rows");
+    terminal.follow(merged);
+    assert_eq!(terminal.run("sqlite3 hub.db 'SELECT site FROM orders ORDER BY total'"), "north\nsouth\n");
+}
