@@ -62,7 +62,8 @@ pub(crate) struct DocumentReader<'a> {
 }
 
 impl<'a> DocumentReader<'a> {
-    /// The chunk ends with the document that brings the number of rows read to `rows`.
+    /// The chunk ends with the document that brings the number of rows read to `rows`. Rows that SQLite examines
+    /// in vain count too, so that an expensive query takes no longer per chunk.
     pub(crate) fn new(
         evaluator: &'a Evaluator,
         application: &'a Connection,
@@ -174,11 +175,12 @@ impl<'a> DocumentReader<'a> {
         for hashed in statement.query_map((self.chunk.capture, row::text(after)), Hashed::read).step(READ)? {
             let hashed = hashed.step(READ)?;
             let id = hashed.key.id();
-            if !self.evaluator.keys.contains(self.application, &hashed.key)? {
+            let (exists, cost) = self.evaluator.keys.contains(self.application, &hashed.key)?;
+            if !exists {
                 self.add_deletion(hashed);
             }
             self.chunk.examined += 1;
-            if self.spend(1).is_break() {
+            if self.spend(cost.in_rows()).is_break() {
                 return Ok(Some(id));
             }
         }
@@ -187,7 +189,8 @@ impl<'a> DocumentReader<'a> {
 
     fn end_faults_of_deleted_keys(&mut self) -> Result<()> {
         for key in read_sets::faulty_documents(self.own, self.chunk.capture)? {
-            if !self.evaluator.keys.contains(self.application, &key)? {
+            let (exists, _) = self.evaluator.keys.contains(self.application, &key)?;
+            if !exists {
                 self.chunk.evaluations.faults.push((key, None));
             }
         }
@@ -222,7 +225,7 @@ impl<'a> DocumentReader<'a> {
             evaluations.documents.push(key.clone());
         }
         self.bytes_left = self.bytes_left.saturating_sub(trace.bytes);
-        Ok(self.spend(trace.rows.max(1)))
+        Ok(self.spend(trace.cost().in_rows()))
     }
 
     /// In a column without a type, `1` and `'1'` are two keys with one id. The key that has had an event keeps the id.

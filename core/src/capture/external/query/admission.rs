@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::compile::CompiledQuery;
 use super::keys::KeyScanner;
 use super::lookup::Lookup;
+use super::statement::LookupStatement;
 use super::{STEP, message_of, refused};
 use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::spec::{CaptureSpec, contains};
@@ -50,29 +51,36 @@ pub(crate) struct TableScan {
     index: Option<String>,
     /// The lookup searches for the key of the document.
     is_for_key: bool,
+    /// The lookup is in a view or a joined subquery that SQLite computes separately.
+    #[serde(default)]
+    is_in_view: bool,
 }
 
 impl TableScan {
+    pub(super) fn of(query: &CompiledQuery, lookup: &Lookup) -> Self {
+        Self {
+            table: query.table(lookup.table).name.clone(),
+            index: if lookup.is_shared_scan() { None } else { create_index(query, lookup) },
+            is_for_key: lookup.table == query.key_source.table && lookup.columns() == query.key_source.columns,
+            is_in_view: lookup.place.is_in_view && lookup.place.is_uncorrelated,
+        }
+    }
+
     /// Returns the lookups of `query` that scan a table, according to EXPLAIN QUERY PLAN in the application's database.
     pub(crate) fn find_all(application: &Connection, query: &CompiledQuery) -> Result<Vec<Self>> {
         let by_key = KeyScanner::lookup(query);
         let mut scans = Vec::new();
         for lookup in query.lookups.values().chain([&by_key]) {
             let table = query.table(lookup.table);
-            let sql = lookup.sql(table, &[&table.order[..], &lookup.used].concat(), false);
-            let mut statement = match application.prepare(&format!("EXPLAIN QUERY PLAN {sql}")) {
-                Ok(statement) => statement,
+            let selected = [&table.order[..], &lookup.used].concat();
+            let is_search = match LookupStatement::new(query, lookup, &selected).is_search(application) {
+                Ok(is_search) => is_search,
                 Err(error) => {
                     return refused(format!("the rows of {} cannot be read: {}", table.name, message_of(&error)));
                 }
             };
-            let mut steps = statement.raw_query().mapped(|step| step.get::<_, String>("detail"));
-            let is_search = steps.next().transpose().step(STEP)?.is_some_and(|detail| detail.starts_with("SEARCH"));
-            let is_shared = query.is_shared_scan(lookup);
-            let index = if is_shared { None } else { create_index(query, lookup) };
-            let is_for_key = lookup.table == by_key.table && lookup.columns() == by_key.columns();
-            let scan = Self { table: table.name.clone(), index, is_for_key };
-            if (is_shared || !is_search) && !scans.contains(&scan) {
+            let scan = Self::of(query, lookup);
+            if (lookup.is_shared_scan() || !is_search) && !scans.contains(&scan) {
                 scans.push(scan);
             }
         }
@@ -87,18 +95,27 @@ impl TableScan {
             return Ok(None);
         }
         let what = format!("each document reads all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
-        let remedy = match &self.index {
+        Ok(Some(ColumnWarning { what, remedy: Some(self.remedy()) }))
+    }
+
+    pub(super) fn remedy(&self) -> String {
+        let table = &self.table;
+        match &self.index {
             Some(statement) if self.is_for_key => format!(
                 "make an indexed column the query's key, which by default is its first column, or add an index to the \
                  application's database: {statement}"
             ),
             Some(statement) => format!("add an index to the application's database: {statement}"),
+            None if self.is_in_view => format!(
+                "SQLite computes the whole view or joined subquery that reads {table}, as it does for GROUP BY or \
+                 DISTINCT; select from {table} itself by an indexed column, as in (SELECT count(*) FROM {table} WHERE \
+                 column = outer.id)"
+            ),
             None => format!(
                 "look up {table} by an indexed column in a correlated subquery, as in (SELECT ... FROM {table} WHERE \
                  column = outer.id), and use EXISTS instead of IN (SELECT ...)"
             ),
-        };
-        Ok(Some(ColumnWarning { what, remedy: Some(remedy) }))
+        }
     }
 }
 

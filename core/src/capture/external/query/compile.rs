@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::Connection;
 
-use super::lookup::Lookup;
+use super::explain::QueryPlan;
+use super::lookup::{Lookup, Operand};
 use super::nesting::Nesting;
 use super::sandbox::{Sandbox, View};
 use super::table::Table;
@@ -25,8 +26,6 @@ pub(crate) struct CompiledQuery {
     pub(crate) layout: Layout,
     /// The lookups that `sql` makes, by their numbers.
     pub(super) lookups: BTreeMap<usize, Lookup>,
-    /// See [`Structure::uncorrelated`].
-    uncorrelated: BTreeSet<usize>,
     pub(super) key_source: KeySource,
 }
 
@@ -35,6 +34,14 @@ pub(crate) struct CompiledQuery {
 pub(super) struct KeySource {
     pub(crate) table: usize,
     pub(crate) columns: Vec<usize>,
+}
+
+impl KeySource {
+    /// Returns whether a lookup has a term for each of these columns, as the lookup of a document's key has.
+    pub(super) fn is_searched_by(&self, lookup: &Lookup) -> bool {
+        let variables = || lookup.terms.iter().filter(|term| term.operand == Operand::Variable);
+        lookup.table == self.table && self.columns.iter().all(|column| variables().any(|term| term.column == *column))
+    }
 }
 
 struct ResultColumn {
@@ -55,20 +62,19 @@ impl CompiledQuery {
         let key = find_key(&labels, &declared.key)?;
         let key_columns = Vec::from_iter(key.iter().map(|position| &columns[*position]));
         let sql = for_one_key(select, &key_columns, |part| format!("?{}", part + 1));
-        let Structure { is_compound, uncorrelated } =
-            Structure::read(&sandbox.conn, &sql).map_err(|error| sandbox.explain(&error))?;
-        if is_compound {
+        let plan = QueryPlan::read(&sandbox.conn, &sql).map_err(|error| sandbox.explain(&error))?;
+        if plan.is_compound() {
             return refused(
                 "it has a UNION, INTERSECT or EXCEPT outside a correlated subquery; declare each part as a query of its \
                  own, or use OR and EXISTS",
             );
         }
         let key_source = find_key_source(&sandbox, select, &key_columns)?;
-        let lookups = chosen_lookups(&sandbox, &sql).map_err(|error| sandbox.explain(&error))?;
+        let lookups = plan.chosen_lookups(&sandbox, &sql, &key_source).map_err(|error| sandbox.explain(&error))?;
         let nesting = Nesting::of([select].into_iter().chain(sandbox.views.iter().map(|view| view.sql.as_str())));
         let is_nested = |position: usize| columns[position].origin.is_none() && nesting.is_json(&labels[position]);
         let layout = Layout::of_query(&declared.aggregate_type, &labels, &key, is_nested);
-        let compiled = Self { sandbox, sql, layout, lookups, uncorrelated, key_source };
+        let compiled = Self { sandbox, sql, layout, lookups, key_source };
         compiled.check_collations()?;
         Ok(compiled)
     }
@@ -82,7 +88,7 @@ impl CompiledQuery {
         let KeySource { table, columns } = &self.key_source;
         let mut used = BTreeMap::from([(*table, BTreeSet::from_iter(columns.iter().copied()))]);
         for lookup in self.lookups.values() {
-            used.entry(lookup.table).or_default().extend(lookup.used.iter().copied().chain(lookup.columns()));
+            used.entry(lookup.table).or_default().extend(lookup.named_columns());
         }
         used.into_iter().map(|(table, columns)| (self.table(table), Vec::from_iter(columns))).collect()
     }
@@ -94,12 +100,6 @@ impl CompiledQuery {
     /// Returns the table that has the keys of the documents.
     pub(crate) fn key_table(&self) -> &str {
         &self.table(self.key_source.table).name
-    }
-
-    /// Returns whether every document makes this lookup with the same values, and the lookup may return most of the
-    /// table.
-    pub(super) fn is_shared_scan(&self, lookup: &Lookup) -> bool {
-        lookup.is_broad && self.uncorrelated.iter().any(|number| self.lookups.get(number) == Some(lookup))
     }
 
     fn check_collations(&self) -> Result<()> {
@@ -212,63 +212,4 @@ fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Re
         ));
     }
     Ok(KeySource { table, columns })
-}
-
-/// What EXPLAIN QUERY PLAN shows about the statement for one key.
-#[derive(Default)]
-struct Structure {
-    /// The documents come from a compound SELECT, whose keys may be in several tables.
-    is_compound: bool,
-    /// The numbers of the lookups in subqueries that do not refer to the outer query.
-    uncorrelated: BTreeSet<usize>,
-}
-
-impl Structure {
-    fn read(conn: &Connection, sql: &str) -> rusqlite::Result<Self> {
-        const UNCORRELATED: [&str; 3] = ["SCALAR SUBQUERY", "LIST SUBQUERY", "MATERIALIZE"];
-        let mut statement = conn.prepare(&format!("EXPLAIN QUERY PLAN {sql}"))?;
-        let mut steps = statement.raw_query();
-        let mut structure = Self::default();
-        let mut in_subquery = BTreeSet::<i64>::new();
-        let mut uncorrelated_steps = BTreeSet::<i64>::new();
-        while let Some(step) = steps.next()? {
-            let id = step.get("id")?;
-            let parent = step.get("parent")?;
-            let detail: String = step.get("detail")?;
-            let is_subquery = detail.contains("SCALAR SUBQUERY") || detail.contains("LIST SUBQUERY");
-            if is_subquery || in_subquery.contains(&parent) {
-                in_subquery.insert(id);
-            } else if detail.starts_with("COMPOUND") || detail.starts_with("MERGE") {
-                structure.is_compound = true;
-            }
-            if UNCORRELATED.iter().any(|kind| detail.starts_with(kind)) {
-                uncorrelated_steps.insert(id);
-            } else if uncorrelated_steps.contains(&parent) {
-                structure.uncorrelated.extend(lookup_number(&detail));
-            }
-        }
-        Ok(structure)
-    }
-}
-
-/// Reads the number from a step such as `SCAN lines VIRTUAL TABLE INDEX 3:3`.
-fn lookup_number(detail: &str) -> Option<usize> {
-    let (_, index) = detail.rsplit_once(" VIRTUAL TABLE INDEX ")?;
-    index.split([':', ' ']).nth(1)?.parse().ok()
-}
-
-/// Returns the lookups that SQLite's planner has chosen for `sql`, out of all the lookups that it has considered.
-fn chosen_lookups(sandbox: &Sandbox, sql: &str) -> rusqlite::Result<BTreeMap<usize, Lookup>> {
-    let mut statement = sandbox.conn.prepare(&format!("EXPLAIN {sql}"))?;
-    let mut program = statement.raw_query();
-    let mut chosen = BTreeMap::new();
-    while let Some(instruction) = program.next()? {
-        if instruction.get_ref("opcode")?.as_str()? != "VFilter" {
-            continue;
-        }
-        // `json_each` is a virtual table too, and has no number.
-        let number = instruction.get_ref("p4")?.as_str().ok().and_then(|text| text.parse::<usize>().ok());
-        chosen.extend(number.and_then(|number| Some((number, sandbox.catalog.lookups.lock().get(number)?.clone()))));
-    }
-    Ok(chosen)
 }

@@ -5,10 +5,13 @@ use std::ops::ControlFlow;
 
 use rusqlite::{Connection, params_from_iter};
 
-use super::STEP;
 use super::compile::CompiledQuery;
-use super::lookup::{Lookup, Term};
+use super::lookup::{Lookup, Operand, Place, Term};
+use super::order::Order;
 use super::read_set::{DocumentKey, fingerprint};
+use super::statement::LookupStatement;
+use super::trace::Cost;
+use super::{STEP, take_steps};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
@@ -31,13 +34,19 @@ impl KeyScanner {
     pub(super) fn lookup(query: &CompiledQuery) -> Lookup {
         let source = &query.key_source;
         let table = query.table(source.table);
-        let term =
-            |&column: &usize| Term { column, collation: table.columns[column].collation.clone(), matches_null: false };
+        let term = |&column: &usize| Term {
+            column,
+            collation: table.columns[column].collation.clone(),
+            matches_null: false,
+            operand: Operand::Variable,
+        };
         Lookup {
             table: source.table,
             terms: source.columns.iter().map(term).collect(),
             used: Vec::new(),
             is_broad: false,
+            order: Order::default(),
+            place: Place::default(),
         }
     }
 
@@ -60,7 +69,7 @@ impl KeyScanner {
             order: KeyOrder { columns, indexed_columns },
             rows: RowSelection::new(rows, Vec::new()),
             output: table.references(key),
-            find: Self::lookup(query).sql(table, key, false),
+            find: LookupStatement::new(query, &Self::lookup(query), key).without_ties(),
         }
     }
 
@@ -96,19 +105,19 @@ impl KeyScanner {
         Ok(None)
     }
 
-    /// Returns whether the table has a key with the same aggregate id as `key`.
-    pub(crate) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<bool> {
+    /// Returns whether the table has a key with the same aggregate id as `key`, and the cost of the search.
+    pub(crate) fn contains(&self, application: &Connection, key: &DocumentKey) -> Result<(bool, Cost)> {
         if key.0.len() != self.parts.len() {
-            return Ok(false);
+            return Ok((false, Cost::default()));
         }
         let mut statement = application.prepare_cached(&self.find).step(STEP)?;
         let mut rows = statement.query(params_from_iter(&key.0)).step(STEP)?;
-        while let Some(row) = rows.next().step(STEP)? {
-            if self.read_key(row).is_some_and(|found| found.id() == key.id()) {
-                return Ok(true);
-            }
+        let mut is_found = false;
+        while !is_found && let Some(row) = rows.next().step(STEP)? {
+            is_found = self.read_key(row).is_some_and(|found| found.id() == key.id());
         }
-        Ok(false)
+        drop(rows);
+        Ok((is_found, Cost { rows: 1, steps: take_steps(&statement) }))
     }
 
     fn read_key(&self, row: &rusqlite::Row<'_>) -> Option<DocumentKey> {

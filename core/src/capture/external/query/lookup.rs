@@ -1,11 +1,10 @@
-//! How a query searches one table: by which columns, and with which SQL. Pure.
+//! How a query searches one table: by which columns, and in which order. Pure.
 //!
 //! A lookup may return too many rows, because SQLite checks each row against the query again. A lookup must never
 //! return too few rows.
 
-use super::table::Table;
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_text::quote;
+use super::order::Order;
+use super::table::{Index, Table};
 
 /// A column that must equal a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,6 +13,18 @@ pub(super) struct Term {
     pub(super) collation: String,
     /// The operator is `IS`.
     pub(super) matches_null: bool,
+    pub(super) operand: Operand,
+}
+
+/// Where the value of a term comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operand {
+    /// The document's key, or a row that the document has read.
+    Variable,
+    /// The value is the same for every document.
+    Constant,
+    /// The operator is `IN`, so each value in the list takes one lookup.
+    List,
 }
 
 /// A term for which SQLite's planner offers to supply a value.
@@ -22,16 +33,15 @@ pub(super) struct Offer {
     pub(super) term: Term,
     /// The index of the term among SQLite's constraints.
     pub(super) constraint: usize,
-    /// The operator is `IN`, so each value in the list takes one lookup.
-    pub(super) is_list: bool,
-    /// The value is the same for every document.
-    pub(super) is_constant: bool,
 }
 
 impl Offer {
-    /// Returns whether the value comes from the document's key, or from a row that the document has read.
     fn follows_key(&self) -> bool {
-        !self.is_list && !self.is_constant
+        self.term.operand == Operand::Variable
+    }
+
+    fn is_list(&self) -> bool {
+        self.term.operand == Operand::List
     }
 }
 
@@ -45,6 +55,17 @@ pub(super) struct Lookup {
     pub(super) used: Vec<usize>,
     /// The lookup has only constants and lists as values, and may match most of the table.
     pub(super) is_broad: bool,
+    pub(super) order: Order,
+    pub(super) place: Place,
+}
+
+/// Where a lookup is in the plan of its query. That is known only once SQLite has chosen the plan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Place {
+    /// In a subquery or a view whose result is the same for all documents.
+    pub(super) is_uncorrelated: bool,
+    /// In a view or a subquery of a FROM clause that SQLite computes separately.
+    pub(super) is_in_view: bool,
 }
 
 /// The least number of rows that SQLite is told to expect from a broad lookup.
@@ -57,9 +78,9 @@ pub(super) const BROAD_ROWS: i64 = 100_000;
 pub(super) fn choose(table: &Table, mut offers: Vec<Offer>) -> (Vec<Offer>, i64) {
     let starts_index = |offer: &Offer| table.indexes.iter().any(|index| index.columns[0] == offer.term.column);
     if offers.iter().any(|offer| offer.follows_key() && starts_index(offer)) {
-        offers.retain(|offer| !offer.is_list);
+        offers.retain(|offer| !offer.is_list());
     }
-    offers.sort_by_key(|offer| (offer.term.column, offer.is_list));
+    offers.sort_by_key(|offer| (offer.term.column, offer.is_list()));
     offers.dedup_by_key(|offer| offer.term.column);
     let is_offered = |column: &usize| offers.iter().any(|offer| offer.term.column == *column);
     let unique = table.indexes.iter().find(|index| index.is_unique && index.columns.iter().all(is_offered));
@@ -68,7 +89,7 @@ pub(super) fn choose(table: &Table, mut offers: Vec<Offer>) -> (Vec<Offer>, i64)
     }
     let is_indexed = offers.iter().any(starts_index);
     let follows_key = offers.iter().any(Offer::follows_key);
-    let has_list = offers.iter().any(|offer| offer.is_list);
+    let has_list = offers.iter().any(Offer::is_list);
     // A constant such as `status = 'paid'` can match most of a table, whatever its index.
     let rows = match (is_indexed, follows_key) {
         _ if unique.is_some() && !has_list => 1,
@@ -87,33 +108,25 @@ impl Lookup {
         self.terms.iter().map(|term| term.column).collect()
     }
 
-    /// Returns the statement that reads the `selected` columns. The order is fixed, so that aggregates are repeatable.
-    ///
-    /// With `matches_text`, a number also matches its spellings in a text column, as it does in a join with a numeric
-    /// column. For example, 7 matches `'7'` and `'7.0'`.
-    pub(crate) fn sql(&self, table: &Table, selected: &[usize], matches_text: bool) -> String {
-        let mut conditions = vec!["1".to_owned()];
-        for (number, term) in (1..).zip(&self.terms) {
-            let column = format!("{} COLLATE {}", table.reference(term.column), quote(&term.collation));
-            let spellings = format!("?{number}, CAST(?{number} AS INTEGER) || '', CAST(?{number} AS REAL) || ''");
-            conditions.push(match (matches_text && keeps_text(table, term), term.matches_null) {
-                (false, false) => format!("{column} = ?{number}"),
-                (false, true) => format!("{column} IS ?{number}"),
-                (true, false) => format!("{column} IN ({spellings})"),
-                (true, true) => format!("({column} IS ?{number} OR {column} IN ({spellings}))"),
-            });
-        }
-        format!(
-            "SELECT {} FROM {} AS x WHERE {} ORDER BY {}",
-            table.references(selected),
-            quote(&table.name),
-            conditions.join(" AND "),
-            table.references(&table.order)
-        )
+    /// Returns the columns that the text of the query names. The columns that only break ties are not among them.
+    pub(super) fn named_columns(&self) -> Vec<usize> {
+        let sorted = self.order.requested.iter().map(|key| key.column);
+        self.used.iter().copied().chain(self.columns()).chain(sorted).collect()
+    }
+
+    /// Returns whether all documents that make this lookup make it with the same values.
+    pub(super) fn is_shared(&self) -> bool {
+        self.place.is_uncorrelated || self.terms.iter().all(|term| term.operand == Operand::Constant)
+    }
+
+    /// Returns whether the lookup is in an uncorrelated subquery, and may return most of its table.
+    pub(super) fn is_shared_scan(&self) -> bool {
+        self.is_broad && self.place.is_uncorrelated
     }
 }
 
-/// Returns whether the column of a term can store a number as text.
-pub(super) fn keeps_text(table: &Table, term: &Term) -> bool {
-    matches!(table.columns[term.column].affinity, Affinity::Text | Affinity::None)
+/// Returns the terms by which SQLite can search an index, in the order of the index's columns.
+pub(super) fn prefix<'a>(table: &Table, index: &Index, terms: &'a [Term]) -> Vec<&'a Term> {
+    let term_of = |key| terms.iter().find(|term| table.sorts_by(key, term.column, &term.collation));
+    index.order.iter().map_while(term_of).collect()
 }

@@ -11,8 +11,9 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `text`, `nesting` | What the SQL text shows: its kind, unstable functions, and the columns that are JSON |
-//! | `table`, `lookup`, `virtual_table` | Pass SQLite's lookups on to the application's snapshot, and record them |
-//! | `sandbox`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
+//! | `table`, `lookup`, `order`, `virtual_table` | Agree with SQLite's planner on the lookups, and on the order of their rows |
+//! | `statement`, `fetch`, `trace` | Perform the lookups in the application's snapshot, and record them |
+//! | `sandbox`, `explain`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
 //! | `admission` | Refuse a query that reads a secret, or a large table without an index |
 //! | `evaluate` | Compute one document |
 //! | `record`, `read_set` | What outboxd's file holds about a query |
@@ -28,19 +29,28 @@
 //! - Q3: A document is evaluated only in a snapshot whose log has been read to its end.
 //! - Q4: A query is evaluated only while its tables and views are as they were when it was planned.
 //! - Q5: A read set only grows while its query is declared, because an erasure needs the old entries.
+//! - Q6: A lookup has a total order, unless it only serves EXISTS. A row that the query has not asked for therefore
+//!   cannot affect the document until a row of the lookup changes. The columns of the order count as read.
 
 pub(super) mod admission;
 pub(super) mod compile;
 pub(super) mod evaluate;
+mod explain;
+mod fetch;
 mod keys;
 mod lookup;
 mod nesting;
+mod order;
 pub(super) mod read_set;
 pub(super) mod record;
 mod sandbox;
+mod statement;
 mod table;
 pub(super) mod text;
+mod trace;
 mod virtual_table;
+
+use rusqlite::{ErrorCode, Statement, StatementStatus};
 
 use crate::sqlite::error::{Result, StoreError};
 
@@ -56,4 +66,14 @@ fn message_of(error: &rusqlite::Error) -> String {
         rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
         other => other.to_string(),
     }
+}
+
+/// Returns whether an error would recur with the same rows, and leaves the other documents unaffected.
+fn is_caused_by_values(error: &rusqlite::Error) -> bool {
+    matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown | ErrorCode::TooBig | ErrorCode::TypeMismatch))
+}
+
+/// Returns the steps of SQLite's virtual machine that a statement has taken since the last call.
+fn take_steps(statement: &Statement<'_>) -> usize {
+    statement.reset_status(StatementStatus::VmStep).cast_unsigned() as usize
 }

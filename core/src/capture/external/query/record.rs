@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admission::TableScan;
 use super::compile::CompiledQuery;
+use super::lookup::Lookup;
 use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::report::QueryInfo;
@@ -23,7 +24,7 @@ pub(crate) struct QueryRecord {
     /// when the query changes.
     pub(crate) searches: Vec<Search>,
     pub(crate) scans: Vec<TableScan>,
-    /// The version of outboxd and of its SQLite. Another version may choose other lookups.
+    /// The versions of outboxd, of its SQLite and of this module. Another version may choose other lookups.
     planner: String,
     /// The rules by which the names of rows are judged.
     #[serde(default)]
@@ -71,7 +72,9 @@ pub(crate) struct LoggedTable {
 }
 
 fn planner() -> String {
-    format!("{} {}", env!("CARGO_PKG_VERSION"), rusqlite::version())
+    /// Increase this number if a change gives a query other lookups, or another result.
+    const REVISION: u32 = 2;
+    format!("{} {} {REVISION}", env!("CARGO_PKG_VERSION"), rusqlite::version())
 }
 
 impl QueryRecord {
@@ -101,12 +104,20 @@ impl QueryRecord {
             };
             let by_key = add(key.clone());
             let lookups = query.lookups.values().filter(|lookup| query.table(lookup.table).name == table.name);
-            let mut searches = Vec::from_iter(lookups.map(|lookup| add(table.names(&lookup.columns()))));
+            let mut searches = Vec::from_iter(lookups.clone().map(|lookup| add(table.names(&lookup.columns()))));
+            if lookups.clone().any(Lookup::is_shared) {
+                searches.push(add(Vec::new()));
+            }
             searches.sort_unstable();
             searches.dedup();
             searches.retain(|search| *search != by_key);
             // A document can depend on the order of the rows, so the columns that determine the order count as read.
             used.extend(&table.order);
+            for tie in lookups.flat_map(|lookup| &lookup.order.ties) {
+                if !used.contains(&tie.column) {
+                    used.push(tie.column);
+                }
+            }
             // So do the names that decide whether a value is a secret.
             if let Some(rules) = record.row_rules(&table.name, &spec) {
                 let names = table.name_positions(&rules, &used);
@@ -174,6 +185,6 @@ impl QueryRecord {
 
     /// Returns whether the documents and the read sets of `other` are valid for this record.
     pub(crate) fn continues(&self, other: &Self) -> bool {
-        self.declared == other.declared && self.inputs == other.inputs
+        self.declared == other.declared && self.inputs == other.inputs && self.planner == other.planner
     }
 }

@@ -9,7 +9,7 @@ use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, TableInfo};
+use crate::sqlite::table_info::{self, IndexInfo, TableInfo};
 
 #[derive(Debug)]
 pub(crate) struct Table {
@@ -18,6 +18,8 @@ pub(crate) struct Table {
     pub(super) columns: Vec<Column>,
     /// The position of the rowid in `columns`.
     pub(super) rowid: Option<usize>,
+    /// The position of the `INTEGER PRIMARY KEY`.
+    rowid_alias: Option<usize>,
     pub(super) indexes: Vec<Index>,
     /// The columns by which SQLite stores the rows.
     pub(super) order: Vec<usize>,
@@ -28,6 +30,16 @@ pub(super) struct Column {
     pub(crate) name: String,
     pub(super) affinity: Affinity,
     pub(super) collation: String,
+    pub(super) is_generated: bool,
+    is_not_null: bool,
+}
+
+/// A column by which rows are sorted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SortKey {
+    pub(super) column: usize,
+    pub(super) collation: String,
+    pub(super) is_descending: bool,
 }
 
 #[derive(Debug)]
@@ -35,11 +47,18 @@ pub(super) struct Index {
     /// The indexed columns that precede the first expression in the index. Never empty.
     pub(super) columns: Vec<usize>,
     pub(super) is_unique: bool,
+    /// The order of its entries, up to the first expression or custom collation. It continues with the rowid or the
+    /// primary key. Empty for a partial index, which a lookup cannot rely on.
+    pub(super) order: Vec<SortKey>,
+}
+
+fn is_builtin(collation: &str) -> bool {
+    ["BINARY", "NOCASE", "RTRIM"].iter().any(|name| collation.eq_ignore_ascii_case(name))
 }
 
 impl Column {
     pub(super) fn has_builtin_collation(&self) -> bool {
-        ["BINARY", "NOCASE", "RTRIM"].iter().any(|name| self.collation.eq_ignore_ascii_case(name))
+        is_builtin(&self.collation)
     }
 }
 
@@ -49,14 +68,23 @@ impl Table {
         let name = info.name.as_str();
         let declared = table_info::columns(conn, name).step(STEP)?;
         let indexes = table_info::indexes(conn, name).step(STEP)?;
-        let mut table =
-            Self { name: name.into(), columns: Vec::new(), rowid: None, indexes: Vec::new(), order: Vec::new() };
+        let rowid_alias = table_info::rowid_alias(&declared, &indexes);
+        let mut table = Self {
+            name: name.into(),
+            columns: Vec::new(),
+            rowid: None,
+            rowid_alias,
+            indexes: Vec::new(),
+            order: Vec::new(),
+        };
         for column in &declared {
             let (_, collation, ..) = conn.column_metadata(Some("main"), name, column.name.as_str()).step(STEP)?;
             table.columns.push(Column {
                 name: column.name.clone(),
                 affinity: Affinity::of(&column.declared, info.is_strict),
                 collation: collation.map_or("BINARY".into(), |name| name.to_string_lossy().into_owned()),
+                is_generated: column.is_generated,
+                is_not_null: column.is_not_null || rowid_alias == Some(table.columns.len()),
             });
         }
         if !info.is_without_rowid
@@ -64,10 +92,17 @@ impl Table {
         {
             table.rowid = Some(declared.len());
             table.order.push(declared.len());
-            table.columns.push(Column { name: rowid.into(), affinity: Affinity::Numeric, collation: "BINARY".into() });
+            table.columns.push(Column {
+                name: rowid.into(),
+                affinity: Affinity::Numeric,
+                collation: "BINARY".into(),
+                is_generated: false,
+                is_not_null: true,
+            });
         }
-        for position in table_info::rowid_alias(&declared, &indexes).into_iter().chain(table.rowid) {
-            table.indexes.push(Index { columns: vec![position], is_unique: true });
+        for position in rowid_alias.into_iter().chain(table.rowid) {
+            let order = vec![table.ascending(position)];
+            table.indexes.push(Index { columns: vec![position], is_unique: true, order });
         }
         for index in &indexes {
             let terms: Vec<i64> = conn.fetch_all(INDEXED, [&index.name], |row| row.get(0)).step(STEP)?;
@@ -77,10 +112,39 @@ impl Table {
             }
             let is_unique = index.is_unique && !index.is_partial && columns.len() == terms.len();
             if !columns.is_empty() {
-                table.indexes.push(Index { columns, is_unique });
+                let order = table.read_order(conn, index)?;
+                table.indexes.push(Index { columns, is_unique, order });
             }
         }
         Ok(table)
+    }
+
+    fn read_order(&self, conn: &Connection, index: &IndexInfo) -> Result<Vec<SortKey>> {
+        const SQL: &str = "SELECT cid, coll, desc FROM pragma_index_xinfo(?1) WHERE key OR ?2 ORDER BY seqno";
+        const ROWID: i64 = -1;
+        if index.is_partial {
+            return Ok(Vec::new());
+        }
+        // The further columns of this index are the contents of the table, and not a reference to its row.
+        let is_table = index.is_primary && self.rowid.is_none();
+        let entries: Vec<(i64, String, bool)> =
+            conn.fetch_all(SQL, (&index.name, !is_table), |row| row.try_into()).step(STEP)?;
+        let sort_key = |(id, collation, is_descending): (i64, String, bool)| {
+            let column = if id == ROWID { self.rowid? } else { usize::try_from(id).ok()? };
+            is_builtin(&collation).then_some(SortKey { column, collation, is_descending })
+        };
+        Ok(entries.into_iter().map_while(sort_key).collect())
+    }
+
+    pub(super) fn ascending(&self, column: usize) -> SortKey {
+        SortKey { column, collation: self.columns[column].collation.clone(), is_descending: false }
+    }
+
+    /// Returns whether `key` compares this column by this collation. The rowid and its alias are one column.
+    pub(super) fn sorts_by(&self, key: &SortKey, column: usize, collation: &str) -> bool {
+        let is_rowid = |column| [self.rowid, self.rowid_alias].contains(&Some(column));
+        let is_same_column = key.column == column || is_rowid(key.column) && is_rowid(column);
+        is_same_column && key.collation.eq_ignore_ascii_case(collation)
     }
 
     /// Returns the number of columns without the rowid.
@@ -123,7 +187,9 @@ impl Table {
             // BINARY is only a placeholder here, because a query that reads a column with a custom collation is
             // refused.
             let collation = if column.has_builtin_collation() { &column.collation } else { "BINARY" };
-            format!("{} {declared} COLLATE {collation}", quote(&column.name))
+            // SQLite asks for the order that `min()` needs only if the column cannot be NULL.
+            let constraint = if column.is_not_null { "NOT NULL" } else { "" };
+            format!("{} {declared} COLLATE {collation} {constraint}", quote(&column.name))
         };
         let columns = Vec::from_iter(self.columns[..self.width()].iter().map(declare));
         format!("CREATE TABLE x ({})", columns.join(", "))

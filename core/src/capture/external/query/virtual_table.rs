@@ -3,7 +3,6 @@
 #![allow(unsafe_code, reason = "rusqlite's traits for virtual tables are unsafe to implement")]
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, c_int};
 use std::sync::Arc;
 
@@ -11,39 +10,51 @@ use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
 use rusqlite::vtab::IndexConstraintOp::{SQLITE_INDEX_CONSTRAINT_EQ, SQLITE_INDEX_CONSTRAINT_IS};
 use rusqlite::vtab::{
-    Context, CreateVTab, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor, VTabKind, sqlite3_vtab,
-    sqlite3_vtab_cursor,
+    Context, CreateVTab, DistinctMode, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor, VTabKind,
+    sqlite3_vtab, sqlite3_vtab_cursor,
 };
 use rusqlite::{Connection, Error, Result};
 
-use super::lookup::{self, Lookup, Offer, Term};
-use super::table::Table;
+use super::lookup::{self, Lookup, Offer, Operand, Place, Term};
+use super::order::Order;
+use super::table::{SortKey, Table};
 use crate::capture::external::log::row;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
-/// Returns the rows of a lookup, given its number and the values of its terms.
-pub(super) type RowSource<'a> = &'a (dyn Fn(usize, &[ValueRef<'_>]) -> Result<Rows> + 'a);
+/// Performs lookups. It reads a row only when SQLite asks for the row.
+pub(super) trait RowSource {
+    /// Begins the lookup with this number, for these values of its terms.
+    fn open(&self, number: usize, values: &[ValueRef<'_>]) -> Result<Handle>;
+
+    /// Replaces `row` with the lookup's next row. Returns false at the end, after which the lookup must be closed.
+    fn next(&self, handle: &Handle, row: &mut CurrentRow) -> Result<bool>;
+
+    fn close(&self, handle: Handle);
+}
+
+/// Identifies an open lookup to its [`RowSource`].
+#[derive(Debug)]
+pub(super) struct Handle(pub(super) usize);
 
 // The row source is a thread-local, because a virtual table outlives each snapshot that it reads and so cannot hold a
 // reference to a snapshot.
-scoped_tls_hkt::scoped_thread_local!(static SOURCE: for<'a> RowSource<'a>);
+scoped_tls_hkt::scoped_thread_local!(static SOURCE: for<'a> &'a (dyn RowSource + 'a));
 
 /// Runs `job`, whose statements get their rows from `source`.
-pub(super) fn with_source<T>(source: RowSource<'_>, job: impl FnOnce() -> T) -> T {
+pub(super) fn with_source<T>(source: &dyn RowSource, job: impl FnOnce() -> T) -> T {
     SOURCE.set(source, job)
 }
 
-/// The result of a lookup.
+/// The row at which a lookup stands.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
+pub(super) struct CurrentRow {
     /// The positions in the table of the columns that were read, in ascending order.
     pub(crate) columns: Arc<[usize]>,
-    /// The values of all rows, row by row.
     pub(crate) values: Vec<OwnedValue>,
     /// The indexes of the `values` that are secrets. A lookup can return rows that the query then rejects, so a
     /// document fails only when SQLite asks for such a value.
-    pub(super) secrets: BTreeSet<usize>,
+    pub(super) secrets: Vec<usize>,
 }
 
 /// The tables of one connection, and what SQLite's planner has asked of them.
@@ -87,19 +98,39 @@ impl VirtualTable {
             if !is_equality || !constraint.is_usable() {
                 continue;
             }
-            let Some(column) = usize::try_from(constraint.column()).ok().or(self.table().rowid) else { continue };
+            let Some(column) = self.position(constraint.column()) else { continue };
             let constant = info.rhs_value(number)?;
             if let Some(text) = constant.as_ref().and_then(|value| value.as_str().ok()) {
                 self.catalog.literals.lock().push((self.index, column, text.into()));
             }
-            offers.push(Offer {
-                term: Term { column, collation: info.collation(number)?.into(), matches_null },
-                constraint: number,
-                is_list: info.is_in_constraint(number)?,
-                is_constant: constant.is_some(),
-            });
+            let operand = match constant {
+                _ if info.is_in_constraint(number)? => Operand::List,
+                Some(_) => Operand::Constant,
+                None => Operand::Variable,
+            };
+            let term = Term { column, collation: info.collation(number)?.into(), matches_null, operand };
+            offers.push(Offer { term, constraint: number });
         }
         Ok(offers)
+    }
+
+    /// Returns the query's ORDER BY, if it has only columns of this table. SQLite presents GROUP BY and DISTINCT in the
+    /// same way, but they must not change the order in which an aggregate function gets its rows.
+    fn order_by(&self, info: &IndexInfo) -> Option<Vec<SortKey>> {
+        if info.num_of_order_by() == 0 || info.distinct() != DistinctMode::Ordered {
+            return None;
+        }
+        let mut keys = Vec::new();
+        for term in info.order_bys() {
+            let key = self.table().ascending(self.position(term.column())?);
+            keys.push(SortKey { is_descending: term.is_order_by_desc(), ..key });
+        }
+        Some(keys)
+    }
+
+    /// Converts SQLite's number of a column, which is negative for the rowid.
+    fn position(&self, column: c_int) -> Option<usize> {
+        usize::try_from(column).ok().or(self.table().rowid)
     }
 
     fn number_of(&self, lookup: Lookup) -> usize {
@@ -140,8 +171,13 @@ unsafe impl<'vtab> VTab<'vtab> for VirtualTable {
         // In SQLite's mask of used columns, bit 63 stands for column 63 and all later columns.
         let is_used = |column: &usize| info.col_used() >> column.min(&63) & 1 == 1;
         let used = (0..self.table().width()).filter(is_used).collect();
-        let terms = chosen.into_iter().map(|offer| offer.term).collect();
-        let number = self.number_of(Lookup { table: self.index, terms, used, is_broad: rows >= lookup::BROAD_ROWS });
+        let terms = Vec::from_iter(chosen.into_iter().map(|offer| offer.term));
+        let order = Order::choose(self.table(), &terms, &self.order_by(info).unwrap_or_default());
+        // SQLite sorts all the same if a term has a list, or if this table is not the outermost loop.
+        info.set_order_by_consumed(!order.requested.is_empty());
+        let is_broad = rows >= lookup::BROAD_ROWS;
+        let number =
+            self.number_of(Lookup { table: self.index, terms, used, is_broad, order, place: Place::default() });
         info.set_idx_num(number as c_int);
         // EXPLAIN shows this text, which tells which lookups the planner has chosen.
         info.set_idx_str(&number.to_string());
@@ -151,7 +187,12 @@ unsafe impl<'vtab> VTab<'vtab> for VirtualTable {
     }
 
     fn open(&'vtab mut self) -> Result<Cursor<'vtab>> {
-        Ok(Cursor { base: sqlite3_vtab_cursor::default(), table: self.table(), rows: Rows::default(), start: 0 })
+        Ok(Cursor {
+            base: sqlite3_vtab_cursor::default(),
+            table: self.table(),
+            lookup: None,
+            row: CurrentRow::default(),
+        })
     }
 }
 
@@ -163,22 +204,35 @@ impl CreateVTab<'_> for VirtualTable {
 struct Cursor<'vtab> {
     base: sqlite3_vtab_cursor,
     table: &'vtab Table,
-    rows: Rows,
-    /// The index of the current row's first value.
-    start: usize,
+    /// `None` after the last row.
+    lookup: Option<Handle>,
+    row: CurrentRow,
 }
 
 impl Cursor<'_> {
     fn value(&self, column: usize) -> &OwnedValue {
-        self.index_of(column).and_then(|index| self.rows.values.get(index)).unwrap_or(&OwnedValue::Null)
+        self.index_of(column).and_then(|index| self.row.values.get(index)).unwrap_or(&OwnedValue::Null)
     }
 
     fn index_of(&self, column: usize) -> Option<usize> {
-        self.rows.columns.binary_search(&column).ok().map(|place| self.start + place)
+        self.row.columns.binary_search(&column).ok()
     }
 
     fn is_secret(&self, column: usize) -> bool {
-        !self.rows.secrets.is_empty() && self.index_of(column).is_some_and(|index| self.rows.secrets.contains(&index))
+        !self.row.secrets.is_empty() && self.index_of(column).is_some_and(|index| self.row.secrets.contains(&index))
+    }
+
+    fn close_lookup(&mut self) {
+        if let Some(handle) = self.lookup.take() {
+            SOURCE.with(|source| source.close(handle));
+        }
+    }
+}
+
+/// SQLite drops its cursors when their statement is reset, which happens inside [`with_source`].
+impl Drop for Cursor<'_> {
+    fn drop(&mut self) {
+        self.close_lookup();
     }
 }
 
@@ -186,18 +240,22 @@ impl Cursor<'_> {
 unsafe impl VTabCursor for Cursor<'_> {
     fn filter(&mut self, number: c_int, _: Option<&str>, arguments: &Filters<'_>) -> Result<()> {
         let values = Vec::from_iter(arguments.iter());
-        self.rows = SOURCE.with(|source| source(number as usize, &values))?;
-        self.start = 0;
-        Ok(())
+        self.close_lookup();
+        self.lookup = Some(SOURCE.with(|source| source.open(number as usize, &values))?);
+        self.next()
     }
 
     fn next(&mut self) -> Result<()> {
-        self.start += self.rows.columns.len();
+        let Some(handle) = &self.lookup else { return Ok(()) };
+        let has_row = SOURCE.with(|source| source.next(handle, &mut self.row))?;
+        if !has_row {
+            self.close_lookup();
+        }
         Ok(())
     }
 
     fn eof(&self) -> bool {
-        self.start >= self.rows.values.len()
+        self.lookup.is_none()
     }
 
     fn column(&self, context: &mut Context, column: c_int) -> Result<()> {
