@@ -54,7 +54,10 @@ pub(super) fn check(options: &LoadOptions) -> ConfigCheck {
 /// Completes the check of a configuration that has loaded.
 fn check_loaded(loaded: &LoadedConfig) -> ConfigCheck {
     let mut check = ConfigCheck { valid: true, path: None, errors: Vec::new(), warnings: remarks(&loaded.warnings) };
-    check.add_queries(loaded);
+    if let Err(error) = check.add_queries(loaded) {
+        let message = format!("the queries were not checked: {}", chain(&error));
+        check.warnings.push(Remark::at(loaded, "capture.database", message));
+    }
     check.add_handlers(loaded);
     check.valid = check.errors.is_empty();
     check.path = check.valid.then(|| loaded.display_path());
@@ -70,19 +73,17 @@ impl Remark {
 }
 
 impl ConfigCheck {
-    fn add_queries(&mut self, loaded: &LoadedConfig) {
-        match capture::queries::refusals(&loaded.config) {
-            Ok(refusals) => {
-                for refusal in refusals {
-                    let key = format!("capture.query[{}].sql", refusal.aggregate_type);
-                    self.errors.push(Remark::at(loaded, &key, refusal.to_string()));
-                }
-            }
-            Err(error) => {
-                let message = format!("the queries were not checked: {}", chain(&error));
-                self.warnings.push(Remark::at(loaded, "capture.database", message));
-            }
+    /// Adds an error for a query that the daemon would refuse, and a warning for an expensive query.
+    fn add_queries(&mut self, loaded: &LoadedConfig) -> Result<(), StoreError> {
+        let remark = |query: &str, message| Remark::at(loaded, &format!("capture.query[{query}].sql"), message);
+        let check = capture::queries::check(&loaded.config)?;
+        for refusal in &check.refusals {
+            self.errors.push(remark(&refusal.aggregate_type, refusal.to_string()));
         }
+        for warning in check.measure()? {
+            self.warnings.push(remark(&warning.aggregate_type, warning.to_string()));
+        }
+        Ok(())
     }
 
     /// Adds an error for SQL with which the daemon refuses to start, and a warning for what the database still lacks.

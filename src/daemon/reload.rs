@@ -73,8 +73,10 @@ async fn refused_queries(database: &Database, config: &Config) -> Vec<Refusal> {
         return Vec::new();
     }
     let declarations = config.capture.declarations();
-    let refusals =
-        database.store.read(move |conn| query_check::refusals(&application, Some(conn), &declarations)).await;
+    let refusals = database
+        .store
+        .read(move |conn| Ok(query_check::check(&application, Some(conn), &declarations)?.refusals))
+        .await;
     refusals.unwrap_or_default().into_iter().filter(|refusal| refusal.is_new).collect()
 }
 

@@ -70,7 +70,7 @@ pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[Strin
 
 /// Refuses a query that would show nothing. A file that cannot be read yet is left to the daemon.
 pub(super) fn check_queries(config: &Config) -> Result<(), CliError> {
-    let refusals = capture::queries::refusals(config).unwrap_or_default();
+    let refusals = capture::queries::check(config).unwrap_or_default().refusals;
     refusals.first().map_or(Ok(()), |refusal| Err(CliError::config(refusal.to_string())))
 }
 

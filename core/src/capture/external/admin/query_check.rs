@@ -1,15 +1,17 @@
 //! Checks the declared queries as the daemon would, without changing either file.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
 use crate::capture::common::cursor;
 use crate::capture::common::declared::Declarations;
+use crate::capture::common::warnings::ColumnWarning;
 use crate::capture::external::application;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::plan::{Circumstances, Plan};
-use crate::capture::external::query::{STEP, text};
+use crate::capture::external::query::record::QueryRecord;
+use crate::capture::external::query::{STEP, cost, text};
 use crate::capture::external::store::{self, CapturedFile, State};
 use crate::schema::ddl;
 use crate::sqlite::error::{Result, Step};
@@ -34,17 +36,51 @@ pub struct Refusal {
     pub is_new: bool,
 }
 
-/// Returns the queries that the daemon would refuse. `outbox` is outboxd's file, if it exists.
+/// A query that can be captured, but is expensive.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("query {aggregate_type}: {warning}")]
+pub struct CostWarning {
+    pub aggregate_type: String,
+    warning: ColumnWarning,
+}
+
+/// What the daemon would do with the declared queries.
+#[derive(Debug, Default)]
+pub struct QueryCheck {
+    pub refusals: Vec<Refusal>,
+    accepted: Vec<QueryRecord>,
+    application: PathBuf,
+}
+
+impl QueryCheck {
+    /// Computes a sample of the documents of each accepted query.
+    ///
+    /// # Errors
+    /// The application's file cannot be read.
+    pub fn measure(&self) -> Result<Vec<CostWarning>> {
+        let mut all = Vec::new();
+        for query in &self.accepted {
+            let found =
+                application::read(&self.application, Locking::Never, |snapshot| Ok(cost::warnings(snapshot, query)))?;
+            for warning in found {
+                all.push(CostWarning { aggregate_type: query.declared.aggregate_type.clone(), warning });
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// Plans the declared queries. `outbox` is outboxd's file, if it exists.
 ///
 /// # Errors
 /// One of the files cannot be read.
-pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &Declarations) -> Result<Vec<Refusal>> {
+pub fn check(application: &Path, outbox: Option<&Connection>, declarations: &Declarations) -> Result<QueryCheck> {
     let empty = empty_outbox(application)?;
     let own = match outbox {
         Some(outbox) if CapturedFile::read(outbox)?.is_some() => outbox,
         _ => &empty,
     };
-    let Some(state) = State::read(own, None)? else { return Ok(Vec::new()) };
+    let Some(state) = State::read(own, None)? else { return Ok(QueryCheck::default()) };
     let circumstances = Circumstances {
         declarations,
         position: state.cursor.position.unwrap_or_default(),
@@ -65,7 +101,7 @@ pub fn refusals(application: &Path, outbox: Option<&Connection>, declarations: &
         let is_new = !state.file.declarations.queries.contains(query);
         refusals.push(Refusal { aggregate_type: query.aggregate_type.clone(), reason: reason.into(), is_new });
     }
-    Ok(refusals)
+    Ok(QueryCheck { refusals, accepted: plan.queries().cloned().collect(), application: application.into() })
 }
 
 /// Returns an outbox in memory that is about to capture from `application`.

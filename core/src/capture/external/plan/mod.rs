@@ -28,6 +28,7 @@ use super::log::Position;
 use super::log::emit_table::{self, EmitTable};
 use super::log::install::{Installation, Schema};
 use super::notice::Notice;
+use super::query::record::QueryRecord;
 use super::restore::restored;
 use super::store::{CapturedFile, RULES, State};
 use crate::capture::common::declared::{Declarations, SkippedTable, Survey};
@@ -128,6 +129,12 @@ impl Plan {
     pub(super) fn skip_reason(&self, label: &str) -> Option<&str> {
         let skipped = self.state.survey.skipped.iter().find(|skipped| skipped.table == label)?;
         Some(&skipped.reason)
+    }
+
+    /// Returns the queries that the plan accepts.
+    pub(super) fn queries(&self) -> impl Iterator<Item = &QueryRecord> {
+        let accepted = self.state.captures.iter().filter(|capture| capture.layout.is_some());
+        accepted.filter_map(|capture| capture.record.query.as_deref())
     }
 
     /// Returns the aggregate types that are captured for the first time.

@@ -142,5 +142,10 @@ fn create_index(query: &CompiledQuery, lookup: &Lookup) -> Option<String> {
         let collate = if has_own_collation { String::new() } else { format!(" COLLATE {}", term.collation) };
         terms.push(quote(&column.name) + &collate);
     }
+    // Without these, the new index would make the query sort all rows that it finds.
+    for key in lookup.order.requested.iter().filter(|key| Some(key.column) != table.rowid) {
+        name += &format!("_{}", table.columns[key.column].name);
+        terms.push(quote(&table.columns[key.column].name) + if key.is_descending { " DESC" } else { "" });
+    }
     Some(format!("CREATE INDEX {} ON {} ({})", quote(&format!("{name}_lookup")), quote(&table.name), terms.join(", ")))
 }

@@ -16,6 +16,7 @@
 //! | `sandbox`, `explain`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
 //! | `admission` | Refuse a query that reads a secret, or a large table without an index |
 //! | `evaluate` | Compute one document |
+//! | `cost` | Warn about a query whose documents are slow to compute |
 //! | `record`, `read_set` | What outboxd's file holds about a query |
 //! | `keys` | List the keys of all documents |
 //!
@@ -34,6 +35,7 @@
 
 pub(super) mod admission;
 pub(super) mod compile;
+pub(super) mod cost;
 pub(super) mod evaluate;
 mod explain;
 mod fetch;

@@ -11,6 +11,7 @@ use crate::capture::common::table::{self, split_rejection};
 use crate::capture::common::warnings::{self, ColumnWarning};
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::triggers::sample_triggers;
+use crate::capture::external::query::cost;
 use crate::capture::external::store::Record;
 use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::event_kind::EventKind;
@@ -93,15 +94,14 @@ impl Report {
     }
 
     /// Returns a warning for each table that publishes what may be a secret, for each omitted index, and for each
-    /// large table that a query scans.
+    /// expensive query.
     pub(crate) fn warnings(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<(String, ColumnWarning)>> {
         let mut reader = GuestReader::with_locking(self.application_path(), self.locking());
         let mut all = Vec::new();
         for record @ Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
             let found = reader.read(|snapshot| {
                 if let Some(query) = &record.query {
-                    // A table that is gone is reported as the query's fault.
-                    return Ok(query.scans.iter().filter_map(|scan| scan.warning(snapshot).ok()?).collect());
+                    return Ok(cost::warnings(snapshot, query));
                 }
                 let Ok(plan) = table::trigger_plan(snapshot, table, spec, sample_triggers) else {
                     return Ok(Vec::new());

@@ -1,0 +1,123 @@
+//! Measures what a query costs, by computing a sample of its documents. This finds a slow plan whatever its cause.
+
+use rusqlite::{Connection, params_from_iter};
+
+use super::admission::TableScan;
+use super::compile::CompiledQuery;
+use super::evaluate::Evaluator;
+use super::lookup::Lookup;
+use super::read_set::DocumentKey;
+use super::record::QueryRecord;
+use super::trace::{Cost, Trace};
+use super::{STEP, take_steps};
+use crate::capture::common::cursor;
+use crate::capture::common::warnings::ColumnWarning;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::quote;
+use crate::sqlite::statements::CachedStatements;
+
+/// The sample has this many keys from each end of their table, which are usually the oldest and the newest.
+const KEYS_PER_END: usize = 16;
+
+/// The sample ends early when it has cost this many rows.
+const MAX_SAMPLE_ROWS: usize = 200_000;
+
+/// The steps that a returned row explains, and the further steps for each of its columns. They allow for a sort, and
+/// for a filter that rejects nine rows in ten.
+const STEPS_PER_ROW: usize = 64;
+const STEPS_PER_COLUMN: usize = 4;
+
+/// A document may take this many further steps in one lookup. That allows a few scans of a small table.
+const SPARE_STEPS: usize = 20_000;
+
+/// A document that reads no more rows than this is cheap, whatever they are for.
+const FEW_ROWS: usize = 2_000;
+
+/// Returns a warning for each large table that the query scans, or else for the first expensive document of a sample.
+///
+/// A query that cannot be run gets no warning, because that is reported as its fault.
+pub(crate) fn warnings(application: &Connection, record: &QueryRecord) -> Vec<ColumnWarning> {
+    let mut warnings = Vec::from_iter(record.scans.iter().filter_map(|scan| scan.warning(application).ok()?));
+    if warnings.is_empty() {
+        warnings.extend(measure(application, record).unwrap_or_default());
+    }
+    warnings
+}
+
+fn measure(application: &Connection, record: &QueryRecord) -> Result<Option<ColumnWarning>> {
+    cursor::substitute_collations(application).step(STEP)?;
+    let query = CompiledQuery::new(application, &record.declared)?;
+    let evaluator = Evaluator::of(application, record)?;
+    let mut spent = 0;
+    for key in sample_keys(application, &query)? {
+        let (_, trace) = evaluator.evaluate(application, &key)?;
+        let mut lookups = trace.lookups.iter();
+        if let Some(warning) = lookups.find_map(|(number, cost)| judge(&query, query.lookups.get(number)?, *cost)) {
+            return Ok(Some(warning));
+        }
+        // Each row takes several steps, so plain SQLite then reads far fewer rows.
+        if trace.rows > FEW_ROWS && plain_steps(application, &query, &key)? < trace.rows {
+            return Ok(describe_extra_rows(&query, &trace));
+        }
+        spent += trace.cost().in_rows();
+        if spent > MAX_SAMPLE_ROWS {
+            break;
+        }
+    }
+    Ok(None)
+}
+
+/// Returns keys from both ends in turn.
+fn sample_keys(application: &Connection, query: &CompiledQuery) -> Result<Vec<DocumentKey>> {
+    let table = query.table(query.key_source.table);
+    let key = &query.key_source.columns;
+    let Some(first) = table.order.first() else { return Ok(Vec::new()) };
+    let read = |direction: &str| {
+        let sql = format!(
+            "SELECT {} FROM {} AS x ORDER BY {} {direction} LIMIT {KEYS_PER_END}",
+            table.references(key),
+            quote(&table.name),
+            table.reference(*first)
+        );
+        application.fetch_all(&sql, [], |row| Ok(DocumentKey::new((0..key.len()).map(|part| row.get_ref_unwrap(part)))))
+    };
+    let oldest = read("ASC").step(STEP)?;
+    let newest = read("DESC").step(STEP)?;
+    Ok(oldest.into_iter().zip(newest).flat_map(<[_; 2]>::from).flatten().collect())
+}
+
+fn judge(query: &CompiledQuery, lookup: &Lookup, Cost { rows, steps }: Cost) -> Option<ColumnWarning> {
+    let table = &query.table(lookup.table).name;
+    if lookup.is_shared() && rows > FEW_ROWS {
+        let what = format!("each document reads the same rows of {table}, about {rows} of them");
+        let remedy = format!("search {table} for an indexed column that equals a column of the document");
+        return Some(ColumnWarning { what, remedy: Some(remedy) });
+    }
+    let explained = rows * (STEPS_PER_ROW + STEPS_PER_COLUMN * lookup.used.len());
+    if steps <= explained + SPARE_STEPS {
+        return None;
+    }
+    let what = format!(
+        "a document is slow to compute: SQLite takes {steps} steps in {table}, although its rows explain at most \
+         {explained}"
+    );
+    Some(ColumnWarning { what, remedy: Some(TableScan::of(query, lookup).remedy()) })
+}
+
+/// Returns the steps that one document takes on the application's own tables.
+fn plain_steps(application: &Connection, query: &CompiledQuery, key: &DocumentKey) -> Result<usize> {
+    let mut statement = application.prepare(&query.sql).step(STEP)?;
+    statement.exists(params_from_iter(&key.0)).step(STEP)?;
+    Ok(take_steps(&statement))
+}
+
+fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWarning> {
+    let (number, cost) = trace.lookups.iter().max_by_key(|(_, cost)| cost.rows)?;
+    let table = &query.table(query.lookups.get(number)?.table).name;
+    let what = format!("a document reads about {} rows of {table}, far more than in the application", cost.rows);
+    let remedy = format!(
+        "outboxd searches only for columns that equal a value; add such a condition on {table}, or read that table alone \
+         in a subquery with ORDER BY and LIMIT, in the order of an index"
+    );
+    Some(ColumnWarning { what, remedy: Some(remedy) })
+}
