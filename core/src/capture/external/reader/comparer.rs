@@ -20,7 +20,7 @@ use crate::capture::external::changes::compare::{Chunk, ChunkSize};
 use crate::capture::external::changes::documents::DocumentReader;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::{self, Continuity};
-use crate::capture::external::store::comparison::Priority;
+use crate::capture::external::store::comparison::{Comparison, Priority};
 use crate::capture::external::store::read_sets;
 use crate::capture::external::write::job::Work;
 use crate::sqlite::error::{Result, StoreError};
@@ -40,6 +40,8 @@ pub(super) struct Comparer {
     pub(super) pace: Pace,
     pub(super) progress: Progress,
     sources: SourceCache,
+    /// The number of chunks so far, which decides whose turn it is.
+    turn: usize,
 }
 
 /// A cache of the statements for all queries, and for the one table that is being compared. Each snapshot works on a
@@ -132,13 +134,9 @@ fn stale_queries(context: Context<'_>, schema: &Schema, changes: Option<&Changes
 impl Comparer {
     /// Returns the work that can run next. If no comparison can run, this also ends the current round.
     pub(super) fn next(&mut self, context: Context<'_>, view: &View) -> Result<Option<Runnable>> {
-        let Context { state, now, .. } = context;
-        let mut comparisons = state.active_comparisons();
-        let comparison = comparisons.find(|(capture, _)| context.can_compare(&state.records[capture], &view.schema));
-        let mut runnable = comparison
-            .map(|(capture, comparison)| Runnable { compared: Some(*capture), priority: comparison.priority });
+        let mut runnable = self.next_comparison(context, view);
         if runnable.is_none() {
-            self.rounds.finish(now);
+            self.rounds.finish(context.now);
         }
         let is_urgent = runnable.is_some_and(|runnable| runnable.priority == Priority::Urgent);
         if !is_urgent && !stale_queries(context, &view.schema, view.changes.as_ref())?.is_empty() {
@@ -148,6 +146,25 @@ impl Comparer {
             self.progress.reset();
         }
         Ok(runnable)
+    }
+
+    /// Chooses among the comparisons with the highest priority. Tables are compared one after another, and take turns
+    /// with each query, whose cost has no relation to its number of documents.
+    fn next_comparison(&self, context: Context<'_>, view: &View) -> Option<Runnable> {
+        let state = context.state;
+        let mut candidates = Vec::<Runnable>::new();
+        let mut has_table = false;
+        for (capture, Comparison { priority, .. }) in state.active_comparisons() {
+            let record = &state.records[capture];
+            let is_table = record.query.is_none();
+            let must_wait =
+                is_table && has_table || candidates.first().is_some_and(|first| first.priority != *priority);
+            if !must_wait && context.can_compare(record, &view.schema) {
+                has_table |= is_table;
+                candidates.push(Runnable { compared: Some(*capture), priority: *priority });
+            }
+        }
+        Some(candidates[self.turn.checked_rem(candidates.len())?])
     }
 
     pub(super) fn begin_round(
@@ -210,6 +227,7 @@ impl Comparer {
         };
         if compared.is_some() {
             self.pace.record_chunk(now);
+            self.turn = self.turn.wrapping_add(1);
         }
         let Attempt::Kept((batch, sources)) = file.read(context, &mut self.progress, needs_lock, read)? else {
             return Ok(None);

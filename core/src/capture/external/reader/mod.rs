@@ -26,6 +26,7 @@ mod context;
 mod copying;
 mod emit_watch;
 mod file;
+mod lanes;
 mod late_start;
 mod observe;
 mod original;

@@ -3,13 +3,14 @@
 //! Rounds follow each other closely, and most tables have not changed. A round therefore keeps its position in memory,
 //! and commits only what differs. A new reader begins with a new round.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use super::chunk_source::ChunkSource;
 use super::comparer::concerns_one_table;
 use super::context::{Context, Outbox};
 use super::file::ApplicationFile;
+use super::lanes::{Lane, Lanes};
 use super::observe::View;
 use super::progress::Progress;
 use super::scan_timer::ScanTimer;
@@ -33,20 +34,18 @@ const WAL_CHUNK_FACTOR: usize = 8;
 pub(super) struct Scan {
     pub(super) timer: ScanTimer,
     progress: Progress,
+    /// Each snapshot advances clones of `lanes` and `round`, which replace them once its findings are committed (L9).
+    lanes: Lanes<TablePosition>,
     round: Round,
     /// [`View::commits`] of the last snapshot.
     commits: Option<u32>,
 }
 
-/// The progress of a round. Each snapshot advances a clone of the round, which replaces the round once the snapshot's
-/// findings are committed (L9).
+/// What the lanes of a round have in common.
 #[derive(Clone, Debug, Default)]
 struct Round {
-    /// The ids of the captures that remain to be compared. The last id is the capture that is being compared.
-    remaining: Vec<i64>,
-    current: Option<TablePosition>,
     /// The captures that are done, each with the number of its rows that have no id of their own.
-    finished: Vec<(i64, u64)>,
+    finished: BTreeMap<i64, u64>,
     /// The statements for each capture, by its id. They are reused in later rounds.
     scanners: HashMap<i64, (TableVersion, Arc<ChunkSource>)>,
 }
@@ -87,8 +86,11 @@ impl Scan {
         outbox: &mut Outbox<'_>,
     ) -> Result<Next> {
         let now = context.now;
-        if self.round.remaining.is_empty() {
-            self.round.remaining = store::largest_first(context.own)?;
+        let writes = self.timer.writes;
+        if self.lanes.is_finished() {
+            let is_query = |id: &i64| context.state.records.get(id).is_some_and(|record| record.query.is_some());
+            let (queries, tables) = store::largest_first(context.own)?.into_iter().partition(is_query);
+            self.lanes = Lanes::new(tables, queries, writes);
             self.timer.begin(file.can_notice_writes(now), now);
         }
         self.timer.record_work(now);
@@ -98,21 +100,27 @@ impl Scan {
         let read = |snapshot: &Snapshot<'_>| {
             view.require_same_file(snapshot, may_be_overwritten)?;
             let mut round = self.round.clone();
-            let finding = round.read(snapshot, view, context, limit)?;
-            Ok((round, finding))
+            let mut lanes = self.lanes.clone();
+            let finding = match lanes.next(writes) {
+                Some(lane) => round.read(lane, snapshot, view, context, limit)?,
+                None => None,
+            };
+            Ok((lanes, round, finding))
         };
-        let Attempt::Kept((mut round, finding)) = file.read(context, &mut self.progress, false, read)? else {
+        let Attempt::Kept((lanes, mut round, finding)) = file.read(context, &mut self.progress, false, read)? else {
             return Ok(Next::After(self.progress.retry_after(now)));
         };
         self.progress.record_caught_up();
         if let Some((capture, chunk)) = finding {
             commit(capture, chunk, file, context, outbox)?;
         }
-        if round.remaining.is_empty() {
-            round.finished.retain(|(capture, _)| context.state.records.contains_key(capture));
-            outbox.commit(Work::EndRound(std::mem::take(&mut round.finished), context.clock))?;
+        if lanes.is_finished() {
+            let mut finished = Vec::from_iter(std::mem::take(&mut round.finished));
+            finished.retain(|(capture, _)| context.state.records.contains_key(capture));
+            outbox.commit(Work::EndRound(finished, context.clock))?;
             self.timer.finish(now);
         }
+        self.lanes = lanes;
         self.round = round;
         Ok(Next::Now)
     }
@@ -144,6 +152,7 @@ impl Round {
     /// with the id of the capture.
     fn read(
         &mut self,
+        lane: &mut Lane<TablePosition>,
         snapshot: &Snapshot<'_>,
         view: &View,
         context: Context<'_>,
@@ -151,16 +160,15 @@ impl Round {
     ) -> Result<Option<(i64, Result<Chunk>)>> {
         let state = context.state;
         while limit > 0
-            && let Some(&capture) = self.remaining.last()
+            && let Some(capture) = lane.current()
         {
             let record = state.records.get(&capture).filter(|record| context.can_compare(record, &view.schema));
             // Skip a table that needs a new plan or has a stored comparison. Another round follows when either is done.
             let (Some(record), None) = (record, state.comparison(capture)) else {
-                self.remaining.pop();
-                self.current = None;
+                lane.finish_current();
                 continue;
             };
-            match self.read_chunk(snapshot, context, capture, record, limit) {
+            match self.read_chunk(lane, snapshot, context, capture, record, limit) {
                 // A document reads many rows, so its chunk may have used the whole limit.
                 Ok(chunk) if chunk.is_empty() && record.query.is_some() => break,
                 Ok(chunk) if chunk.is_empty() => limit = limit.saturating_sub(chunk.examined + ROWS_PER_TABLE),
@@ -173,6 +181,7 @@ impl Round {
 
     fn read_chunk(
         &mut self,
+        lane: &mut Lane<TablePosition>,
         snapshot: &Snapshot<'_>,
         context: Context<'_>,
         capture: i64,
@@ -181,7 +190,7 @@ impl Round {
     ) -> Result<Chunk> {
         let captures_revision = record.query.is_some().then_some(context.state.cursor.captures_revision);
         let version = TableVersion { layout: record.layout, definition: record.definition, captures_revision };
-        let mut position = match self.current.take() {
+        let mut position = match lane.position.take() {
             Some(position) if position.version == version => position,
             _ => TablePosition { version, comparison: Comparison::begin(Purpose::Verification, None), hashed_rows: 0 },
         };
@@ -194,11 +203,11 @@ impl Round {
         match position.next_pass(&chunk, store::known_rows(context.own, capture)?.unsigned_abs()) {
             Some(pass) => {
                 position.comparison.pass = pass;
-                self.current = Some(position);
+                lane.position = Some(position);
             }
             None => {
-                self.remaining.pop();
-                self.finished.push((capture, position.comparison.findings.without_key));
+                lane.finish_current();
+                self.finished.insert(capture, position.comparison.findings.without_key);
             }
         }
         Ok(chunk)

@@ -31,10 +31,13 @@ pub(super) struct ScanTimer {
     waiting_since: Option<Instant>,
     /// The length of the last round, with its pauses.
     last_round: Duration,
+    /// The number of writes so far.
+    pub(super) writes: u64,
 }
 
 impl ScanTimer {
     pub(super) fn record_write(&mut self, now: Instant) {
+        self.writes += 1;
         self.written_at.get_or_insert(now);
         self.waiting_since.get_or_insert(now);
     }
