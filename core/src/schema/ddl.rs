@@ -200,7 +200,8 @@ pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
 
 /// The state of captured queries. Created on first use.
 ///
-/// - `reads` has the read set of each document. The `segment` is computed from the document's key.
+/// - `reads` has the read set of each document. The `segment` is computed from the document's key, and from the
+///   boundaries, which are the rows with the segment -1.
 /// - `rows` has, for a row that several documents have read, the hash of the columns that they have read.
 /// - `stale` is the backlog. An entry is one document if `search` is -1, and otherwise the documents after `document` that
 ///   have made this search.

@@ -16,6 +16,7 @@ use crate::capture::external::query::evaluate::{Evaluator, Outcome};
 use crate::capture::external::query::read_set::{DocumentKey, Read};
 use crate::capture::external::store::comparison::{Comparison, Pass, Priority};
 use crate::capture::external::store::read_sets::{self, Stale};
+use crate::capture::external::store::segments::Reader;
 use crate::capture::external::store::{READ, State};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -27,6 +28,10 @@ const BACKLOG_DIVISOR: usize = 5;
 
 /// An urgent comparison multiplies a chunk's row limit by this factor, so that more read sets share each written page.
 const URGENT_FACTOR: usize = 4;
+
+/// A segment of the read sets takes this many entries for each row of a full chunk. Each chunk rewrites most of its
+/// segment, so the factor limits how often a first comparison writes an entry.
+const SEGMENT_FACTOR: usize = 6;
 
 /// The hash of a document's last event.
 struct Hashed {
@@ -133,20 +138,21 @@ impl<'a> DocumentReader<'a> {
 
     /// Evaluates the documents that have `read` in their read sets. If the chunk becomes full, returns the last
     /// document that was evaluated.
-    fn add_readers(&mut self, read: Read, after: Option<&DocumentKey>) -> Result<Option<DocumentKey>> {
+    fn add_readers(&mut self, read: Read, after: Option<&Reader>) -> Result<Option<Reader>> {
         // Each document costs at least one row, so the chunk cannot take more than `rows_left` documents.
-        for key in read_sets::readers(self.own, self.chunk.capture, read, after, self.rows_left)? {
-            if self.add(&key)?.is_break() {
-                return Ok(Some(key));
+        for reader in read_sets::readers(self.own, self.chunk.capture, read, after, self.rows_left)? {
+            if self.add(&reader.key)?.is_break() {
+                return Ok(Some(reader));
             }
         }
         Ok(None)
     }
 
-    /// Reads the next chunk of a comparison.
-    pub(crate) fn compare(mut self, comparison: &'a Comparison) -> Result<Chunk> {
+    /// Reads the next chunk of a comparison. `full_rows` is the row limit of a chunk that has not been shortened.
+    pub(crate) fn compare(mut self, comparison: &'a Comparison, full_rows: usize) -> Result<Chunk> {
         let _snapshot = self.own.unchecked_transaction().step(READ)?;
         self.comparison = Some(comparison);
+        self.chunk.evaluations.segment_capacity = SEGMENT_FACTOR * full_rows;
         if comparison.priority == Priority::Urgent {
             self.rows_left *= URGENT_FACTOR;
         }

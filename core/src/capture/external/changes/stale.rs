@@ -172,7 +172,7 @@ impl StaleFinder<'_> {
         if count > WIDE || count > 1 && self.stale.documents.len() >= MAX_DOCUMENTS {
             self.stale.wide.push(read);
         } else {
-            readers.into_iter().for_each(|key| self.list(key));
+            readers.into_iter().for_each(|reader| self.list(reader.key));
         }
         Ok(count)
     }

@@ -48,8 +48,8 @@ impl QuotingDocuments {
             }
             found.add_former_names(own, *capture, query, &rows)?;
             for read in reads {
-                for key in read_sets::readers(own, *capture, read, None, usize::MAX)? {
-                    found.add(own, AggregateKey::new(aggregate_type, &lossy(&key.id())))?;
+                for reader in read_sets::readers(own, *capture, read, None, usize::MAX)? {
+                    found.add(own, AggregateKey::new(aggregate_type, &lossy(&reader.key.id())))?;
                 }
             }
         }

@@ -89,25 +89,6 @@ impl DocumentKey {
         id
     }
 
-    /// Returns the segment of the stored read sets that holds this document. The result must be the same in every
-    /// release.
-    ///
-    /// Neighbouring documents read rows that are scattered over other tables. If all read sets shared one index order,
-    /// each chunk of a query's first comparison would rewrite most pages of the index. Neighbouring documents therefore
-    /// share a segment, and a search visits every segment.
-    pub(crate) fn segment(&self) -> i64 {
-        const SEGMENTS: i64 = 64;
-        const KEYS_PER_SEGMENT: i64 = 32_768;
-        let range = match self.parts().next() {
-            // Larger numbers are rarely consecutive.
-            Some(ValueRef::Integer(number @ 0..=0xffff_ffff)) => number / KEYS_PER_SEGMENT,
-            Some(ValueRef::Text([first, ..])) => i64::from(*first),
-            Some(ValueRef::Blob([first, ..])) => i64::from(first >> 4),
-            _ => 0,
-        };
-        range % SEGMENTS
-    }
-
     /// Returns a value that only equal keys share. The aggregate id is not enough, because different keys such as `1`
     /// and `'1'` have the same id.
     pub(crate) fn identity(&self) -> (Vec<u8>, Vec<u8>) {
@@ -146,13 +127,6 @@ mod tests {
         }
         assert_eq!(fingerprint([Text(b"Ab "), Text(b"0.50")]), fingerprint([Blob(&[0xab]), Real(0.5)]));
         assert_ne!(fingerprint([Integer(1), Integer(2)]), fingerprint([Integer(2), Integer(1)]));
-    }
-
-    #[test]
-    fn neighbouring_keys_share_a_stored_segment() {
-        let keys =
-            [Integer(1), Integer(32_767), Integer(32_768), Integer(-40_000), Text(b"a1"), Text(b"a9"), Blob(&[0xf1])];
-        assert_eq!(keys.map(|key| DocumentKey(vec![key.into()]).segment()), [0, 0, 1, 0, 33, 33, 15]);
     }
 
     #[test]

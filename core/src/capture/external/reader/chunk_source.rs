@@ -39,7 +39,8 @@ impl ChunkSource {
         match self {
             Self::Table(scanner) => scanner.read(snapshot, own, state, (capture, comparison), changes, size),
             Self::Query(evaluator) => {
-                DocumentReader::new(evaluator, snapshot, own, state, capture, size.rows)?.compare(comparison)
+                let reader = DocumentReader::new(evaluator, snapshot, own, state, capture, size.rows)?;
+                reader.compare(comparison, size.rows_of_table_scan)
             }
         }
     }

@@ -83,9 +83,16 @@ pub(crate) struct Comparison {
     /// The comparison checks a query after the change log was replaced or lost, as in a restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) follows_restore: bool,
+    /// For a query, the entries of read sets that the comparison has added to its current [segment](super::segments).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) segment_entries: usize,
     /// Why the table cannot be read. A failed comparison waits until another comparison of the table is requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) failure: Option<String>,
+}
+
+fn is_zero(number: &usize) -> bool {
+    *number == 0
 }
 
 /// The pass that a comparison is in. Each variant holds the key or id of the last row that the pass has read.
@@ -171,6 +178,7 @@ impl Comparison {
             findings: Findings::default(),
             is_conversion: false,
             follows_restore: false,
+            segment_entries: 0,
             failure: None,
         };
         match purpose {

@@ -10,6 +10,7 @@
 pub(crate) mod comparison;
 pub(crate) mod event_kind;
 pub(crate) mod read_sets;
+pub(crate) mod segments;
 pub(crate) mod stored_hashes;
 pub(crate) mod verified;
 

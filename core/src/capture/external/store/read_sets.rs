@@ -7,6 +7,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::log::row;
 use crate::capture::external::query::read_set::{DocumentKey, Read};
+use crate::capture::external::store::segments::{Reader, Segments};
 use crate::capture::external::store::{READ, WRITE};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -62,21 +63,21 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
 }
 
 /// Returns up to `limit` documents that have `read` in their read sets. The documents are ordered by
-/// [segment](DocumentKey::segment) and key, and the result begins after the document `after`.
+/// [segment](super::segments) and key, and the result begins after `after`. A document can be in several segments.
 pub(crate) fn readers(
     own: &Connection,
     capture: i64,
     read: Read,
-    after: Option<&DocumentKey>,
+    after: Option<&Reader>,
     limit: usize,
-) -> Result<Vec<DocumentKey>> {
+) -> Result<Vec<Reader>> {
     // The first row that does not match shows which segment is next.
     const SQL: &str = "SELECT segment, search = ?3 AND value = ?4, document FROM outboxd_query_reads
         WHERE capture = ?1 AND (segment, search, value, document) > (?2, ?3, ?4, coalesce(?5, ?6))
         ORDER BY segment, search, value, document";
     let mut statement = own.prepare_cached(SQL).step(READ)?;
     let mut documents = Vec::new();
-    let mut start = Some((after.map_or(0, DocumentKey::segment), after));
+    let mut start = Some(after.map_or((0, None), |reader| (reader.segment, Some(&reader.key))));
     while let Some((segment, after)) = start.take() {
         let mut rows = statement.query((capture, segment, read.search, read.value, after, BEFORE_ALL)).step(READ)?;
         while documents.len() < limit
@@ -88,7 +89,7 @@ pub(crate) fn readers(
                 start = Some((found_in.max(segment + 1), None));
                 break;
             }
-            documents.push(row.get(2).step(READ)?);
+            documents.push(Reader { segment, key: row.get(2).step(READ)? });
         }
     }
     Ok(documents)
@@ -113,9 +114,9 @@ pub(crate) fn save_row_hash(tx: &Transaction<'_>, capture: i64, row: Read, hash:
 #[derive(Clone, Debug)]
 pub(crate) enum Stale {
     Document(DocumentKey),
-    /// All documents that have this entry in their read sets. If a key is given, only the documents after the key
-    /// remain.
-    Readers(Read, Option<DocumentKey>),
+    /// All documents that have this entry in their read sets. If a reader is given, only the documents after that
+    /// reader remain.
+    Readers(Read, Option<Reader>),
 }
 
 /// Adds an entry to the end of the backlog, unless the backlog already has the entry.
@@ -123,11 +124,11 @@ pub(crate) fn enqueue(tx: &Transaction<'_>, capture: i64, stale: &Stale) -> Resu
     const SQL: &str =
         "INSERT INTO outboxd_query_stale (capture, search, value, document) VALUES (?1, ?2, ?3, coalesce(?4, ?5))
         ON CONFLICT DO NOTHING";
-    let values = match stale {
-        Stale::Document(key) => (capture, -1, 0, Some(key), BEFORE_ALL),
-        Stale::Readers(read, after) => (capture, i64::from(read.search), read.value, after.as_ref(), BEFORE_ALL),
+    let inserted = match stale {
+        Stale::Document(key) => tx.execute_cached(SQL, (capture, -1, 0, key, BEFORE_ALL)),
+        Stale::Readers(read, after) => tx.execute_cached(SQL, (capture, read.search, read.value, after, BEFORE_ALL)),
     };
-    tx.execute_cached(SQL, values).step(WRITE).map(drop)
+    inserted.step(WRITE).map(drop)
 }
 
 /// Returns the oldest entry of the backlog after the id `after`, with its id.
@@ -194,10 +195,12 @@ pub(crate) struct Evaluations {
     /// The id of the last entry of the backlog that is done.
     pub(crate) done: Option<i64>,
     /// The id of the backlog entry that is partly done, and the last document that was evaluated for the entry.
-    pub(crate) begun: Option<(i64, DocumentKey)>,
+    pub(crate) begun: Option<(i64, Reader)>,
     /// The chunk is the first of a comparison. Rows may have changed without being logged, so the stored hashes of the
     /// rows that the query reads must be discarded.
     pub(crate) begins_comparison: bool,
+    /// In a comparison, the number of new entries that fill a segment.
+    pub(crate) segment_capacity: usize,
 }
 
 impl Evaluations {
@@ -205,16 +208,42 @@ impl Evaluations {
         !self.faults.is_empty()
     }
 
-    pub(crate) fn write(&self, tx: &Transaction<'_>, capture: i64) -> rusqlite::Result<()> {
+    /// Writes a chunk of a comparison, which has so far put `filled` entries into its current segment. Returns the new
+    /// value of that number.
+    pub(crate) fn write_in_comparison(
+        &self,
+        tx: &Transaction<'_>,
+        capture: i64,
+        filled: usize,
+    ) -> rusqlite::Result<usize> {
+        let added = self.write(tx, capture)?;
+        let Some(last) = self.documents.last() else { return Ok(filled) };
+        // A boundary among documents that have their read sets would store those a second time.
+        let has_new_documents = added * 10 >= self.reads.len() * 9;
+        if !has_new_documents {
+            return Ok(0);
+        }
+        if filled + added < self.segment_capacity {
+            return Ok(filled + added);
+        }
+        Segments::add_boundary(tx, capture, last)?;
+        Ok(0)
+    }
+
+    /// Returns the number of `reads` that were not stored yet.
+    pub(crate) fn write(&self, tx: &Transaction<'_>, capture: i64) -> rusqlite::Result<usize> {
         const ADD_READ: &str = "INSERT OR IGNORE INTO outboxd_query_reads (capture, segment, search, value, document)
             VALUES (?1, ?2, ?3, ?4, ?5)";
         const ADD_FAULT: &str =
             "REPLACE INTO outboxd_query_faults (capture, id, document, reason) VALUES (?1, ?2, ?3, ?4)";
         const END_FAULT: &str = "DELETE FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
         let mut add_read = tx.prepare_cached(ADD_READ)?;
+        let segments = Segments::read(tx, capture)?;
+        let segments = Vec::from_iter(self.documents.iter().map(|key| segments.of(key)));
+        let mut added = 0;
         for (read, document) in &self.reads {
             let key = &self.documents[*document];
-            add_read.execute((capture, key.segment(), read.search, read.value, key))?;
+            added += add_read.execute((capture, segments[*document], read.search, read.value, key))?;
         }
         for (key, reason) in &self.faults {
             match reason {
@@ -231,6 +260,6 @@ impl Evaluations {
         if self.begins_comparison {
             tx.execute_cached("DELETE FROM outboxd_query_rows WHERE capture = ?1", [capture])?;
         }
-        Ok(())
+        Ok(added)
     }
 }

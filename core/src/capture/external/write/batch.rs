@@ -301,7 +301,8 @@ impl<'a> Batch<'a> {
         let Chunk { capture, layout, .. } = chunk;
         let origin = origin_of(cursor);
         if layout.is_query() {
-            chunk.evaluations.write(self.tx, *capture).step(WRITE)?;
+            comparison.segment_entries =
+                chunk.evaluations.write_in_comparison(self.tx, *capture, comparison.segment_entries).step(WRITE)?;
         }
         comparison.findings.deleted += self.write_deletions(chunk, at, origin)?;
         let resync_headers = comparison.resync.as_ref().map(Scan::headers);
