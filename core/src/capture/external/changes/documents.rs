@@ -214,7 +214,7 @@ impl<'a> DocumentReader<'a> {
         let hashed = self.own.fetch_optional(HASHED, (self.chunk.capture, row::text(&id)), Hashed::read).step(READ)?;
         let (outcome, trace) = self.evaluator.evaluate(self.application, key)?;
         let outcome = self.resolve_shared_id(key, outcome, hashed.as_ref())?;
-        self.record_fault(key, &outcome)?;
+        let rival = self.record_fault(key, &outcome)?;
         self.chunk.examined += usize::from(matches!(outcome, Outcome::Document(_)));
         let is_nominated = match (outcome, hashed) {
             (Outcome::Document(document), hashed) => self.nominate(document, hashed.map(|hashed| hashed.hash)),
@@ -231,7 +231,8 @@ impl<'a> DocumentReader<'a> {
             evaluations.documents.push(key.clone());
         }
         self.bytes_left = self.bytes_left.saturating_sub(trace.bytes);
-        Ok(self.spend(trace.cost().in_rows()))
+        let flow = self.spend(trace.cost().in_rows());
+        rival.map_or(Ok(flow), |rival| self.add(&rival))
     }
 
     /// In a column without a type, `1` and `'1'` are two keys with one id. The key that has had an event keeps the id.
@@ -255,13 +256,20 @@ impl<'a> DocumentReader<'a> {
         Ok(Outcome::Document(document))
     }
 
-    fn record_fault(&mut self, key: &DocumentKey, outcome: &Outcome) -> Result<()> {
+    /// If the fault of this id belongs to another key, returns that key. Its document may have been waiting for the id,
+    /// which no read set shows.
+    fn record_fault(&mut self, key: &DocumentKey, outcome: &Outcome) -> Result<Option<DocumentKey>> {
         let known = if self.has_faults { read_sets::fault(self.own, self.chunk.capture, &key.id())? } else { None };
+        let (known_key, known_reason) = known.unzip();
+        let rival = known_key.filter(|known| known != key);
         let reason = if let Outcome::Failed(reason) = outcome { Some(reason.clone()) } else { None };
-        if reason != known {
+        if reason.is_none() && rival.is_some() {
+            return Ok(rival);
+        }
+        if reason != known_reason {
             self.chunk.evaluations.faults.push((key.clone(), reason));
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Adds a document to the chunk if it needs an event or a hash. Returns whether the document was added.

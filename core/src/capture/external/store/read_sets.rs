@@ -149,9 +149,10 @@ pub(crate) fn has_backlog(own: &Connection, capture: i64) -> Result<bool> {
     own.exists("SELECT 1 FROM outboxd_query_stale WHERE capture = ?1", [capture]).step(READ)
 }
 
-pub(crate) fn fault(own: &Connection, capture: i64, id: &[u8]) -> Result<Option<String>> {
-    const SQL: &str = "SELECT reason FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
-    own.fetch_optional(SQL, (capture, row::text(id)), |row| row.get(0)).step(READ)
+/// Returns the key with this id that cannot be computed, and the reason.
+pub(crate) fn fault(own: &Connection, capture: i64, id: &[u8]) -> Result<Option<(DocumentKey, String)>> {
+    const SQL: &str = "SELECT document, reason FROM outboxd_query_faults WHERE capture = ?1 AND id = ?2";
+    own.fetch_optional(SQL, (capture, row::text(id)), |row| row.try_into()).step(READ)
 }
 
 pub(crate) fn faulty_documents(own: &Connection, capture: i64) -> Result<Vec<DocumentKey>> {
