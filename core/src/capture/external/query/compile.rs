@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::explain::QueryPlan;
 use super::lookup::{Lookup, Operand};
-use super::nesting::Nesting;
+use super::nesting::Relation;
 use super::sandbox::{Sandbox, View};
 use super::table::Table;
 use super::{refused, text};
@@ -71,8 +71,8 @@ impl CompiledQuery {
         }
         let key_source = find_key_source(&sandbox, select, &key_columns)?;
         let lookups = plan.chosen_lookups(&sandbox, &sql, &key_source).map_err(|error| sandbox.explain(&error))?;
-        let nesting = Nesting::of([select].into_iter().chain(sandbox.views.iter().map(|view| view.sql.as_str())));
-        let is_nested = |position: usize| columns[position].origin.is_none() && nesting.is_json(&labels[position]);
+        let result = resolve_names(&sandbox, select);
+        let is_nested = |position: usize| columns[position].origin.is_none() && result.is_json(&labels[position]);
         let layout = Layout::of_query(&declared.aggregate_type, &labels, &key, is_nested);
         let compiled = Self { sandbox, sql, layout, lookups, key_source };
         compiled.check_collations()?;
@@ -133,6 +133,14 @@ fn result_columns(sandbox: &Sandbox, select: &str) -> Result<Vec<ResultColumn>> 
         columns.push(ResultColumn { label: column.name().into(), origin });
     }
     Ok(columns)
+}
+
+fn resolve_names(sandbox: &Sandbox, select: &str) -> Relation {
+    let relation = |table: &Table| {
+        Relation::table(&table.name, table.columns[..table.width()].iter().map(|column| column.name.clone()))
+    };
+    let tables = Vec::from_iter(sandbox.catalog.tables.iter().map(relation));
+    Relation::of_query(select, &tables, &sandbox.views)
 }
 
 fn check_stability(select: &str, views: &[View]) -> Result<()> {

@@ -10,7 +10,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `text`, `nesting` | What the SQL text shows: its kind, unstable functions, and the columns that are JSON |
+//! | `text`, `syntax`, `nesting` | What the SQL text shows: its kind, unstable functions, and the columns that are JSON |
 //! | `table`, `lookup`, `order`, `virtual_table` | Agree with SQLite's planner on the lookups, and on the order of their rows |
 //! | `statement`, `fetch`, `trace` | Perform the lookups in the application's snapshot, and record them |
 //! | `sandbox`, `explain`, `compile` | Build the in-memory database in which a query runs, and accept or refuse the query |
@@ -47,6 +47,7 @@ pub(super) mod read_set;
 pub(super) mod record;
 mod sandbox;
 mod statement;
+mod syntax;
 mod table;
 pub(super) mod text;
 mod trace;

@@ -2,7 +2,10 @@
 //!
 //! Only the SQL decides. A value is never examined, because a user's text may look like JSON.
 
+use super::sandbox::View;
+use super::syntax::{Definition, Origin, Select, Source, Tokens, split_before};
 use super::text::{enclosed, find_outside_parentheses, split_list};
+use crate::capture::common::spec::contains;
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 
 #[rustfmt::skip]
@@ -11,162 +14,200 @@ const CONSTRUCTORS: [&str; 11] = [
     "json_insert", "json_patch", "json_remove", "json_replace", "json_set",
 ];
 
-const AFTER_COLUMNS: [&str; 9] = [")", "except", "from", "group", "intersect", "limit", "order", "union", "where"];
-
-#[derive(Debug, PartialEq, Eq)]
-enum Expression {
-    Json,
-    /// The column of a subquery, a view or a table.
-    Column(String),
-    Other,
-}
-
-#[derive(Debug)]
-struct NamedExpression {
+/// A table, a view, a CTE or a subquery.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Relation {
     name: String,
-    expression: Expression,
+    columns: Vec<RelationColumn>,
 }
 
-/// The result columns of a query and of the subqueries and views that it selects from, from the outside in.
-#[derive(Debug)]
-pub(super) struct Nesting(Vec<NamedExpression>);
+#[derive(Clone, Debug)]
+struct RelationColumn {
+    name: String,
+    is_json: bool,
+}
 
-impl Nesting {
-    /// `statements` are the query, and then its views.
-    pub(crate) fn of<'a>(statements: impl Iterator<Item = &'a str>) -> Self {
-        let mut columns = Vec::new();
-        for sql in statements {
-            collect(sql, &tokens(sql), None, &mut columns);
-        }
-        Self(columns)
+impl Relation {
+    pub(super) fn table(name: &str, columns: impl Iterator<Item = String>) -> Self {
+        Self { name: name.into(), columns: columns.map(|name| RelationColumn { name, is_json: false }).collect() }
+    }
+
+    /// Returns the result of a query.
+    pub(super) fn of_query(sql: &str, tables: &[Relation], views: &[View]) -> Self {
+        let scope = Scope { sql, tables, views: views.iter().collect(), ctes: Vec::new(), sources: Vec::new() };
+        Self { name: String::new(), columns: scope.result_of(&tokens(sql)) }
     }
 
     pub(super) fn is_json(&self, label: &str) -> bool {
-        let mut name = label;
-        for column in &self.0 {
-            match &column.expression {
-                _ if !column.name.eq_ignore_ascii_case(name) => {}
-                Expression::Column(inner) => name = inner,
-                expression => return *expression == Expression::Json,
+        self.column(label).is_some_and(|column| column.is_json)
+    }
+
+    fn column(&self, name: &str) -> Option<&RelationColumn> {
+        self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name))
+    }
+}
+
+/// What the names mean at one place in a statement.
+#[derive(Clone)]
+struct Scope<'a> {
+    /// The text of the statement.
+    sql: &'a str,
+    tables: &'a [Relation],
+    /// The views, except those that are being resolved.
+    views: Vec<&'a View>,
+    /// The CTEs and the items of the FROM clauses. The innermost come first.
+    ctes: Vec<Relation>,
+    sources: Vec<Relation>,
+}
+
+impl Scope<'_> {
+    /// Returns the result columns of a SELECT at this place.
+    fn result_of(&self, all: Tokens<'_>) -> Vec<RelationColumn> {
+        let Some(select) = Select::parse(all) else { return Vec::new() };
+        let mut inner = self.clone();
+        for cte in &select.ctes {
+            let relation = inner.define(cte);
+            inner.ctes.insert(0, relation);
+        }
+        let sources = Vec::from_iter(select.sources.iter().map(|source| inner.resolve(source)));
+        let star = expand_star(&select.sources, &sources);
+        inner.sources.splice(..0, sources);
+        let mut columns = Vec::new();
+        for item in select.columns {
+            match item {
+                [Token { text: "*", .. }] => columns.extend_from_slice(&star),
+                [table, Token { text: ".", .. }, Token { text: "*", .. }] => {
+                    let source = inner.sources.iter().find(|source| table.is_name(&source.name));
+                    columns.extend(source.into_iter().flat_map(|source| source.columns.clone()));
+                }
+                _ => columns.push(inner.result_column(item)),
             }
         }
-        false
+        columns
     }
-}
 
-/// Adds the columns of one SELECT, and then the columns of its subqueries. `names` is the column list of a CTE.
-fn collect(sql: &str, all: &[Token<'_>], names: Option<&[Token<'_>]>, columns: &mut Vec<NamedExpression>) {
-    let Some((before, list, after)) = split_select(all) else { return };
-    let names = names.or_else(|| column_list(before)).map(split_list).unwrap_or_default();
-    for (index, item) in split_list(list).into_iter().enumerate() {
-        let mut column = parse_column(sql, item);
-        if let Some([name]) = names.get(index) {
-            column.name = unquoted(name.text).into();
+    fn define(&self, definition: &Definition<'_>) -> Relation {
+        let mut columns = self.result_of(definition.select);
+        if !definition.columns.is_empty() {
+            // The columns of VALUES and of a table-valued function are unknown, so the positions may be wrong.
+            let is_complete = columns.len() == definition.columns.len();
+            let rename = |(index, name): (usize, &String)| RelationColumn {
+                name: name.clone(),
+                is_json: is_complete && columns[index].is_json,
+            };
+            columns = definition.columns.iter().enumerate().map(rename).collect();
         }
-        columns.push(column);
+        Relation { name: definition.name.clone(), columns }
     }
-    for (_, subquery) in subqueries(after) {
-        collect(sql, subquery, None, columns);
+
+    fn resolve(&self, source: &Source<'_>) -> Relation {
+        let columns = match &source.origin {
+            Origin::Subquery(select) => self.result_of(select),
+            Origin::Named(name) => self.find(name).unwrap_or_default().columns,
+        };
+        Relation { name: source.alias.clone(), columns }
     }
-    // Visit the CTEs in reverse order, because a CTE usually selects from earlier CTEs.
-    for (start, cte) in subqueries(before).into_iter().rev() {
-        collect(sql, cte, column_list(&before[..start]), columns);
-    }
-}
 
-type Tokens<'t, 's> = &'t [Token<'s>];
-
-/// Returns what precedes SELECT, the result columns, and what follows them.
-fn split_select<'t, 's>(all: Tokens<'t, 's>) -> Option<(Tokens<'t, 's>, Tokens<'t, 's>, Tokens<'t, 's>)> {
-    let select = find_outside_parentheses(all, &["select"])?;
-    let has_quantifier = all.get(select + 1)?.is_any_of(&["all", "distinct"]);
-    let rest = &all[select + 1 + usize::from(has_quantifier)..];
-    let (list, after) = rest.split_at(find_outside_parentheses(rest, &AFTER_COLUMNS).unwrap_or(rest.len()));
-    Some((&all[..select], list, after))
-}
-
-/// Returns the start and the contents of each outermost pair of parentheses.
-fn subqueries<'t, 's>(all: Tokens<'t, 's>) -> Vec<(usize, Tokens<'t, 's>)> {
-    let mut found = Vec::new();
-    let mut at = 0;
-    while at < all.len() {
-        if let Some(inner) = enclosed(&all[at..]) {
-            found.push((at, inner));
-            at += inner.len();
+    fn find(&self, name: &str) -> Option<Relation> {
+        let mut known = self.ctes.iter().chain(self.tables);
+        if let Some(relation) = known.find(|relation| relation.name.eq_ignore_ascii_case(name)) {
+            return Some(relation.clone());
         }
-        at += 1;
+        let mut views = self.views.clone();
+        let view = views.remove(views.iter().position(|view| view.name.eq_ignore_ascii_case(name))?);
+        let scope = Scope { sql: &view.sql, tables: self.tables, views, ctes: Vec::new(), sources: Vec::new() };
+        Some(scope.define(&Definition::parse(&tokens(&view.sql))?))
     }
-    found
-}
 
-/// Returns `a, b` of a header that ends in `name (a, b) AS`.
-fn column_list<'t, 's>(header: Tokens<'t, 's>) -> Option<Tokens<'t, 's>> {
-    let [rest @ .., close, keyword] = header else { return None };
-    if close.text != ")" || !keyword.is_any_of(&["as"]) {
-        return None;
-    }
-    let open = rest.iter().rposition(|token| token.text == "(")?;
-    Some(&rest[open + 1..])
-}
-
-fn parse_column(sql: &str, item: &[Token<'_>]) -> NamedExpression {
-    let unaliased = classify(sql, item);
-    let (name, expression) = match (item, unaliased) {
-        (_, Expression::Column(name)) => (name.clone(), Expression::Column(name)),
-        ([first, .., last], Expression::Json) => (sql[first.end - first.text.len()..last.end].into(), Expression::Json),
-        ([rest @ .., keyword, alias], _) if keyword.is_any_of(&["as"]) => {
-            (unquoted(alias.text).into(), classify(sql, rest))
+    /// An expression that has no alias and is not JSON may get a wrong name.
+    fn result_column(&self, item: Tokens<'_>) -> RelationColumn {
+        let named = |name: &Token<'_>, expression| RelationColumn {
+            name: unquoted(name.text).into(),
+            is_json: self.is_json(expression),
+        };
+        match item {
+            [.., name] if as_reference(item).is_some() => named(name, item),
+            [expression @ .., keyword, alias] if keyword.is_any_of(&["as"]) => named(alias, expression),
+            [first, .., last] if self.is_json(item) => {
+                RelationColumn { name: self.sql[first.end - first.text.len()..last.end].into(), is_json: true }
+            }
+            [expression @ .., alias] if !alias.is_any_of(&["isnull", "notnull"]) => named(alias, expression),
+            _ => RelationColumn { name: String::new(), is_json: false },
         }
-        ([rest @ .., alias], _) => (unquoted(alias.text).into(), classify(sql, rest)),
-        ([], _) => (String::new(), Expression::Other),
-    };
-    NamedExpression { name, expression }
+    }
+
+    fn is_json(&self, expression: Tokens<'_>) -> bool {
+        if let Some((table, name)) = as_reference(expression) {
+            let mut sources =
+                self.sources.iter().filter(|source| table.is_none_or(|table| table.is_name(&source.name)));
+            return sources.find_map(|source| source.column(&unquoted(name.text))).is_some_and(|column| column.is_json);
+        }
+        match expression {
+            [function, rest @ ..] if function.is_any_of(&CONSTRUCTORS) && is_only_arguments(rest) => true,
+            [function, rest @ ..] if function.is_any_of(&["coalesce", "ifnull"]) && is_only_arguments(rest) => {
+                self.is_choice_of_json(&split_list(enclosed(rest).unwrap_or_default()))
+            }
+            [function, rest @ ..] if function.is_any_of(&["if", "iif"]) && is_only_arguments(rest) => {
+                self.is_choice_of_json(&split_list(enclosed(rest).unwrap_or_default())[1..])
+            }
+            [case, body @ .., end] if case.is_any_of(&["case"]) && end.is_any_of(&["end"]) => {
+                self.is_choice_of_json(&results_of_case(body))
+            }
+            [operand @ .., Token { text: "-", .. }, Token { text: ">", .. }, _] => {
+                as_reference(operand).is_some() || in_parentheses(operand).is_some() || self.is_json(operand)
+            }
+            _ => in_parentheses(expression).is_some_and(|inner| match self.result_of(inner).first() {
+                Some(column) => column.is_json,
+                None => self.is_json(inner),
+            }),
+        }
+    }
+
+    /// Classifies a choice between `results`, such as CASE or `coalesce`. The choice is JSON if at least one result is
+    /// JSON, and every other result is JSON, NULL, `'[]'` or `'{}'`.
+    fn is_choice_of_json(&self, results: &[Tokens<'_>]) -> bool {
+        let is_empty = |result: Tokens<'_>| matches!(result, [only] if only.is_any_of(&["null", "'[]'", "'{}'"]));
+        let others = Vec::from_iter(results.iter().filter(|result| !is_empty(result)));
+        !others.is_empty() && others.iter().all(|result| self.is_json(result))
+    }
 }
 
-fn classify(sql: &str, expression: &[Token<'_>]) -> Expression {
+/// Returns the columns of `*`, which has a column of USING or of a natural join only once.
+fn expand_star(sources: &[Source<'_>], relations: &[Relation]) -> Vec<RelationColumn> {
+    let mut all = Relation::default();
+    for (source, relation) in sources.iter().zip(relations) {
+        for column in &relation.columns {
+            let is_joined = source.is_natural || contains(&source.using, &column.name);
+            if !is_joined || all.column(&column.name).is_none() {
+                all.columns.push(column.clone());
+            }
+        }
+    }
+    all.columns
+}
+
+/// Returns the table and the name, if an expression is only a column.
+fn as_reference(expression: Tokens<'_>) -> Option<(Option<&Token<'_>>, &Token<'_>)> {
     match expression {
-        [name] | [_, Token { text: ".", .. }, name] if !name.text.starts_with('\'') => {
-            Expression::Column(unquoted(name.text).into())
+        [name] if !name.text.starts_with('\'') => Some((None, name)),
+        [table, Token { text: ".", .. }, name] | [_, Token { text: ".", .. }, table, Token { text: ".", .. }, name] => {
+            Some((Some(table), name))
         }
-        [function, rest @ ..] if function.is_any_of(&CONSTRUCTORS) && is_only_arguments(rest) => Expression::Json,
-        [function, rest @ ..] if function.is_any_of(&["coalesce", "ifnull"]) && is_only_arguments(rest) => {
-            classify_choice(sql, &split_list(enclosed(rest).unwrap_or_default()))
-        }
-        [function, rest @ ..] if function.is_any_of(&["if", "iif"]) && is_only_arguments(rest) => {
-            classify_choice(sql, &split_list(enclosed(rest).unwrap_or_default())[1..])
-        }
-        [case, body @ .., end] if case.is_any_of(&["case"]) && end.is_any_of(&["end"]) => {
-            classify_choice(sql, &results_of_case(body))
-        }
-        [operand @ .., Token { text: "-", .. }, Token { text: ">", .. }, _]
-            if classify(sql, operand) != Expression::Other =>
-        {
-            Expression::Json
-        }
-        _ => match enclosed(expression).filter(|inner| inner.len() + 2 == expression.len()) {
-            Some(inner) => split_select(inner)
-                .map_or_else(|| classify(sql, inner), |(_, list, _)| parse_column(sql, list).expression),
-            None => Expression::Other,
-        },
+        _ => None,
     }
 }
 
-/// Classifies a choice between `results`, such as CASE or `coalesce`. The choice is JSON if at least one result is
-/// JSON, and every other result is JSON, NULL, `'[]'` or `'{}'`.
-fn classify_choice(sql: &str, results: &[Tokens<'_, '_>]) -> Expression {
-    let is_empty = |result: Tokens<'_, '_>| matches!(result, [only] if only.is_any_of(&["null", "'[]'", "'{}'"]));
-    let others = Vec::from_iter(results.iter().filter(|result| !is_empty(result)));
-    let is_json = !others.is_empty() && others.iter().all(|result| classify(sql, result) == Expression::Json);
-    if is_json { Expression::Json } else { Expression::Other }
+fn in_parentheses(expression: Tokens<'_>) -> Option<Tokens<'_>> {
+    enclosed(expression).filter(|inner| inner.len() + 2 == expression.len())
 }
 
 /// Returns what follows each THEN and ELSE. An inner CASE without parentheses gives results that are not JSON.
-fn results_of_case<'t, 's>(mut body: Tokens<'t, 's>) -> Vec<Tokens<'t, 's>> {
+fn results_of_case(mut body: Tokens<'_>) -> Vec<Tokens<'_>> {
     let mut results = Vec::new();
     while let Some(keyword) = find_outside_parentheses(body, &["then", "else"]) {
-        body = &body[keyword + 1..];
-        let end = find_outside_parentheses(body, &["when", "else"]).unwrap_or(body.len());
-        results.push(&body[..end]);
+        let (result, rest) = split_before(&body[keyword + 1..], &["when", "else"]);
+        results.push(result);
+        body = rest;
     }
     results
 }
@@ -184,11 +225,17 @@ fn is_only_arguments(all: &[Token<'_>]) -> bool {
 mod tests {
     use super::*;
 
-    const VIEWS: [&str; 2] =
-        ["CREATE VIEW v AS SELECT json_array(a) AS x FROM t", "CREATE VIEW w (id, y) AS SELECT id, json(a) FROM t"];
+    const VIEWS: [(&str, &str); 4] = [
+        ("v", "CREATE VIEW v AS SELECT json_array(a) AS x FROM t"),
+        ("w", "CREATE VIEW w (id, y) AS SELECT id, json(a) FROM t"),
+        ("text", "CREATE VIEW text AS SELECT id, upper(a) AS x FROM t"),
+        ("both", "CREATE VIEW both (id, plain, nested) AS SELECT * FROM text JOIN w USING (id)"),
+    ];
 
     fn is_nested(sql: &str) -> bool {
-        Nesting::of([sql].into_iter().chain(VIEWS)).is_json("x")
+        let views = VIEWS.map(|(name, sql)| View { name: name.into(), sql: sql.into() });
+        let table = Relation::table("t", ["id", "a", "b", "y"].into_iter().map(String::from));
+        Relation::of_query(sql, &[table], &views).is_json("x")
     }
 
     #[test]
@@ -205,6 +252,13 @@ mod tests {
             "SELECT t.a -> 'b' -> 0 AS x FROM t",
             "SELECT * FROM v",
             "SELECT w.y x FROM w",
+            "SELECT coalesce(j.x, '[]') AS x FROM text LEFT JOIN main.v AS j ON 1",
+            "SELECT CASE WHEN id THEN y END AS x FROM w",
+            "SELECT (SELECT y FROM w WHERE w.id = t.id) AS x FROM t",
+            "SELECT (SELECT x FROM t) AS x FROM v",
+            "SELECT v.* FROM (text CROSS JOIN v)",
+            "SELECT nested AS x FROM both",
+            "WITH RECURSIVE c (x) AS NOT MATERIALIZED (SELECT json(1) UNION SELECT x FROM c) SELECT * FROM c",
         ] {
             assert!(is_nested(sql), "{sql}");
         }
@@ -221,6 +275,10 @@ mod tests {
             "SELECT CASE WHEN a THEN json(a) END || CASE WHEN b THEN json(b) END AS x FROM t",
             "SELECT a = b -> 'c' AS x FROM t",
             "SELECT upper(x) AS x FROM v",
+            "SELECT s.x FROM v, text s",
+            "SELECT (SELECT coalesce(y, '[]') FROM t) AS x FROM w",
+            "SELECT plain AS x FROM both",
+            "WITH v AS (SELECT upper(a) AS x FROM t) SELECT x FROM v",
             "SELECT (SELECT json(a) AS x), 'y' AS x FROM t",
         ] {
             assert!(!is_nested(sql), "{sql}");

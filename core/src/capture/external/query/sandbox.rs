@@ -30,7 +30,7 @@ pub(super) struct View {
 pub(super) struct Sandbox {
     pub(crate) conn: Connection,
     pub(super) catalog: Arc<Catalog>,
-    /// The views that the query uses. A view comes before the views that it selects from.
+    /// The views that the query uses.
     pub(super) views: Vec<View>,
     /// The virtual and internal tables that the query names. They cannot have triggers, so the sandbox omits them.
     unsupported: Vec<String>,
