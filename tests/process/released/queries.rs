@@ -93,6 +93,33 @@ fn query_and_tombstone_continue_where_each_release_stopped() {
 }
 
 #[test]
+fn query_with_ulids_keeps_its_segments_through_a_wide_rename_and_an_erasure() {
+    const SEGMENTS: &str = "SELECT DISTINCT segment || '' FROM outboxd_query_reads";
+    const QUOTING: &str = "SELECT count(*) || '' FROM outbox_events WHERE payload_json LIKE '%\"Ann%'";
+    for fixture in recordings(PART) {
+        let dir = Workdir::new("released").expect("a directory");
+        scenario::extract(&fixture, dir.path());
+        let mut shop = shop(&executable(), dir.path());
+        external::adopt_directory(&shop.node, &shop.outbox);
+        let segments = rows(&shop.outbox, SEGMENTS);
+        shop.node.start().expect("daemon starts");
+        shop.await_events(11);
+
+        // The rename of a customer with 400 orders takes several steps of the backlog.
+        sql(&shop.node, "UPDATE orders SET customer_id = 0 WHERE customer_id < 40");
+        shop.await_events(11 + 390);
+        sql(&shop.node, "UPDATE customers SET name = 'Cy' WHERE id = 0; DELETE FROM customers WHERE id = 7");
+        shop.await_events(11 + 390 + 402);
+        assert_eq!(shop.events().iter().filter(|event| event["data"]["name"] == "Cy").count(), 401);
+
+        assert_eq!(rows(&shop.outbox, QUOTING), ["23"]);
+        run(&shop.node, "erase --aggregate customers/7 --related --reason request --yes");
+        assert_eq!(rows(&shop.outbox, QUOTING), ["0"]);
+        assert_eq!(rows(&shop.outbox, SEGMENTS), segments);
+    }
+}
+
+#[test]
 fn recording_can_be_continued_and_has_every_released_name() {
     assert_recording_continues(PART, record, assert_continues);
 }

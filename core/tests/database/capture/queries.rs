@@ -1,5 +1,7 @@
 //! The life of a captured query: its refusal, its documents, and what happens to its tables and its declaration.
 
+mod plans;
+
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::declared::QueryDeclaration;
@@ -401,4 +403,45 @@ fn small_change_overtakes_a_wide_one_which_survives_a_restart() {
     assert_eq!(history.len(), 1102);
     let position = history.iter().position(|event| event == "order.updated 2 1").unwrap();
     assert!((1..200).contains(&position), "{position}");
+}
+
+#[test]
+fn document_that_shared_its_id_is_sent_once_the_other_is_gone() {
+    for kind in KINDS {
+        let mut file = shop(kind);
+        file.run("CREATE TABLE parts (id INTEGER PRIMARY KEY, code, name); INSERT INTO parts VALUES (1, 7, 'bolt')");
+        file.declare_query(query("SELECT code, name FROM parts"));
+        file.expect_documents("INSERT INTO parts VALUES (2, '7', 'nut')", &[]);
+        file.expect_documents("UPDATE parts SET name = 'screw' WHERE id = 1", &["order.updated 7"]);
+        assert!(file.bad_documents().contains("two keys"), "{}", file.bad_documents());
+        file.run("DELETE FROM parts WHERE id = 1");
+        file.daemon().settle();
+        assert_eq!(file.data().last(), Some(&json!({"code": "7", "name": "nut"})));
+        assert_eq!(file.bad_documents(), "");
+    }
+}
+
+#[test]
+fn secret_that_the_query_does_not_read_is_no_reason_to_refuse_it() {
+    let mut file = shop(Kind::External);
+    let options = String::from_iter((0..70).map(|number| format!("option_{number}, ")));
+    file.run(&format!("CREATE TABLE lists (id INTEGER PRIMARY KEY, {options} owner_password, title)"));
+    file.run("CREATE INDEX by_name ON customers (name, phone, api_key)");
+    let first_by = |order| {
+        format!("SELECT id, (SELECT id FROM customers WHERE name = status ORDER BY {order} LIMIT 1) AS c FROM orders")
+    };
+    for (sql, is_refused) in [
+        ("SELECT id, title FROM lists", false),
+        ("SELECT id, title FROM lists WHERE owner_password > ''", true),
+        ("SELECT id FROM orders WHERE NOT EXISTS (SELECT * FROM customers WHERE id = customer_id)", false),
+        (&first_by("phone"), false),
+        (&first_by("phone, api_key"), true),
+    ] {
+        file.declare_query(query(sql));
+        let refusal = file.refusal();
+        assert!(
+            if is_refused { refusal.contains("may hold a secret") } else { refusal.is_empty() },
+            "{sql}: {refusal}"
+        );
+    }
 }

@@ -7,6 +7,8 @@
 #[expect(dead_code, reason = "only the simulation draws fractions")]
 mod rng;
 
+mod orders;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::capture::declared::QueryDeclaration;
@@ -180,15 +182,18 @@ fn to_json(column: &str, value: ValueRef<'_>) -> Value {
 }
 
 /// Returns a literal. Each column has few values, so that rows often join and conflict.
-fn random_value(column: &str, rng: &mut Rng) -> String {
+fn random_value(column: &str, key_format: &str, rng: &mut Rng) -> String {
     let number = rng.between(1, 5);
     match column {
         "id" => number.to_string(),
+        "serial" | "meter" => key_format.replace('#', &(number % 3).to_string()),
+        "reading" => rng.between(1, 20).to_string(),
         _ if rng.one_in(12) => "NULL".into(),
         "nick" | "town" | "sign" | "title" | "signed" | "genre" | "heading" | "topic" => {
             rng.pick(&["'x'", "'x'", "'X'", "'x '", "'y'", "'Y'", "'z'", "'7'"]).into()
         }
         "target" | "digits" => rng.pick(&["#", "#.0", "'#'", "'#.0'", "'#x'"]).replace('#', &number.to_string()),
+        "at" | "unit" => (number % 2).to_string(),
         "fee" => format!("{number}.{}", rng.pick(&[0, 5])),
         "sequels" => format!("'[{number}, {}]'", rng.between(1, 5)),
         "chip" => rng.pick(&["x'00'", "x'0000'", "x'31'", "x'1e01'", "x'ff2f'"]).into(),
@@ -196,13 +201,13 @@ fn random_value(column: &str, rng: &mut Rng) -> String {
     }
 }
 
-fn random_statement(conn: &Connection, table: &str, rng: &mut Rng) -> String {
+fn random_statement(conn: &Connection, table: &str, key_format: &str, rng: &mut Rng) -> String {
     let columns = texts(conn, &format!("SELECT name FROM pragma_table_info('{table}')"));
     let columns = Vec::from_iter(columns.iter().map(String::as_str));
-    let row = Vec::from_iter(columns.iter().map(|column| random_value(column, rng))).join(", ");
+    let row = Vec::from_iter(columns.iter().map(|column| random_value(column, key_format, rng))).join(", ");
     let [assignment, condition] = [&columns[..], &columns[..2]].map(|candidates| {
         let column = rng.pick(candidates);
-        format!("{column} = {}", random_value(column, rng))
+        format!("{column} = {}", random_value(column, key_format, rng))
     });
     match rng.between(0, 9) {
         0 | 1 => format!("INSERT INTO {table} VALUES ({row})"),
@@ -270,12 +275,44 @@ impl Omission {
     }
 }
 
+/// What a seed has drawn for the application.
+struct Application {
+    /// The statements that follow [`LIBRARY`].
+    schema: String,
+    /// The tables that it writes.
+    tables: &'static [&'static str],
+    /// The literal of a meter's key, with `#` for its number.
+    key_format: &'static str,
+}
+
+/// Returns further indexes for the library. No shape's result depends on them.
+fn random_indexes(rng: &mut Rng) -> String {
+    const INDEXES: [&str; 10] = [
+        "items (loan, copies DESC)",
+        "items (copies)",
+        "items (book, loan)",
+        "loans (member, days)",
+        "loans (weeks)",
+        "loans (days) WHERE sponsor > 1",
+        "books (fee DESC)",
+        "remarks (topic)",
+        "remarks (target, stars)",
+        "shelves (sign, inside)",
+    ];
+    let mut statements = String::new();
+    for (number, index) in INDEXES.iter().enumerate() {
+        if rng.one_in(2) {
+            statements += &format!("CREATE INDEX drawn_{number} ON {index};");
+        }
+    }
+    statements
+}
+
 /// The run of one seed.
 struct History {
     file: TestDb,
     rng: Rng,
-    /// The tables that the application writes.
-    tables: &'static [&'static str],
+    application: Application,
     consumers: Vec<(Shape, Consumer)>,
     /// The last event that has been checked.
     seq: i64,
@@ -286,13 +323,18 @@ struct History {
 
 impl History {
     fn new(seed: usize, shapes: &[Shape], tables: &'static [&'static str]) -> Self {
+        let schema = random_indexes(&mut Rng::new(!seed as u64));
+        Self::of(seed, shapes, Application { schema, tables, key_format: "#" })
+    }
+
+    fn of(seed: usize, shapes: &[Shape], application: Application) -> Self {
         // The output of a test that fails shows the seed and its statements.
-        println!("seed {seed}");
+        println!("seed {seed}: {}", application.schema);
         let mut rng = Rng::new(seed as u64);
-        let file = external_file(rng.pick(&JOURNAL_MODES), LIBRARY);
+        let file = external_file(rng.pick(&JOURNAL_MODES), &format!("{LIBRARY} {}", application.schema));
         let mut history =
-            Self { file, rng, tables, consumers: Vec::new(), seq: 0, omission: None, spared: BTreeSet::new() };
-        for _ in 0..3 * tables.len() {
+            Self { file, rng, application, consumers: Vec::new(), seq: 0, omission: None, spared: BTreeSet::new() };
+        for _ in 0..3 * history.application.tables.len() {
             history.write();
         }
         history.declare(shapes);
@@ -336,10 +378,10 @@ impl History {
     }
 
     fn write(&mut self) {
-        let Self { file, rng, tables, .. } = self;
+        let Self { file, rng, application, .. } = self;
         let mut statements = vec![format!("PRAGMA foreign_keys = {}", rng.one_in(3)), "BEGIN".into()];
         for _ in 0..rng.pick(&[1, 2, 3, 6]) {
-            statements.push(random_statement(&file.conn, rng.pick(tables), rng));
+            statements.push(random_statement(&file.conn, rng.pick(application.tables), application.key_format, rng));
         }
         statements.push(if rng.one_in(15) { "ROLLBACK" } else { "COMMIT" }.into());
         println!("{};", statements.join("; "));
@@ -394,10 +436,11 @@ impl History {
 
     /// Deletes the entries that a reader with the injected bug would not have written in its last step.
     fn omit_new_entries(&mut self) {
+        const ENTRIES: &str = "SELECT search, value, document FROM outboxd_query_reads WHERE segment >= 0";
         const DELETE: &str = "DELETE FROM outboxd_query_reads WHERE (search, value, document) = (?1, ?2, ?3)";
         let Some(omission) = self.omission else { return };
         let outbox = &self.file.daemon().conn;
-        let mut select = outbox.prepare_cached("SELECT search, value, document FROM outboxd_query_reads").unwrap();
+        let mut select = outbox.prepare_cached(ENTRIES).unwrap();
         let entries: BTreeSet<Entry> =
             select.query_map([], |row| Entry::try_from(row)).unwrap().map(Result::unwrap).collect();
         for entry in &entries - &self.spared {
@@ -410,12 +453,16 @@ impl History {
     }
 }
 
+fn seeds(default: std::ops::Range<usize>) -> std::ops::Range<usize> {
+    let Ok(seeds) = std::env::var("QUERY_SEEDS") else { return default };
+    let (first, end) = seeds.split_once("..").unwrap();
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
 #[test]
 fn events_follow_the_result_of_every_shape() {
-    let seeds = std::env::var("QUERY_SEEDS").unwrap_or("0..4".into());
-    let (first, end) = seeds.split_once("..").unwrap();
     let mut events = BTreeMap::<&str, i64>::new();
-    for seed in first.parse::<usize>().unwrap()..end.parse().unwrap() {
+    for seed in seeds(0..4) {
         let shapes = Vec::from_iter(SHAPES.iter().copied().skip(seed % GROUPS).step_by(GROUPS));
         let mut history = History::new(seed, &shapes, &TABLES);
         assert_eq!(history.run(), Ok(()), "seed {seed}");

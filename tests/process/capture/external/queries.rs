@@ -114,3 +114,19 @@ fn bad_documents_are_reported_by_reason_and_left_out_of_a_backfill() {
     assert!(shop.run("capture backfill note").contains("created 1 event"));
     shop.assert_events(3, &["note.snapshot 3"]);
 }
+
+#[test]
+fn config_check_and_doctor_warn_about_a_query_whose_index_matches_every_row() {
+    let mut shop = shop_with(&TAGGED.replace("notes.id", "notes.id AND name = 'other'"));
+    shop.execute(&MANY_TAGS.replace("1100", "9000"));
+    shop.execute("CREATE INDEX by_name ON tags (name)");
+    shop.run("config check");
+    let checked = output_of(&shop, &["config", "check"]);
+    assert!(
+        checked.contains("warning: query note: a document is slow") && checked.contains("CREATE INDEX"),
+        "{checked}"
+    );
+    shop.node.start().expect("start daemon");
+    shop.assert_events(0, &["note.snapshot 1"]);
+    assert!(output_of(&shop, &["doctor"]).contains("a document is slow"));
+}
