@@ -38,6 +38,7 @@ fn benchmark_reports_every_measurement_beside_its_baseline() {
         "/query/full/first_pass/stored_bytes_per_document",
         "/query/full/latency/line/p99_ms",
         "/query/full/wide_change/documents",
+        "/query/text_keys/ulid_ratio_to_random",
         "/outbox_insert/ratio_to_classic",
     ] {
         let value = result["capture"].pointer(field).and_then(Value::as_f64);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use self::shop::Shop;
+use self::shop::{Keys, Shop};
 use super::delivery;
 use crate::bench::report::format_thousands;
 use crate::bench::{BenchContext, median_of, millis};
@@ -16,6 +16,9 @@ use crate::{LabError, application};
 
 /// The target for the p50 of a changed line, as a multiple of the p50 of a captured row.
 const TARGET_RATIO: f64 = 3.0;
+
+/// The target for the bytes that a first pass writes with ULIDs, as a multiple of those with random keys.
+const TARGET_ULID_RATIO: f64 = 2.0;
 
 const TARGET_PEAK_MIB: f64 = 80.0;
 
@@ -64,7 +67,32 @@ struct LatencyRound {
 pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let hundredth = measure_shop(ctx, ctx.options.pending / 100)?;
     let full = measure_shop(ctx, ctx.options.pending)?;
-    Ok(json!({ "hundredth": hundredth, "full": full }))
+    let text_keys = measure_text_keys(ctx, ctx.options.pending / 5)?;
+    Ok(json!({ "hundredth": hundredth, "full": full, "text_keys": text_keys }))
+}
+
+/// Compares what the first pass writes with keys that have a common start, and with random keys.
+fn measure_text_keys(ctx: &BenchContext<'_>, orders: usize) -> Result<Value, LabError> {
+    let orders = orders.max(shop::MIN_ORDERS);
+    ctx.heading(&format!("capture: the first pass of {} orders with text keys", format_thousands(orders as f64)));
+    let measure = |name: &str, orders: usize, keys: Keys| -> Result<f64, LabError> {
+        let mut shop = Shop::create(ctx, orders, keys)?;
+        shop.node().start()?;
+        shop.wait_for_first_pass()?;
+        let written = written_bytes(shop.node().daemon()?.id())? as f64;
+        shop.node().stop_cleanly()?;
+        ctx.row(name, &format!("{:.1} MiB", written / MIB), "written");
+        Ok(written)
+    };
+    let random = measure("random keys", orders, Keys::Random)?;
+    let ulids = measure("ULIDs", orders, Keys::Ulids)?;
+    let ratio = ulids / random;
+    ctx.target_row("  / random keys", &format!("{ratio:.1}x"), "at most 2x", ratio <= TARGET_ULID_RATIO);
+    let tenth = measure("ULIDs, a tenth of the orders", orders / 10, Keys::Ulids)?;
+    Ok(json!({
+        "orders": orders, "random_written_bytes": random, "ulid_written_bytes": ulids, "ulid_ratio_to_random": ratio,
+        "ulid_ratio_to_tenth": ulids / tenth,
+    }))
 }
 
 fn measure_shop(ctx: &BenchContext<'_>, orders: usize) -> Result<Value, LabError> {
@@ -73,7 +101,7 @@ fn measure_shop(ctx: &BenchContext<'_>, orders: usize) -> Result<Value, LabError
         "capture: a query of {} orders with their lines, products and customers",
         format_thousands(orders as f64)
     ));
-    let mut shop = Shop::create(ctx, orders)?;
+    let mut shop = Shop::create(ctx, orders, Keys::Integers)?;
     let first_pass = first_pass(ctx, &mut shop)?;
     let (line_p50, latency) = latency(ctx, &mut shop)?;
     let wide_change = wide_change(ctx, &mut shop, line_p50)?;

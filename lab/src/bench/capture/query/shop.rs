@@ -38,6 +38,35 @@ const FIRST_PASS_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 const STREAM: &str = "EVENTS";
 
+/// The format of the keys of orders and lines. Only a shop with integers can be changed.
+#[derive(Clone, Copy)]
+pub(super) enum Keys {
+    Integers,
+    /// 26 hexadecimal digits without an order.
+    Random,
+    /// 26 characters that begin with a time.
+    Ulids,
+}
+
+impl Keys {
+    fn column_type(self) -> &'static str {
+        match self {
+            Self::Integers => "INTEGER",
+            Self::Random | Self::Ulids => "TEXT",
+        }
+    }
+
+    /// Returns the SQL for the key of the row with this number, which is an SQL expression too.
+    fn expression(self, number: &str) -> String {
+        let scattered = format!("({number}) * 2654435761 % 4294967296");
+        match self {
+            Self::Integers => number.into(),
+            Self::Random => format!("printf('%08XA%017X', {scattered}, {number})"),
+            Self::Ulids => format!("printf('01J%010X%013X', ({number}) * 60000, {scattered})"),
+        }
+    }
+}
+
 pub(super) struct Shop {
     orders: usize,
     rng: StdRng,
@@ -65,11 +94,11 @@ struct Arrivals(HashMap<usize, i128>);
 
 impl Shop {
     /// Creates the application's file and declares the query. Leaves the daemon stopped.
-    pub(super) fn create(ctx: &BenchContext<'_>, orders: usize) -> Result<Self, LabError> {
+    pub(super) fn create(ctx: &BenchContext<'_>, orders: usize, keys: Keys) -> Result<Self, LabError> {
         const FILE: &str = "shop.db";
         let mut fixture = ctx.fixture("query")?;
         let database = fixture.node.dir().join(FILE);
-        create_database(&database, &setup(orders))?;
+        create_database(&database, &setup(orders, keys))?;
         sync_filesystem(fixture.dir.path())?;
         fixture.node.set("capture.database", FILE).set_query("order", QUERY);
         // A verification would overlap only some of the rounds, and would hide a missed change.
@@ -208,23 +237,26 @@ fn between(start_ns: i128, end_ns: i128) -> Duration {
 
 /// Returns the statements that fill the shop. Customers and products are drawn at random, so that the read sets of
 /// neighboring orders are far apart in outboxd's file.
-fn setup(orders: usize) -> String {
+fn setup(orders: usize, keys: Keys) -> String {
     let customers = orders.div_ceil(5);
     let products = orders.div_ceil(100);
     let lines = orders * LINES_PER_ORDER;
+    let key_type = keys.column_type();
+    let key = keys.expression("i");
+    let order_of_line = keys.expression(&format!("1 + (i - 1) / {LINES_PER_ORDER}"));
     format!(
         "CREATE TABLE customers (id INTEGER PRIMARY KEY, name TEXT, city TEXT);
         CREATE TABLE products (id INTEGER PRIMARY KEY, name TEXT, stock INTEGER);
-        CREATE TABLE orders (id INTEGER PRIMARY KEY, customer_id INTEGER, status TEXT);
-        CREATE TABLE lines (id INTEGER PRIMARY KEY, order_id INTEGER, product_id INTEGER, quantity INTEGER);
+        CREATE TABLE orders (id {key_type} PRIMARY KEY, customer_id INTEGER, status TEXT);
+        CREATE TABLE lines (id {key_type} PRIMARY KEY, order_id {key_type}, product_id INTEGER, quantity INTEGER);
         CREATE INDEX lines_order ON lines (order_id);
         CREATE TEMP VIEW numbers AS
             WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {lines}) SELECT i FROM n;
         INSERT INTO customers SELECT i, 'Customer ' || i, 'Oslo' FROM numbers LIMIT {customers};
         INSERT INTO products VALUES (0, 'Bestseller', 100);
         INSERT INTO products SELECT i, 'Product ' || i, 100 FROM numbers LIMIT {products};
-        INSERT INTO orders SELECT i, 1 + abs(random() % {customers}), 'paid' FROM numbers LIMIT {orders};
-        INSERT INTO lines SELECT i, 1 + (i - 1) / {LINES_PER_ORDER}, 1 + abs(random() % {products}), 1 FROM numbers;
-        UPDATE lines SET product_id = 0 WHERE id % ({LINES_PER_ORDER} * {BESTSELLER_STRIDE}) = 0"
+        INSERT INTO orders SELECT {key}, 1 + abs(random() % {customers}), 'paid' FROM numbers LIMIT {orders};
+        INSERT INTO lines SELECT {key}, {order_of_line}, 1 + abs(random() % {products}), 1 FROM numbers;
+        UPDATE lines SET product_id = 0 WHERE rowid % ({LINES_PER_ORDER} * {BESTSELLER_STRIDE}) = 0"
     )
 }
