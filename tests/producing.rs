@@ -190,3 +190,22 @@ assert include_name('orders', 'table', {{}}) and include_name('outbox_events', '
         ),
     );
 }
+
+#[test]
+fn uninstall_keeps_processed_events_only_if_the_application_uses_it() {
+    const CREATE: &str = "CREATE TABLE processed_events (event_id TEXT PRIMARY KEY, processed_at TEXT)";
+    for (before_init, after_init, is_kept) in [
+        (CREATE, "", true),
+        ("", "INSERT INTO processed_events (event_id) VALUES ('evt-1')", true),
+        ("", "INSERT INTO processed_events VALUES ('plant:evt-1', '2026-12-01 12:00:00.000Z')", false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("app.db");
+        let open = || Connection::open(&path).unwrap();
+        open().execute_batch(before_init).unwrap();
+        outboxd::init(&path).unwrap();
+        open().execute_batch(after_init).unwrap();
+        uninstall::uninstall(&path, true, false).unwrap();
+        assert_eq!(open().table_exists(None, "processed_events"), Ok(is_kept), "{before_init}{after_init}");
+    }
+}

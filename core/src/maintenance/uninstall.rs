@@ -16,6 +16,7 @@ use crate::sqlite::guest::writer::GuestWriter;
 use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
+use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 use crate::text::count_with;
 use crate::webhook::{removal, store};
@@ -217,6 +218,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         "SELECT count(*) FROM outbox_events WHERE status = 'pending' OR status = 'failed' AND NOT ?1";
     let mut plan = UninstallPlan::default();
     let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
+    let keeps_processed = was_converted || has_own_consumer(conn)?;
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
     for trigger in schema::trigger_names(conn)? {
         remove("trigger", &trigger);
@@ -230,8 +232,11 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         }
     }
     for object in ddl::objects().chain(webhooks::OBJECTS).rev() {
-        let classic = [ddl::OUTBOX.name, ddl::PROCESSED.name].contains(&object.name);
-        let is_kept = classic && was_converted || object.name == emit_table::NAME && emit_table::exists(conn)?;
+        let is_kept = match object.name {
+            name if name == ddl::OUTBOX.name => was_converted,
+            name if name == ddl::PROCESSED.name => keeps_processed,
+            name => name == emit_table::NAME && emit_table::exists(conn)?,
+        };
         if schema::stored_sql(conn, object.name)?.is_some() && !is_kept {
             remove(object.kind, object.name);
         }
@@ -244,7 +249,6 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
     }
     if was_converted {
         plan.keeps.push("outbox_events with its rows: it existed before outboxd, and other programs use it".into());
-        plan.keeps.push("processed_events with its rows, for the same reason".into());
     } else {
         let Dependents { triggers, outer_triggers, views, references, .. } = dependents::find(conn)?;
         let own = triggers.iter().map(|(name, _)| format!("the trigger {name} is defined on outbox_events"));
@@ -252,6 +256,9 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         let views = views.iter().map(|view| format!("the view {view} reads the outbox"));
         let tables = references.iter().map(|r| format!("the table {} refers to the outbox", r.table));
         plan.blockers = own.chain(outer).chain(views).chain(tables).map(|b| format!("{b}; drop it first")).collect();
+    }
+    if keeps_processed {
+        plan.keeps.push("processed_events with its rows: the application's own consumer may use it".into());
     }
     plan.blockers.extend(view_dependents(conn, &plan.removes)?);
     // A converted table keeps its failed events.
@@ -267,6 +274,18 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         }
     }
     Ok(plan)
+}
+
+/// Returns whether the application has created `processed_events`, or has recorded an event there.
+fn has_own_consumer(conn: &Connection) -> Result<bool> {
+    // The inbox writes times in this format. Its earlier releases did not, but their keys begin with a source.
+    const OWN_RECORD: &str = "SELECT 1 FROM processed_events
+        WHERE processed_at NOT GLOB '????-??-?? ??:??:??.???Z' AND NOT instr(event_id, ':')";
+    if schema::stored_sql(conn, ddl::PROCESSED.name)?.is_none() {
+        return Ok(false);
+    }
+    let existed_before = schema::meta_get(conn, schema::PROCESSED_EXISTED_KEY)?.is_some();
+    Ok(existed_before || conn.exists(OWN_RECORD, []).step("read processed_events")?)
 }
 
 /// Describes the application's triggers and views that use one of our views. Dropping the view would break them.

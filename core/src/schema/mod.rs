@@ -107,13 +107,20 @@ fn outbox_of_change_log(conn: &Connection) -> Option<String> {
 
 /// Creates our tables, indexes and triggers. An existing classic `processed_events` is kept.
 pub fn create(tx: &Transaction<'_>, source: &str) -> Result<()> {
+    let has_processed = has_processed_table(tx)?;
     for object in ddl::objects() {
-        if object.name != ddl::PROCESSED.name || !has_processed_table(tx)? {
+        if object.name != ddl::PROCESSED.name || !has_processed {
             tx.execute_batch(object.sql).step("create the tables")?;
         }
     }
+    if has_processed {
+        meta_set_json(tx, PROCESSED_EXISTED_KEY, Some(&true))?;
+    }
     write_meta(tx, source, "init")
 }
+
+/// The key in `outboxd_meta` that exists if the database had `processed_events` before it had our tables.
+pub(crate) const PROCESSED_EXISTED_KEY: &str = "processed_events existed";
 
 /// Restores the initial rows of `outboxd_meta` if our tables were emptied, as test suites do.
 pub fn ensure_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
