@@ -31,7 +31,9 @@ impl BrokerSetting {
     pub(super) fn of(loaded: &LoadedConfig) -> Self {
         let config = &loaded.config;
         let has_nats_table = !loaded.is_without_file() && loaded.origins.keys().any(|key| key.starts_with("nats."));
-        let is_decided = has_nats_table
+        // The default file and the packaged one name a server whether or not there is one.
+        let has_chosen_server = has_nats_table && config.nats != Config::default().nats;
+        let is_decided = has_chosen_server
             || loaded.origins.contains_key("nats.enabled")
             || !config.webhooks.is_empty()
             || config.inboxes().any(|inbox| inbox.enabled);

@@ -387,6 +387,9 @@ fn readme_webhook_command_delivers_to_an_https_endpoint_beside_the_default_confi
     }
     assert_eq!(receiver.wait_for_accepted(1, s(20)).expect("an event")[0].json()["event_type"], "orders.created");
     operator.await_clean("--database outboxd.db");
+    operator.stop();
+    let advice = operator.run("env -u OUTBOXD_NATS_URLS outboxd doctor");
+    assert!(advice.contains("--webhook URL"), "{advice}");
 }
 
 #[test]
