@@ -8,6 +8,7 @@ use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use outboxd_lab::server_binary;
 use outboxd_lab::workdir::Workdir;
+use rustix::process::{Pid, Signal, getpgid, kill_process_group};
 
 use crate::network_namespace::NetworkNamespace;
 use crate::support::{eventually, executable, s};
@@ -16,8 +17,7 @@ use crate::support::{eventually, executable, s};
 const DAEMONS: [(&str, &str); 2] = [("outboxd run ", "outboxd started"), ("outboxd dev ", "waiting for events;")];
 
 pub(super) struct Terminal {
-    /// Dropping it also kills the shell's jobs.
-    _shell: Process,
+    shell: Process,
     input: PipeWriter,
     /// Everything that was pasted so far.
     history: Vec<String>,
@@ -53,7 +53,7 @@ impl Terminal {
         command.current_dir(current).env("TMPDIR", dir.path());
         command.stdin(reader).stdout(screen.try_clone().unwrap()).stderr(screen);
         let shell = Process::spawn(&mut command, "bash").unwrap();
-        Self { _shell: shell, input, history: Vec::new(), dir, _network: network }
+        Self { shell, input, history: Vec::new(), dir, _network: network }
     }
 
     /// Pastes each `sh` and `console` block at once, and waits only as the paragraph before the block tells the reader to.
@@ -126,6 +126,15 @@ impl Terminal {
 
     fn file(&self, name: &str, number: usize) -> PathBuf {
         self.dir.path().join(format!("{name}-{number}"))
+    }
+}
+
+impl Drop for Terminal {
+    /// Kills the shell's own process group, which has its jobs.
+    fn drop(&mut self) {
+        if let Ok(group) = getpgid(Pid::from_raw(self.shell.id().cast_signed())) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
     }
 }
 
