@@ -194,6 +194,7 @@ fn random_value(column: &str, key_format: &str, rng: &mut Rng) -> String {
         }
         "target" | "digits" => rng.pick(&["#", "#.0", "'#'", "'#.0'", "'#x'"]).replace('#', &number.to_string()),
         "at" | "unit" => (number % 2).to_string(),
+        "deleted" => rng.pick(&["NULL", "NULL", "1"]).into(),
         "fee" => format!("{number}.{}", rng.pick(&[0, 5])),
         "sequels" => format!("'[{number}, {}]'", rng.between(1, 5)),
         "chip" => rng.pick(&["x'00'", "x'0000'", "x'31'", "x'1e01'", "x'ff2f'"]).into(),

@@ -94,7 +94,8 @@ impl TableScan {
         if !application.exists(&sql, []).step(STEP)? {
             return Ok(None);
         }
-        let what = format!("each document reads all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
+        let verb = if self.index.is_some() { "reads" } else { "may depend on" };
+        let what = format!("each document {verb} all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
         Ok(Some(ColumnWarning { what, remedy: Some(self.remedy()) }))
     }
 

@@ -116,8 +116,8 @@ fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWar
     let table = &query.table(query.lookups.get(number)?.table).name;
     let what = format!("a document reads about {} rows of {table}, far more than in the application", cost.rows);
     let remedy = format!(
-        "outboxd searches only for columns that equal a value; add such a condition on {table}, or read that table alone \
-         in a subquery with ORDER BY and LIMIT, in the order of an index"
+        "outboxd searches an index only with = and IS NULL, and not for a range or an expression; add such a condition \
+         on {table}, or have the application store the id of the row that the document needs"
     );
     Some(ColumnWarning { what, remedy: Some(remedy) })
 }

@@ -32,6 +32,7 @@ pub(super) struct Fetcher {
     sql: String,
     /// The statement that is used instead of `sql` if one of `text_terms` has a number as its value.
     sql_matching_text: String,
+    term_count: usize,
     /// The indexes of the terms whose columns can store a number as text.
     text_terms: Vec<usize>,
     /// The positions in the table of the selected columns.
@@ -85,6 +86,7 @@ impl Fetcher {
             table: table.name.clone(),
             sql: statement.sql(application).step(STEP)?,
             sql_matching_text: statement.matching_text().sql(application).step(STEP)?,
+            term_count: lookup.terms.len(),
             text_terms: (0..lookup.terms.len()).filter(may_match_text).collect(),
             search,
             scan,
@@ -131,7 +133,7 @@ impl Fetcher {
     }
 }
 
-/// A lookup whose statement stands at the last row that the query has asked for.
+/// A lookup whose statement is paused at the last row that the query has asked for.
 struct OpenLookup<'a> {
     number: usize,
     fetcher: &'a Fetcher,
@@ -197,8 +199,9 @@ impl<'a> DocumentSource<'a> {
 }
 
 impl RowSource for DocumentSource<'_> {
-    fn open(&self, number: usize, values: &[ValueRef<'_>]) -> rusqlite::Result<Handle> {
+    fn open(&self, number: usize, arguments: &[ValueRef<'_>]) -> rusqlite::Result<Handle> {
         let fetcher = self.fetchers.get(&number).ok_or_else(|| fault("SQLite has changed its plan".into()))?;
+        let values = &arguments[..fetcher.term_count];
         let mut trace = self.trace.borrow_mut();
         trace.add(Read::new(fetcher.search, values.iter().copied()), fetcher.scan);
         fetcher.count(0, &mut trace)?;

@@ -6,8 +6,7 @@ use std::ops::ControlFlow;
 use rusqlite::{Connection, params_from_iter};
 
 use super::compile::CompiledQuery;
-use super::lookup::{Lookup, Operand, Place, Term};
-use super::order::Order;
+use super::lookup::{Lookup, Operand, Term};
 use super::read_set::{DocumentKey, fingerprint};
 use super::statement::LookupStatement;
 use super::trace::Cost;
@@ -40,14 +39,7 @@ impl KeyScanner {
             matches_null: false,
             operand: Operand::Variable,
         };
-        Lookup {
-            table: source.table,
-            terms: source.columns.iter().map(term).collect(),
-            used: Vec::new(),
-            is_broad: false,
-            order: Order::default(),
-            place: Place::default(),
-        }
+        Lookup { table: source.table, terms: source.columns.iter().map(term).collect(), ..Lookup::default() }
     }
 
     pub(crate) fn new(query: &CompiledQuery) -> Self {

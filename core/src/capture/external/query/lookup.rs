@@ -25,6 +25,8 @@ pub(super) enum Operand {
     Constant,
     /// The operator is `IN`, so each value in the list takes one lookup.
     List,
+    /// The term is `IS NULL`, and has no value.
+    Null,
 }
 
 /// A term for which SQLite's planner offers to supply a value.
@@ -45,12 +47,14 @@ impl Offer {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Lookup {
     /// The index of the table in its sandbox.
     pub(crate) table: usize,
     /// In the order of the table's columns. Without terms, the whole table is read.
     pub(super) terms: Vec<Term>,
+    /// Its `IS NULL` terms. They narrow the search, but read sets leave them out.
+    pub(super) nulls: Vec<Term>,
     /// The columns that the query reads from the rows.
     pub(super) used: Vec<usize>,
     /// The lookup has only constants and lists as values, and may match most of the table.
@@ -111,7 +115,24 @@ impl Lookup {
     /// Returns the columns that the text of the query names. The columns that only break ties are not among them.
     pub(super) fn named_columns(&self) -> Vec<usize> {
         let sorted = self.order.requested.iter().map(|key| key.column);
-        self.used.iter().copied().chain(self.columns()).chain(sorted).collect()
+        let searched = self.conditions().map(|term| term.column);
+        self.used.iter().copied().chain(searched).chain(sorted).collect()
+    }
+
+    pub(super) fn conditions(&self) -> impl Iterator<Item = &Term> {
+        self.terms.iter().chain(&self.nulls)
+    }
+
+    /// Returns the indexes that have every row of this lookup.
+    pub(super) fn usable_indexes<'t>(&self, table: &'t Table) -> impl Iterator<Item = &'t Index> {
+        let is_null = |column: &usize| self.nulls.iter().any(|term| term.column == *column);
+        table.indexes.iter().filter(move |index| index.nulls.iter().all(is_null))
+    }
+
+    /// Returns the terms by which SQLite can search an index, in the order of the index's columns.
+    pub(super) fn prefix(&self, table: &Table, index: &Index) -> Vec<&Term> {
+        let term_of = |key| self.conditions().find(|term| table.sorts_by(key, term.column, &term.collation));
+        index.order.iter().map_while(term_of).collect()
     }
 
     /// Returns whether all documents that make this lookup make it with the same values.
@@ -123,10 +144,4 @@ impl Lookup {
     pub(super) fn is_shared_scan(&self) -> bool {
         self.is_broad && self.place.is_uncorrelated
     }
-}
-
-/// Returns the terms by which SQLite can search an index, in the order of the index's columns.
-pub(super) fn prefix<'a>(table: &Table, index: &Index, terms: &'a [Term]) -> Vec<&'a Term> {
-    let term_of = |key| terms.iter().find(|term| table.sorts_by(key, term.column, &term.collation));
-    index.order.iter().map_while(term_of).collect()
 }

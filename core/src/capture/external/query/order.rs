@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use super::lookup::{self, Operand, Term};
+use super::lookup::{Lookup, Operand};
 use super::table::{Index, SortKey, Table};
 
 /// The default leaves the order open, for a lookup of which it only matters whether it has a row.
@@ -31,8 +31,8 @@ struct Fitness {
 }
 
 impl Fitness {
-    fn of(table: &Table, index: &Index, terms: &[Term], wanted: &[&SortKey]) -> Self {
-        let prefix = lookup::prefix(table, index, terms);
+    fn of(table: &Table, index: &Index, lookup: &Lookup, wanted: &[&SortKey]) -> Self {
+        let prefix = lookup.prefix(table, index);
         let pairs = index.order[prefix.len()..].iter().zip(wanted);
         let sorted = pairs.take_while(|(own, key)| table.sorts_by(own, key.column, &key.collation));
         let may_match_null = prefix.iter().any(|term| term.matches_null);
@@ -49,19 +49,20 @@ impl Fitness {
 
 impl Order {
     /// `order_by` is empty unless the query sorts by columns of this table alone.
-    pub(super) fn choose(table: &Table, terms: &[Term], order_by: &[SortKey]) -> Self {
-        let mut order = Self::of_best_index(table, terms, order_by).unwrap_or_default();
+    pub(super) fn choose(table: &Table, lookup: &Lookup, order_by: &[SortKey]) -> Self {
+        let mut order = Self::of_best_index(table, lookup, order_by).unwrap_or_default();
         for column in &table.order {
             order.add_tie(table, table.ascending(*column));
         }
         order
     }
 
-    fn of_best_index(table: &Table, terms: &[Term], order_by: &[SortKey]) -> Option<Self> {
-        let is_fixed = |key: &SortKey| terms.iter().any(|term| table.sorts_by(key, term.column, &term.collation));
+    fn of_best_index(table: &Table, lookup: &Lookup, order_by: &[SortKey]) -> Option<Self> {
+        let is_fixed =
+            |key: &SortKey| lookup.conditions().any(|term| table.sorts_by(key, term.column, &term.collation));
         let wanted = Vec::from_iter(order_by.iter().filter(|key| !is_fixed(key)));
         let first = wanted.first()?;
-        let candidates = table.indexes.iter().map(|index| (Fitness::of(table, index, terms, &wanted), index));
+        let candidates = lookup.usable_indexes(table).map(|index| (Fitness::of(table, index, lookup, &wanted), index));
         let (fitness, index) = candidates.max_by(|(a, _), (b, _)| a.cmp(b))?;
         let rest = &index.order[fitness.searched_columns..];
         let fits = fitness.sorted_keys > 0;

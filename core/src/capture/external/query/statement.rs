@@ -6,7 +6,7 @@
 use rusqlite::Connection;
 
 use super::compile::CompiledQuery;
-use super::lookup::{self, Lookup, Operand, Term};
+use super::lookup::{Lookup, Operand, Term};
 use super::table::{SortKey, Table};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_text::quote;
@@ -57,7 +57,7 @@ impl<'a> LookupStatement<'a> {
     fn text(&self, ties: Vec<String>) -> String {
         let Self { table, lookup, .. } = self;
         let mut sql = format!("SELECT {} FROM {} AS x WHERE 1", table.references(self.selected), quote(&table.name));
-        for (number, term) in (1..).zip(&lookup.terms) {
+        for (number, term) in (1..).zip(lookup.conditions()) {
             let condition = self.condition(number, term);
             // The `+` applies to the whole comparison, because it would take the affinity from a column.
             let sign = if self.searchable.contains(&term) { "" } else { "+" };
@@ -72,6 +72,9 @@ impl<'a> LookupStatement<'a> {
     }
 
     fn condition(&self, number: usize, term: &Term) -> String {
+        if term.operand == Operand::Null {
+            return format!("{} IS NULL", self.table.reference(term.column));
+        }
         let column = format!("{} COLLATE {}", self.table.reference(term.column), quote(&term.collation));
         let spellings = format!("?{number}, CAST(?{number} AS INTEGER) || '', CAST(?{number} AS REAL) || ''");
         match (self.matches_text && may_match_text(self.table, term), term.matches_null) {
@@ -95,8 +98,14 @@ pub(super) fn may_match_text(table: &Table, term: &Term) -> bool {
 
 /// Returns the terms of the indexes that can be searched by a `selective` term, or `None` if there is no such index.
 fn indexed_with<'a>(table: &Table, lookup: &'a Lookup, selective: impl Fn(&Term) -> bool) -> Option<Vec<&'a Term>> {
-    let prefixes = table.indexes.iter().map(|index| lookup::prefix(table, index, &lookup.terms));
-    let terms = Vec::from_iter(prefixes.filter(|prefix| prefix.iter().copied().any(&selective)).flatten());
+    let mut terms = Vec::new();
+    for index in lookup.usable_indexes(table) {
+        let prefix = lookup.prefix(table, index);
+        if prefix.iter().copied().any(&selective) {
+            terms.extend(prefix);
+            terms.extend(lookup.nulls.iter().filter(|term| index.nulls.contains(&term.column)));
+        }
+    }
     (!terms.is_empty()).then_some(terms)
 }
 

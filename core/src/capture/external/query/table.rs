@@ -2,7 +2,7 @@
 
 use rusqlite::Connection;
 
-use super::STEP;
+use super::{STEP, text};
 use crate::capture::common::key;
 use crate::capture::common::secrets::rows::RowRules;
 use crate::sqlite::affinity::Affinity;
@@ -48,8 +48,10 @@ pub(super) struct Index {
     pub(super) columns: Vec<usize>,
     pub(super) is_unique: bool,
     /// The order of its entries, up to the first expression or custom collation. It continues with the rowid or the
-    /// primary key. Empty for a partial index, which a lookup cannot rely on.
+    /// primary key. Empty for a partial index with a condition other than `nulls`, which a lookup cannot rely on.
     pub(super) order: Vec<SortKey>,
+    /// The index has only the rows in which these columns are NULL.
+    pub(super) nulls: Vec<usize>,
 }
 
 fn is_builtin(collation: &str) -> bool {
@@ -102,7 +104,7 @@ impl Table {
         }
         for position in rowid_alias.into_iter().chain(table.rowid) {
             let order = vec![table.ascending(position)];
-            table.indexes.push(Index { columns: vec![position], is_unique: true, order });
+            table.indexes.push(Index { columns: vec![position], is_unique: true, order, nulls: Vec::new() });
         }
         for index in &indexes {
             let terms: Vec<i64> = conn.fetch_all(INDEXED, [&index.name], |row| row.get(0)).step(STEP)?;
@@ -112,19 +114,29 @@ impl Table {
             }
             let is_unique = index.is_unique && !index.is_partial && columns.len() == terms.len();
             if !columns.is_empty() {
-                let order = table.read_order(conn, index)?;
-                table.indexes.push(Index { columns, is_unique, order });
+                let (order, nulls) = match table.read_condition(conn, index)? {
+                    Some(nulls) => (table.read_order(conn, index)?, nulls),
+                    None => (Vec::new(), Vec::new()),
+                };
+                table.indexes.push(Index { columns, is_unique, order, nulls });
             }
         }
         Ok(table)
     }
 
+    /// Returns the columns that an index requires to be NULL, or `None` if it has another condition.
+    fn read_condition(&self, conn: &Connection, index: &IndexInfo) -> Result<Option<Vec<usize>>> {
+        const SQL: &str = "SELECT sql FROM sqlite_master WHERE type = 'index' AND name = ?1";
+        if !index.is_partial {
+            return Ok(Some(Vec::new()));
+        }
+        let sql: String = conn.fetch_one(SQL, [&index.name], |row| row.get(0)).step(STEP)?;
+        Ok(text::required_nulls(&sql).and_then(|names| names.iter().map(|name| self.position(name)).collect()))
+    }
+
     fn read_order(&self, conn: &Connection, index: &IndexInfo) -> Result<Vec<SortKey>> {
         const SQL: &str = "SELECT cid, coll, desc FROM pragma_index_xinfo(?1) WHERE key OR ?2 ORDER BY seqno";
         const ROWID: i64 = -1;
-        if index.is_partial {
-            return Ok(Vec::new());
-        }
         // The further columns of this index are the contents of the table, and not a reference to its row.
         let is_table = index.is_primary && self.rowid.is_none();
         let entries: Vec<(i64, String, bool)> =

@@ -1,4 +1,4 @@
-//! Checks the text of a query or of a view. Pure.
+//! Checks the text of a query, a view or an index. Pure.
 
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 
@@ -56,6 +56,18 @@ fn reads_clock(function: &str, arguments: &[Token<'_>]) -> bool {
     let time = split_list(arguments).into_iter().nth(usize::from(function == "strftime"));
     let lacks_time = time.and_then(<[_]>::first).is_none_or(|time| time.is_any_of(&["'subsec'", "'subsecond'"]));
     lacks_time || arguments.iter().any(|token| token.is_any_of(&["'now'"]))
+}
+
+/// Returns `a` and `b` for an index that ends in `WHERE a IS NULL AND b IS NULL`, and `None` for any other condition.
+pub(super) fn required_nulls(create_index: &str) -> Option<Vec<String>> {
+    let mut all = tokens(create_index);
+    let mut condition = all.split_off(find_outside_parentheses(&all, &["where"])? + 1);
+    condition.retain(|token| !token.is_any_of(&["(", ")"]));
+    let column = |test: &[Token<'_>]| match test {
+        [name, is, null] if is.is_any_of(&["is"]) && null.is_any_of(&["null"]) => Some(unquoted(name.text).into()),
+        _ => None,
+    };
+    condition.split(|token| token.is_any_of(&["and"])).map(column).collect()
 }
 
 /// Returns what is inside the parentheses with which `all` begins.

@@ -8,14 +8,16 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rusqlite::types::ValueRef;
-use rusqlite::vtab::IndexConstraintOp::{SQLITE_INDEX_CONSTRAINT_EQ, SQLITE_INDEX_CONSTRAINT_IS};
+use rusqlite::vtab::IndexConstraintOp::{
+    SQLITE_INDEX_CONSTRAINT_EQ, SQLITE_INDEX_CONSTRAINT_IS, SQLITE_INDEX_CONSTRAINT_ISNULL,
+};
 use rusqlite::vtab::{
     Context, CreateVTab, DistinctMode, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor, VTabKind,
     sqlite3_vtab, sqlite3_vtab_cursor,
 };
 use rusqlite::{Connection, Error, Result};
 
-use super::lookup::{self, Lookup, Offer, Operand, Place, Term};
+use super::lookup::{self, Lookup, Offer, Operand, Term};
 use super::order::Order;
 use super::table::{SortKey, Table};
 use crate::capture::external::log::row;
@@ -24,8 +26,8 @@ use crate::sqlite::sql_value::OwnedValue;
 
 /// Performs lookups. It reads a row only when SQLite asks for the row.
 pub(super) trait RowSource {
-    /// Begins the lookup with this number, for these values of its terms.
-    fn open(&self, number: usize, values: &[ValueRef<'_>]) -> Result<Handle>;
+    /// Begins the lookup with this number. The arguments are the values of its terms, then a NULL for each `IS NULL`.
+    fn open(&self, number: usize, arguments: &[ValueRef<'_>]) -> Result<Handle>;
 
     /// Replaces `row` with the lookup's next row. Returns false at the end, after which the lookup must be closed.
     fn next(&self, handle: &Handle, row: &mut CurrentRow) -> Result<bool>;
@@ -46,7 +48,7 @@ pub(super) fn with_source<T>(source: &dyn RowSource, job: impl FnOnce() -> T) ->
     SOURCE.set(source, job)
 }
 
-/// The row at which a lookup stands.
+/// The last row that a lookup has returned.
 #[derive(Debug, Default)]
 pub(super) struct CurrentRow {
     /// The positions in the table of the columns that were read, in ascending order.
@@ -114,6 +116,20 @@ impl VirtualTable {
         Ok(offers)
     }
 
+    fn null_offers(&self, info: &IndexInfo) -> Vec<Offer> {
+        let mut offers = Vec::new();
+        for (number, constraint) in info.constraints().enumerate() {
+            if constraint.operator() != SQLITE_INDEX_CONSTRAINT_ISNULL || !constraint.is_usable() {
+                continue;
+            }
+            let Some(column) = self.position(constraint.column()) else { continue };
+            let collation = self.table().columns[column].collation.clone();
+            let term = Term { column, collation, matches_null: true, operand: Operand::Null };
+            offers.push(Offer { term, constraint: number });
+        }
+        offers
+    }
+
     /// Returns the query's ORDER BY, if it has only columns of this table. SQLite presents GROUP BY and DISTINCT in the
     /// same way, but they must not change the order in which an aggregate function gets its rows.
     fn order_by(&self, info: &IndexInfo) -> Option<Vec<SortKey>> {
@@ -165,19 +181,23 @@ unsafe impl<'vtab> VTab<'vtab> for VirtualTable {
 
     fn best_index(&self, info: &mut IndexInfo) -> Result<bool> {
         let (chosen, rows) = lookup::choose(self.table(), self.offers(info)?);
-        for (argument, offer) in (1..).zip(&chosen) {
+        // `IS NULL` has no value, but only an argument shows SQLite that the plan relies on a term. Without one, a term
+        // in the ON clause of a LEFT JOIN would remove rows of the left table.
+        let nulls = self.null_offers(info);
+        for (argument, offer) in (1..).zip(chosen.iter().chain(&nulls)) {
             info.constraint_usage(offer.constraint).set_argv_index(argument);
         }
         // In SQLite's mask of used columns, bit 63 stands for column 63 and all later columns.
         let is_used = |column: &usize| info.col_used() >> column.min(&63) & 1 == 1;
         let used = (0..self.table().width()).filter(is_used).collect();
         let terms = Vec::from_iter(chosen.into_iter().map(|offer| offer.term));
-        let order = Order::choose(self.table(), &terms, &self.order_by(info).unwrap_or_default());
-        // SQLite sorts all the same if a term has a list, or if this table is not the outermost loop.
-        info.set_order_by_consumed(!order.requested.is_empty());
+        let nulls = Vec::from_iter(nulls.into_iter().map(|offer| offer.term));
         let is_broad = rows >= lookup::BROAD_ROWS;
-        let number =
-            self.number_of(Lookup { table: self.index, terms, used, is_broad, order, place: Place::default() });
+        let mut lookup = Lookup { table: self.index, terms, nulls, used, is_broad, ..Lookup::default() };
+        lookup.order = Order::choose(self.table(), &lookup, &self.order_by(info).unwrap_or_default());
+        // SQLite sorts all the same if a term has a list, or if this table is not the outermost loop.
+        info.set_order_by_consumed(!lookup.order.requested.is_empty());
+        let number = self.number_of(lookup);
         info.set_idx_num(number as c_int);
         // EXPLAIN shows this text, which tells which lookups the planner has chosen.
         info.set_idx_str(&number.to_string());

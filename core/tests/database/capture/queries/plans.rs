@@ -82,6 +82,25 @@ fn latest_child_and_exists_read_few_rows_and_agree_with_sqlite() {
 }
 
 #[test]
+fn latest_child_that_is_not_deleted_is_found_by_an_index_for_soft_deletes() {
+    for index in ["(device, deleted, at)", r#"(device, at) WHERE ("deleted" IS NULL)"#] {
+        let mut file = devices(Kind::External);
+        file.run(&format!(
+            "DROP INDEX by_time; ALTER TABLE readings ADD deleted INTEGER; UPDATE readings SET deleted = 1 WHERE id > 7000;
+            CREATE INDEX live ON readings {index}; CREATE INDEX by_deletion ON readings (deleted)"
+        ));
+        file.accept(
+            "SELECT id, (SELECT id FROM readings WHERE device = d.id AND deleted IS NULL ORDER BY at DESC LIMIT 1) AS x
+            FROM devices d",
+        );
+        assert_eq!(file.data()[0]["x"], 7_000, "{index}");
+        assert_eq!((file.stored_reads(), file.cost_warning()), (3, String::new()), "{index}");
+        file.clear_events();
+        file.expect_documents("UPDATE readings SET deleted = NULL WHERE id = 7500", &["order.updated 1"]);
+    }
+}
+
+#[test]
 fn latest_child_stays_an_object_inside_another() {
     let mut file = devices(Kind::External);
     file.accept(

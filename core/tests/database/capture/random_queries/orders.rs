@@ -12,8 +12,9 @@ const KEYS: [(&str, &str); 6] = [
     ("BLOB", "x'0193a7c#5b1e'"),
 ];
 
-const INDEXES: [&str; 8] = [
+const INDEXES: [&str; 9] = [
     "meter, at",
+    "meter, deleted, at",
     "meter, at DESC",
     "meter, at, level",
     "meter DESC, at, level DESC",
@@ -33,6 +34,17 @@ const SHAPES: &[Shape] = &[
         ORDER BY at DESC LIMIT 1) AS x FROM meters"),
     shape("latest_above", "SELECT serial AS id, (SELECT reading FROM readings WHERE meter = serial AND level + 0 > 2
         ORDER BY at DESC LIMIT 1) AS x FROM meters"),
+    shape("latest_live", "SELECT serial AS id, (SELECT reading FROM readings WHERE meter = serial AND deleted IS NULL
+        ORDER BY at DESC LIMIT 1) AS x FROM meters"),
+    shape("null_after_join", "SELECT serial AS id, count(*) AS x FROM meters LEFT JOIN readings ON meter = serial
+        WHERE deleted IS NULL GROUP BY serial"),
+    shape("null_in_join", "SELECT reading AS id, town FROM readings LEFT JOIN meters ON meter = serial AND deleted IS NULL"),
+    shape("null_on_both_sides", "SELECT serial AS id, count(reading) AS x FROM meters
+        LEFT JOIN readings ON meter = serial AND deleted IS NULL AND town IS NULL GROUP BY serial"),
+    shape("null_or_value", "SELECT serial AS id, (SELECT count(*) FROM readings WHERE meter = serial
+        AND unit IN (0, 1) AND (deleted IS NULL OR at = 1) AND sign IS NULL) AS x FROM meters"),
+    shape("null_in_full_join", "SELECT serial AS id, (SELECT count(*) FROM readings a FULL JOIN readings b
+        ON a.level = b.reading AND b.deleted IS NULL WHERE a.deleted IS NULL AND b.meter IS NOT serial) AS x FROM meters"),
     shape("two_keys", "SELECT serial AS id, (SELECT reading FROM readings WHERE meter = serial
         ORDER BY at DESC, unit LIMIT 1) AS x FROM meters"),
     shape("by_text", "SELECT serial AS id, (SELECT reading FROM readings WHERE meter = serial ORDER BY sign DESC LIMIT 1) AS x
@@ -57,7 +69,8 @@ fn ties_fall_as_in_sqlite_with_any_index_and_any_keys() {
         let schema = format!(
             "CREATE TABLE meters (serial {key_type} NOT NULL PRIMARY KEY, town TEXT);
             CREATE TABLE readings (
-                reading INTEGER PRIMARY KEY, level INT, meter {key_type}, at INT, unit INT, sign TEXT COLLATE {collation}
+                reading INTEGER PRIMARY KEY, level INT, meter {key_type}, at INT, unit INT, deleted INT,
+                sign TEXT COLLATE {collation}
             ) {storage};
             CREATE INDEX drawn ON readings ({});",
             INDEXES[seed % INDEXES.len()]
