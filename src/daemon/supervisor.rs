@@ -292,8 +292,15 @@ impl ActorTree {
     }
 
     /// Waits until all earlier updates have been forwarded. They apply to everything that is committed afterwards.
+    ///
+    /// The relay records a new subject or stream before it forwards them. If the database stays locked, this function
+    /// returns, and the relay applies the update later.
     pub(crate) async fn flush(&self) {
+        const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
         let _ = self.root.call(RootMsg::Flush, None).await;
+        if let Some(relay) = self.relay.get() {
+            let _ = relay.call(RelayMsg::Flush, Some(RELAY_TIMEOUT)).await;
+        }
     }
 
     /// Drains the actors in the order of the data flow.

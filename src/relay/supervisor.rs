@@ -33,6 +33,8 @@ use outboxd_core::sqlite::lock_file::LeaderLock;
 pub enum RelayMsg {
     /// An input for the leader election.
     Input(LeaderInput),
+    /// Replies when all earlier inputs have been handled.
+    Flush(RpcReplyPort<()>),
     /// Drains all publishers and webhooks and replies when they have finished.
     Drain(RpcReplyPort<()>),
     /// Writes a clean-shutdown marker to the lock file, so that exiting with events in flight does not count as a
@@ -101,6 +103,9 @@ impl Actor for RelaySupervisor {
     async fn handle(&self, _: ActorRef<RelayMsg>, message: RelayMsg, state: &mut SupervisorState) -> ActorResult {
         match message {
             RelayMsg::Input(input) => state.step(input).await?,
+            RelayMsg::Flush(reply) => {
+                let _ = reply.send(());
+            }
             RelayMsg::Drain(reply) => {
                 state.step(LeaderInput::Drain).await?;
                 let publishers: Vec<_> = state.publishers.iter().flatten().cloned().collect();

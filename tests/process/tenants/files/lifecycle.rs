@@ -1,6 +1,6 @@
 //! Reloading and stopping a daemon whose files are open, closed or waiting.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
@@ -42,6 +42,23 @@ fn reload_applies_to_open_and_closed_files() {
     saas.node.set("tenants.max_active", 4).write_config().expect("written");
     assert!(saas.node.cli(&["reload"]).expect("run").ok().is_err(), "the key needs a restart");
     saas.emit("closed");
+}
+
+#[test]
+fn reload_of_the_subject_waits_for_a_locked_file_but_not_forever() {
+    let slow = Receiver::start().expect("a receiver");
+    slow.always(Response::never());
+    let mut saas = Saas::prepare(&["open"], |node| _ = node.add_webhook("slow", &slow.url()));
+    saas.node.start().expect("daemon starts");
+    let connection = saas.open("open");
+    connection.execute_batch(EMIT).expect("emit");
+    saas.next_message("open");
+
+    connection.execute_batch("BEGIN IMMEDIATE").expect("locked");
+    saas.node.set("relay.subject", "events.{tenant}.v2.{event}").write_config().expect("written");
+    let began = Instant::now();
+    saas.node.cli(&["reload"]).expect("run").ok().expect("reloaded");
+    assert!(began.elapsed() >= s(1), "the reload did not wait until the subject was recorded");
 }
 
 #[test]
