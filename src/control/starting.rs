@@ -1,4 +1,4 @@
-//! Holds the control socket while the daemon starts, so that a command can tell a starting daemon from none.
+//! Holds the control socket while the daemon starts, so that a command can detect a starting daemon.
 //!
 //! Each connection is closed without a greeting. A command then works on the database directly, as it must when the
 //! daemon is waiting for the maintenance that runs the command.

@@ -11,7 +11,7 @@ const reading = new Map();
 
 /**
  * `series` are `{ name, pick }`, the first one filled. The x axis runs from `from` to `to`, and is shaded before
- * `started`. `outage` is a `{ name, kind, pick }` that tells which samples get a band of the class `kind`.
+ * `started`. `outage` is a `{ name, kind, pick }` that selects the samples for a band of the class `kind`.
  */
 export function chart({ title, unit, samples, series, form, from, to, started, outage }) {
   const x = (at) => ((at - from) / (to - from)) * WIDTH;

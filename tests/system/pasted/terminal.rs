@@ -56,7 +56,7 @@ impl Terminal {
         Self { shell, input, history: Vec::new(), dir, _network: network }
     }
 
-    /// Pastes each `sh` and `console` block at once, and waits only as the paragraph before the block tells the reader to.
+    /// Pastes each `sh` and `console` block at once, and waits only where the paragraph before the block says so.
     pub(super) fn follow(&mut self, page: &str) {
         let parts = Vec::from_iter(page.split("```"));
         for [prose, block] in parts.as_chunks().0 {
