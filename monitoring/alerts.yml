@@ -89,16 +89,20 @@ groups:
           runbook_url: docs/troubleshooting.md#outboxddisklow
 
       - alert: OutboxdDiskFillsUp
+        # The rate is the growth of the databases, because another program's build or download says nothing about the
+        # next day. The last comparison is 1 for NaN, which means that both files are on one disk.
         expr: >-
-          predict_linear(outboxd_disk_free_bytes[6h], 86400) < 0
-          or predict_linear(outboxd_application_disk_free_bytes[6h], 86400) < 0
+          outboxd_application_disk_free_bytes < 86400 * deriv(outboxd_application_db_bytes[6h])
+          or outboxd_disk_free_bytes < 86400 * (
+            deriv(outboxd_db_bytes[6h])
+            + deriv(outboxd_application_db_bytes[6h])
+            * (outboxd_application_disk_bytes != bool outboxd_application_disk_bytes))
         for: 1h
         labels: { severity: ticket }
         annotations:
           summary: the database disk of {{ $labels.instance }} will be full within a day at the current rate
           description: >-
-            The backlog grows during a long outage; check it with `outboxd status`. Otherwise use `du` to find what else
-            is writing to that disk.
+            The databases are growing. The usual cause is the backlog of a long outage; check it with `outboxd status`.
           runbook_url: docs/troubleshooting.md#outboxddiskfillsup
 
       - alert: OutboxdDisconnected

@@ -29,6 +29,9 @@ tests:
       - { series: 'outboxd_disk_bytes{job="outboxd", instance="full"}', values: 100000000000x180 }
       - { series: 'outboxd_disk_bytes{job="outboxd", instance="filling"}', values: 100000000000x180 }
       - { series: 'outboxd_disk_bytes{job="outboxd", instance="small"}', values: 1000000000x180 }
+      - { series: 'outboxd_db_bytes{job="outboxd", instance="filling"}', values: 0+40000000x180 }
+      - { series: 'outboxd_application_db_bytes{job="outboxd", instance="filling"}', values: 0x180 }
+      - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="filling"}', values: NaN+0x180 }
       - { series: 'outboxd_nats_connected{job="outboxd", instance="healthy"}', values: 1x90 0x3 1x86 }
       - { series: 'outboxd_nats_connected{job="outboxd", instance="disconnected"}', values: 0x180 }
       - { series: 'outboxd_inbox_connected{job="outboxd", instance="healthy"}', values: 0x180 }
@@ -298,9 +301,30 @@ tests:
       - { series: 'outboxd_application_disk_free_bytes{job="outboxd", instance="full"}', values: 500000000x180 }
       - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="full"}', values: 100000000000x180 }
       - { series: 'outboxd_application_disk_free_bytes{job="outboxd", instance="filling"}', values: 20000000000-40000000x180 }
+      - { series: 'outboxd_application_db_bytes{job="outboxd", instance="filling"}', values: 0+40000000x180 }
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertname=~"OutboxdDisk.*", alertstate="firing"})
         eval_time: 170m
         exp_samples:
           - { value: 1, labels: '{alertname="OutboxdDiskLow", instance="full"}' }
           - { value: 1, labels: '{alertname="OutboxdDiskFillsUp", instance="filling"}' }
+  - name: only the growth of the databases on a disk predicts that it will be full
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_disk_free_bytes{job="outboxd", instance="download"}', values: 20000000000-40000000x180 }
+      - { series: 'outboxd_db_bytes{job="outboxd", instance="download"}', values: 1000000x180 }
+      - { series: 'outboxd_application_db_bytes{job="outboxd", instance="download"}', values: 1000000x180 }
+      - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="download"}', values: NaN+0x180 }
+      - { series: 'outboxd_disk_free_bytes{job="outboxd", instance="both grow"}', values: 20000000000-14000000x180 }
+      - { series: 'outboxd_db_bytes{job="outboxd", instance="both grow"}', values: 0+7000000x180 }
+      - { series: 'outboxd_application_db_bytes{job="outboxd", instance="both grow"}', values: 0+7000000x180 }
+      - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="both grow"}', values: NaN+0x180 }
+      - { series: 'outboxd_disk_free_bytes{job="outboxd", instance="other disk"}', values: 20000000000x180 }
+      - { series: 'outboxd_db_bytes{job="outboxd", instance="other disk"}', values: 1000000x180 }
+      - { series: 'outboxd_application_db_bytes{job="outboxd", instance="other disk"}', values: 0+40000000x180 }
+      - { series: 'outboxd_application_disk_bytes{job="outboxd", instance="other disk"}', values: 900000000000x180 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertname=~"OutboxdDisk.*", alertstate="firing"})
+        eval_time: 170m
+        exp_samples:
+          - { value: 1, labels: '{alertname="OutboxdDiskFillsUp", instance="both grow"}' }
