@@ -104,9 +104,12 @@ impl Operator {
         // The executable under test is already built.
         operator.install_stub("cargo", "test \"$1\" = install");
         operator.install_stub("journalctl", "cat daemon.log");
-        let shell = "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None, timeout=30)\
-            .executescript(sys.argv[2] if sys.argv[2:] else sys.stdin.read())";
-        operator.install_stub("sqlite3", &format!("[ \"$1\" = -cmd ] && shift 2\nexec python3 -c '{shell}' \"$@\""));
+        // Like the real shell, it waits for a lock only after `-cmd '.timeout MILLISECONDS'`.
+        let timeout = r#"timeout=0; if [ "$1" = -cmd ]; then timeout=${2#.timeout }; shift 2; fi"#;
+        let shell = "import sqlite3, sys; _, timeout, path, *sql = sys.argv; \
+            sqlite3.connect(path, isolation_level=None, timeout=int(timeout) / 1000)\
+            .executescript(sql[0] if sql else sys.stdin.read())";
+        operator.install_stub("sqlite3", &format!("{timeout}\nexec python3 -c '{shell}' \"$timeout\" \"$@\""));
         operator
     }
 
@@ -342,7 +345,7 @@ fn operations_guide_runs_from_its_configuration_to_a_delivered_event() {
     operator.run("sqlite3 shop.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY)'");
     operator.run_page("docs/operations.md");
     operator.run_page("docs/operations/stream.md");
-    operator.run("sqlite3 shop.db 'INSERT INTO orders VALUES (1)'");
+    operator.run("sqlite3 -cmd '.timeout 30000' shop.db 'INSERT INTO orders VALUES (1)'");
     let requests = receiver.wait_for_accepted(1, s(20)).expect("an event");
     assert_eq!(requests[0].json()["event_type"], "orders.created");
     operator.await_clean("");

@@ -92,7 +92,7 @@ fn staging_copy_sends_none_of_productions_events() {
     let config = page("config.minimal.toml").replace("https://example.com/events", &receiver.url());
     std::fs::write(operator.home().join("staging/config.toml"), config).expect("written");
     operator.run_block(&text, "staging/config.toml");
-    operator.run(&format!("sqlite3 staging/shop.db \"{}\"", emit("paid.in_staging")));
+    operator.run(&format!("sqlite3 -cmd '.timeout 30000' staging/shop.db \"{}\"", emit("paid.in_staging")));
     // All events have the same aggregate, so production's would arrive first.
     assert_eq!(receiver.wait_for_accepted(1, s(60)).expect("an event")[0].json()["event_type"], "paid.in_staging");
 }
