@@ -26,8 +26,9 @@ impl Report for DashboardLink {
 /// Runs `dashboard`. Only users with access to the daemon's socket can obtain a key.
 pub(super) fn dashboard(context: &Context) -> Result<DashboardLink, CliError> {
     let Some(access) = context.ask::<DashboardAccess>(&Request::Dashboard)? else {
+        let fix = format!("start it with `{}`, or use `{}`", suggest!(Run), suggest!(Status));
         return Err(CliError::unavailable("no daemon is running on this database, so there is no dashboard")
-            .fix(format!("start it with `{}`, or use `{}`", suggest!(Run), suggest!(Status))));
+            .fix(context.advise_other_database().unwrap_or(fix)));
     };
     // The key goes in the URL fragment, which browsers do not send, so logs and proxies never see it.
     Ok(DashboardLink { url: format!("{}#key={}", access.address, access.key), access })

@@ -21,6 +21,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::suggestion::spelling::advise_similar_file;
 use outboxd_core::suggestion::{Target, Tenants};
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
@@ -163,6 +164,11 @@ impl Context {
     /// Returns the path of the database.
     pub(crate) fn database(&self) -> &Path {
         &self.config.database.path
+    }
+
+    /// Points to a file with a similar name, if the database does not exist.
+    pub(super) fn advise_other_database(&self) -> Option<String> {
+        if self.database().exists() { None } else { advise_similar_file(self.database()) }
     }
 
     /// Returns what the configuration says about a broker, for a command that prepares or starts a daemon.

@@ -1,11 +1,10 @@
 //! The error type of the command line.
 
 use std::fmt;
-use std::path::Path;
 
 use crate::exit::Exit;
 use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggestion::spelling::nearest;
+use outboxd_core::suggestion::spelling::advise_similar_file;
 
 /// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,15 +84,6 @@ impl From<StoreError> for CliError {
         };
         Self { exit: Exit::of(&error), message: chain(&error), fix }
     }
-}
-
-/// Points to a file in the same directory of whose name `missing` may be a misspelling.
-pub(super) fn advise_similar_file(missing: &Path) -> Option<String> {
-    let entries = std::fs::read_dir(missing.parent()?).ok()?.flatten();
-    let files = entries.filter(|entry| entry.path().is_file());
-    let names = files.filter_map(|entry| entry.file_name().into_string().ok());
-    let name = nearest(missing.file_name()?.to_str()?, names)?;
-    Some(format!("correct the path if you meant {}", missing.with_file_name(name).display()))
 }
 
 #[cfg(test)]

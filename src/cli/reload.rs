@@ -13,10 +13,12 @@ use outboxd_core::suggest;
 
 /// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {
-    context.inspect_err(|_| signal_main_process())?.ask(&Request::Reload)?.ok_or_else(|| {
+    let context = context.inspect_err(|_| signal_main_process())?;
+    context.ask(&Request::Reload)?.ok_or_else(|| {
         let check = suggest!(ConfigCheck);
+        let fix = format!("the daemon reads the configuration when it starts; validate it with `{check}`");
         CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
-            .fix(format!("the daemon reads the configuration when it starts; validate it with `{check}`"))
+            .fix(context.advise_other_database().unwrap_or(fix))
     })
 }
 

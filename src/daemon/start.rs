@@ -35,6 +35,7 @@ use crate::telemetry::shared_status::SharedStatus;
 use crate::{http, limits};
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::suggestion::spelling::advise_similar_file;
 
 /// The process-wide parts that exist before any database is opened.
 pub(super) struct Startup {
@@ -266,7 +267,13 @@ pub(super) fn configure_ingest(ingest: &Ingest, config: &Config, source: &str) {
 
 /// Logs a database error that prevents startup and chooses the exit code.
 pub(super) fn store_failure(error: StoreError) -> StartError {
-    fail(Exit::of_startup(&error), "cannot start", &chain(&error))
+    let mut message = chain(&error);
+    if let StoreError::NoFile { path } = &error
+        && let Some(advice) = advise_similar_file(path)
+    {
+        message += &format!("; {advice}");
+    }
+    fail(Exit::of_startup(&error), "cannot start", &message)
 }
 
 /// Opens the database, waiting for maintenance or another program's lock as a running daemon would.

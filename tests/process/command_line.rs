@@ -94,6 +94,20 @@ fn control_characters_in_input_are_escaped_in_output() {
 }
 
 #[test]
+fn mistyped_database_points_to_the_similar_file() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("plant.db"), "").unwrap();
+    let server = format!("nats://127.0.0.1:{}", outboxd_lab::server::unused_port().unwrap());
+    for name in ["run", "status", "doctor", "reload", "dashboard"] {
+        let mut command = outboxd(&[name, "--database", "plnat.db"]);
+        command.current_dir(dir.path()).env("OUTBOXD_NATS_URLS", &server).env("OUTBOXD_HTTP_LISTEN", "");
+        let output = command.output().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains("if you meant") && text.contains("/plant.db"), "{name}: {text}");
+    }
+}
+
+#[test]
 fn version_prints_the_outboxd_and_sqlite_versions() {
     let (code, out, _) = run(&["version"]);
     assert_eq!(code, Some(0));

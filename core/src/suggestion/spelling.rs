@@ -1,5 +1,7 @@
 //! Suggests the name that a user probably meant.
 
+use std::path::Path;
+
 /// The number of names that a message offers.
 const MAX_SUGGESTIONS: usize = 3;
 
@@ -28,6 +30,15 @@ pub fn nearest<S: AsRef<str>>(input: &str, candidates: impl IntoIterator<Item = 
     let input = input.to_lowercase();
     let rank = |candidate: S| Some((typos(&input, &candidate.as_ref().to_lowercase())?, candidate));
     candidates.into_iter().filter_map(rank).min_by_key(|(distance, _)| *distance).map(|(_, candidate)| candidate)
+}
+
+/// Points to a file in the same directory of whose name `missing` may be a misspelling.
+pub fn advise_similar_file(missing: &Path) -> Option<String> {
+    let entries = std::fs::read_dir(missing.parent()?).ok()?.flatten();
+    let files = entries.filter(|entry| entry.path().is_file());
+    let names = files.filter_map(|entry| entry.file_name().into_string().ok());
+    let name = nearest(missing.file_name()?.to_str()?, names)?;
+    Some(format!("correct the path if you meant {}", missing.with_file_name(name).display()))
 }
 
 /// Returns the edit distance, unless it exceeds a third of the input.

@@ -7,7 +7,6 @@ use rusqlite::Connection;
 
 use crate::cli::context::{self, Context};
 use crate::cli::doctor::processes::OtherProcess;
-use crate::cli::error::advise_similar_file;
 use crate::cli::render::{bytes, duration};
 use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
@@ -23,6 +22,7 @@ use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
 use outboxd_core::sqlite::connection;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::separate_wal;
+use outboxd_core::suggestion::spelling::advise_similar_file;
 use outboxd_core::{capture, suggest};
 
 /// The name of the check of the free space.
