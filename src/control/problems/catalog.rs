@@ -580,7 +580,7 @@ impl Problem<'_> {
             }
             Self::CaptureStopped { why } => Description::new(
                 "The application's changes are not being captured",
-                format!("{why}. The daemon retries, and will send the changes once it succeeds."),
+                format!("{why}. A running daemon retries, and sends the changes once it succeeds."),
             )
             .in_doctor(why, "fix the cause; the daemon retries, and will send the changes once it succeeds"),
             Self::CaptureBehind { unread } => Description::new(

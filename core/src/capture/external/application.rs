@@ -90,7 +90,7 @@ pub fn explain(error: StoreError, path: &Path) -> StoreError {
     let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
     match error.with_path(path) {
         StoreError::NoFile { .. } => {
-            unsuitable("it does not exist; start the application, or correct capture.database")
+            unsuitable("it does not exist; start the application, or correct --capture-from or capture.database")
         }
         StoreError::Corrupt(_) => {
             unsuitable("it is damaged; check it with PRAGMA integrity_check, or restore a backup")

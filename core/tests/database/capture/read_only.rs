@@ -165,6 +165,15 @@ fn erasure_sees_a_deletion_that_has_no_event_yet() {
 }
 
 #[test]
+fn mistyped_file_gets_no_advice_to_delete_the_captured_one() {
+    let mut file = Kind::ReadOnly.captured(TABLE, &of("t"));
+    let missing = file.path.with_file_name("pap.db");
+    file.reconfigure(|settings| settings.application = missing);
+    let error = file.daemon().step(true).unwrap_err().to_string();
+    assert!(error.contains("does not exist") && !error.contains("delete"), "{error}");
+}
+
+#[test]
 fn other_file_is_refused_while_the_captured_one_exists() {
     let mut file = Kind::ReadOnly.captured(TABLE, &of("t"));
     let other = file.path.with_file_name("other.db");

@@ -101,11 +101,16 @@ pub(super) fn check_move(settings: &ReaderSettings, former: &CapturedFile) -> Re
     if !is_still_captured {
         return Ok(());
     }
+    let remedy = if settings.application.exists() {
+        "choose another outbox with --database, or delete or rename the captured file if the new file replaces it"
+    } else {
+        "the new file does not exist, so correct --capture-from or capture.database, or choose another outbox with \
+         --database"
+    };
     Err(StoreError::Unsuitable {
         path: settings.application.clone(),
         why: format!(
-            "the outbox {} already captures {}, and it can capture only one file; choose another outbox with \
-             --database, or delete or rename the captured file if the new file replaces it",
+            "the outbox {} already captures {}, and it can capture only one file; {remedy}",
             settings.outbox.display(),
             former.path.display()
         ),
