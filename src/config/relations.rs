@@ -171,7 +171,8 @@ fn capture_error(config: &Config) -> Option<&'static str> {
     )
 }
 
-fn query_errors(Config { capture, .. }: &Config, index: usize) -> Vec<Violation> {
+fn query_errors(config: &Config, index: usize) -> Vec<Violation> {
+    let capture = &config.capture;
     let aggregate_type = &capture.query[index].r#type;
     let mut violations: Vec<Violation> = Vec::new();
     if capture.query[..index].iter().any(|other| other.r#type == *aggregate_type) {
@@ -179,8 +180,12 @@ fn query_errors(Config { capture, .. }: &Config, index: usize) -> Vec<Violation>
         violations.push((&["capture.query.type"], message));
     }
     if index == 0 && capture.database.is_none() {
-        let message = "a query can be captured only in the external setup, which does not support tenants; set \
-                       capture.database or pass --capture-from";
+        let message = if config.tenant_pattern().is_some() {
+            "a query can be captured only in the external setup, which does not support tenants; remove the query"
+        } else {
+            "a query can be captured only in the external setup; set capture.database to the application's file, because \
+             only `run` and `dev` take --capture-from"
+        };
         violations.push((&["capture.query.type", "capture.database"], message.into()));
     }
     violations

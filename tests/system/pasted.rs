@@ -28,6 +28,7 @@ fn readme_leads_from_a_clone_to_a_second_database_and_a_webhook() {
     terminal.follow(rest);
     terminal.run("sqlite3 -cmd '.timeout 5000' shop.db 'DELETE FROM orders'");
     assert_eq!(receiver.wait_for_accepted(1, s(60)).unwrap()[0].json()["event_type"], "orders.deleted");
+    terminal.run("outboxd config check && outboxd status");
 }
 
 #[test]
