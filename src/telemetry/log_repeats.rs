@@ -1,8 +1,8 @@
 //! Suppresses repeated log lines, so that a recurring error cannot fill the disk.
 //!
-//! Lines count as repeats if they have the same call site, message and cause, ignoring digits, other fields and the
-//! tenant's name in a path. The first [`BURST`] lines in each [`WINDOW`] are written and the rest are counted.
-//! [`flush`] logs the counts.
+//! Lines count as repeats if they have the same call site, message, webhook and cause, ignoring digits in the cause,
+//! other fields and the tenant's name in a path. The first [`BURST`] lines in each [`WINDOW`] are written and the rest
+//! are counted. [`flush`] logs the counts.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -49,7 +49,9 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         }
         let mut recorded = EventFields::default();
         event.record(&mut recorded);
-        let tenant = recorded.fields.iter().find(|(name, _)| *name == "tenant").map(|(_, name)| format!("/{name}"));
+        let field = |wanted: &str| recorded.fields.iter().find(|(name, _)| *name == wanted).map(|(_, value)| value);
+        let tenant = field("tenant").map(|name| format!("/{name}"));
+        let webhook = field("webhook").cloned();
         let causes =
             recorded.fields.into_iter().filter(|(name, _)| CAUSE_FIELDS.contains(name)).map(|(_, value)| value);
         let mut text = std::iter::once(recorded.message).chain(causes).collect::<Vec<_>>().join(": ");
@@ -60,6 +62,10 @@ impl<S: Subscriber> Layer<S> for RepeatFilter {
         event.metadata().callsite().hash(&mut hasher);
         // Ignore digits, because sizes, IDs and times differ from line to line.
         text.chars().filter(|c| !c.is_ascii_digit()).for_each(|c| c.hash(&mut hasher));
+        if let Some(webhook) = webhook {
+            webhook.hash(&mut hasher);
+            text += &format!(" (webhook {webhook})");
+        }
         admit(&mut REPETITIONS.lock(), hasher.finish(), level, text, Instant::now())
     }
 }
@@ -137,6 +143,16 @@ mod tests {
             tracing::warn!(reason = "an illegal subject", "event failed");
         });
         assert_eq!(lines, 102);
+    }
+
+    #[test]
+    fn each_webhook_has_its_own_burst() {
+        let lines = written(|| {
+            for webhook in ["crm1", "crm2"].repeat(20) {
+                tracing::warn!(webhook, reason = "HTTP 422", "the webhook rejected an event");
+            }
+        });
+        assert_eq!(lines, 2 * BURST as usize);
     }
 
     #[test]

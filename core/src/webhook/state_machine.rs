@@ -135,27 +135,29 @@ pub enum WebhookEffect {
 /// Something to log, count or show in the status.
 #[derive(Debug)]
 pub enum WebhookReport {
-    /// A request ended after `elapsed` milliseconds. `created` has the time of each of its events.
+    /// A request ended after `elapsed` milliseconds. `created` has the time of each of its events. `is_retry` means that
+    /// one of them has used an attempt before.
     Completed {
         result: PostResult,
         class: ResultClass,
         elapsed: Millis,
         created: Vec<Option<Millis>>,
+        is_retry: bool,
     },
-    /// An event has begun to wait for retries, and blocks its aggregate. `status` is `None` without a response.
+    /// An event has begun to wait for retries, and blocks its aggregate.
     EventRejected {
         event_id: String,
-        status: Option<u16>,
+        result: PostResult,
     },
     EventFailed {
         seq: Seq,
         event_id: String,
-        reason: String,
+        result: PostResult,
     },
-    /// The endpoint has taken no events since this system time, most recently for this reason.
+    /// The endpoint has taken no events since this system time, most recently with this result.
     Failing {
         since: Millis,
-        reason: String,
+        result: PostResult,
         is_new: bool,
     },
     Recovered,

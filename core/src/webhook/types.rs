@@ -136,13 +136,22 @@ impl PostResult {
         }
     }
 
-    /// Describes the result in one line, for `last_error` and the log. The body of a 2xx is left out, because it often
-    /// repeats the payload.
+    /// Describes the result in one line, for `last_error`. The body of a 2xx is left out, because it often repeats the
+    /// payload.
     pub fn describe(&self) -> String {
         match self {
-            PostResult::Response { status: status @ 200..=299, .. } => format!("HTTP {status}"),
-            PostResult::Response { status, detail, .. } if detail.is_empty() => format!("HTTP {status}"),
-            PostResult::Response { status, detail, .. } => format!("HTTP {status}: {detail}"),
+            PostResult::Response { status, detail, .. } if !detail.is_empty() && !matches!(status, 200..=299) => {
+                format!("HTTP {status}: {detail}")
+            }
+            _ => self.summary(),
+        }
+    }
+
+    /// Describes the result for the log. Every body is left out, because an error can quote the payload too, and an
+    /// erasure does not reach the log.
+    pub fn summary(&self) -> String {
+        match self {
+            PostResult::Response { status, .. } => format!("HTTP {status}"),
             PostResult::NotSent(reason) | PostResult::NoResponse(reason) | PostResult::Invalid(reason) => {
                 reason.clone()
             }

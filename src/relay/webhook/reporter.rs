@@ -15,7 +15,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
     let metrics = &context.metrics;
     let tenant = context.shared_status.tenant();
     match report {
-        WebhookReport::Completed { result, class, elapsed, created } => {
+        WebhookReport::Completed { result, class, elapsed, created, is_retry } => {
             let text = sanitize_reason(&result.describe());
             // A tenant whose requests all fail must not keep the files of others from being opened.
             if !matches!(class, ResultClass::Outage | ResultClass::Ambiguous) {
@@ -28,8 +28,8 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 }
                 match class {
                     ResultClass::Delivered => status.verdicts.accept(now),
-                    // The batches that one event makes fail do not point to the endpoint.
-                    ResultClass::Rejected if created.len() == 1 => status.verdicts.reject(now),
+                    // Neither a batch that one event makes fail nor another rejection of an event points to the endpoint.
+                    ResultClass::Rejected if created.len() == 1 && !is_retry => status.verdicts.reject(now),
                     ResultClass::Rejected | ResultClass::Outage | ResultClass::Ambiguous | ResultClass::Gone => {}
                 }
                 status.last_response = Some((now, text));
@@ -41,33 +41,40 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 }
             }
         }
-        // The body of the response is left out. It may quote the event, and would make each line a new one to the
-        // filter for repeated lines.
-        WebhookReport::EventRejected { event_id, status } => tracing::warn!(
+        WebhookReport::EventRejected { event_id, result } => tracing::warn!(
             tenant,
             webhook,
             event_id,
-            response = status.map_or("none".into(), |status| format!("HTTP {status}")),
+            reason = sanitize_reason(&result.summary()),
             see = suggest!(EventsShow, &event_id).to_string(),
             "the webhook rejected an event; it is retried, and the later events of its aggregate wait"
         ),
-        WebhookReport::EventFailed { seq, event_id, reason } => {
-            tracing::warn!(tenant, webhook, seq, event_id, reason, "event failed at a webhook");
+        WebhookReport::EventFailed { seq, event_id, result } => {
+            tracing::warn!(
+                tenant,
+                webhook,
+                seq,
+                event_id,
+                reason = sanitize_reason(&result.summary()),
+                see = suggest!(EventsShow, &event_id).to_string(),
+                "event failed at a webhook"
+            );
+            let reason = sanitize_reason(&result.describe());
             context.shared_status.record_progress();
             if update(context, webhook, |status| status.last_error = Some((now, reason))).is_some() {
                 metrics.webhook_failed(webhook);
             }
         }
-        WebhookReport::Failing { since, reason, is_new } => {
+        WebhookReport::Failing { since, result, is_new } => {
             let is_configured = update(context, webhook, |status| {
                 let since = status.outage.as_ref().map_or(since, |(since, _)| *since);
-                status.outage = Some((since, reason.clone()));
+                status.outage = Some((since, sanitize_reason(&result.describe())));
             });
             if is_new && is_configured.is_some() {
                 tracing::warn!(
                     tenant,
                     webhook,
-                    reason,
+                    reason = sanitize_reason(&result.summary()),
                     "the webhook is unavailable; its events are kept, and the failed requests do not count as attempts"
                 );
             }

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use outboxd_lab::application::EventGenerator;
+use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Response;
@@ -70,6 +70,29 @@ fn endpoint_that_rejects_every_event_is_reported_until_it_accepts_them() {
     run(&node, "events retry --webhook crm --all");
     await_status(&node, "the recovery", TIMEOUT, |status| status["webhooks"][0]["pending"] == 0);
     assert_metric(&node, "webhook_rejecting", "fail", 0);
+}
+
+#[test]
+fn retries_of_bad_events_are_not_blamed_on_an_endpoint_that_accepts_the_others() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let receiver = site.webhook(&mut node, "crm");
+    receiver.always(Response::status(422));
+    node.set_webhook("crm", "retry_schedule", vec!["1h", "1h"]).start().expect("start daemon");
+    site.application(&node).commit(&EventGenerator::new("bad", 3).take(3)).expect("commit");
+    await_problem(&node, "webhook_rejecting");
+
+    receiver.always(Response::status(204));
+    site.application(&node).commit(&EventGenerator::new("good", 1).take(1)).expect("commit");
+    await_problem(&node, "webhook_retrying");
+
+    receiver.always(Response::status(400));
+    run(&node, "events retry --webhook crm --all");
+    await_status(&node, "three more rejections", TIMEOUT, |_| {
+        application::query_string(&node.database(), "SELECT sum(attempts) || '' FROM outboxd_webhook_deliveries")
+            .is_ok_and(|attempts| attempts == "6")
+    });
+    await_problem(&node, "webhook_retrying");
 }
 
 #[test]

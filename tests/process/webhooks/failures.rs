@@ -360,3 +360,22 @@ fn first_rejection_of_an_event_is_logged_at_a_bounded_rate() {
     let log = node.log();
     assert!(log.matches(LINE).count() < 25 && !log.contains("quoted"), "{log}");
 }
+
+#[test]
+fn log_of_a_failure_and_of_an_outage_leaves_out_the_body_of_the_response() {
+    let site = Site::new();
+    let mut node = site.node("shop");
+    let _receivers = [("picky", 422), ("broken", 500)].map(|(name, status)| {
+        let receiver = site.webhook(&mut node, name);
+        receiver.always(Response::status(status).body("quoted payload"));
+        receiver
+    });
+    node.set_webhook("picky", "retry_schedule", vec!["100ms"]).start().expect("start");
+    site.application(&node).commit(&EventGenerator::new("a", 3).take(3)).expect("commit");
+    let log = eventually("a failure and an outage", TIMEOUT, || match node.log() {
+        log if log.contains("event failed at a webhook") && log.contains("the webhook is unavailable") => Ok(log),
+        log => Err(log),
+    });
+    assert!(log.contains("HTTP 422") && log.contains("HTTP 500") && !log.contains("quoted"), "{log}");
+    await_status(&node, "the body", TIMEOUT, |status| status.to_string().contains("HTTP 500: quoted payload"));
+}

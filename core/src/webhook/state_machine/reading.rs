@@ -18,7 +18,7 @@ use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
 use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, ReadOutput};
 use crate::webhook::sweep::SweepCursor;
-use crate::webhook::types::{Lane, Prepared, RequestKind};
+use crate::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{Outcome, Unfinished};
 
@@ -348,7 +348,9 @@ impl WebhookStateMachine {
         let outcome = match content {
             _ if read.modified.contains(&key) => Outcome::Requeued,
             Prepared::Skip => Outcome::Skipped,
-            Prepared::Invalid(reason) => self.fail(seq, event_id, attempts.saturating_add(1), &reason, step),
+            Prepared::Invalid(reason) => {
+                self.fail(seq, event_id, attempts.saturating_add(1), PostResult::Invalid(reason), step)
+            }
             Prepared::Send(request) => {
                 let fingerprint = Fingerprint::new(seq, created, &request);
                 let request = Arc::new(request);

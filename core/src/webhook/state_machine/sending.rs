@@ -177,6 +177,7 @@ impl WebhookStateMachine {
         let elapsed = step.monotonic - attempt.sent_at;
         let was_failing = health.is_failing();
         let created = events.iter().map(|sent| sent.delivery.created).collect();
+        let is_retry = events.iter().any(|sent| sent.delivery.attempts > 0);
         // A success proves that the endpoint works only if it was sent after the event's previous failure.
         let failure = if is_alone { events[0].delivery.failure } else { None };
         let others_succeed = failure.is_some_and(|failure| *last_success >= Some(failure.at));
@@ -210,12 +211,11 @@ impl WebhookStateMachine {
             None if was_failing => step.report(WebhookReport::Recovered),
             Some(since) if matches!(class, ResultClass::Outage | ResultClass::Ambiguous) => {
                 let since = step.system_time(since);
-                let reason = sanitize_reason(&result.describe());
-                step.report(WebhookReport::Failing { since, reason, is_new: !was_failing });
+                step.report(WebhookReport::Failing { since, result: result.clone(), is_new: !was_failing });
             }
             _ => {}
         }
-        step.report(WebhookReport::Completed { result, class, elapsed, created });
+        step.report(WebhookReport::Completed { result, class, elapsed, created, is_retry });
     }
 
     /// Queues the events of a failed batch for two requests of half its size.
@@ -262,7 +262,7 @@ impl WebhookStateMachine {
         let (attempts, wait) = if counts {
             let attempts = delivery.attempts.saturating_add(1);
             let Some(wait) = self.settings.retry_schedule.get(delivery.attempts as usize) else {
-                return Some(self.fail(delivery.seq, delivery.event_id.clone(), attempts, &reason, step));
+                return Some(self.fail(delivery.seq, delivery.event_id.clone(), attempts, result.clone(), step));
             };
             // Up to a tenth is added, so that retries spread out.
             (attempts, (wait.as_millis() as f64 * (1.0 + (step.random)() / 10.0)) as Millis)
@@ -273,8 +273,7 @@ impl WebhookStateMachine {
         let has_first_wait = delivery.failure.is_some_and(|failure| failure.wait <= UNCOUNTED_RETRY_DELAY);
         let is_singled_out = others_succeed && has_first_wait;
         if delivery.attempts == 0 && (counts || is_singled_out) {
-            let status = if let PostResult::Response { status, .. } = result { Some(*status) } else { None };
-            step.report(WebhookReport::EventRejected { event_id: delivery.event_id.clone(), status });
+            step.report(WebhookReport::EventRejected { event_id: delivery.event_id.clone(), result: result.clone() });
         }
         let wait = wait.max(result.event_delay().map_or(0, health::limited));
         Some(Outcome::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) })
@@ -288,9 +287,16 @@ impl WebhookStateMachine {
         previous.saturating_mul(factor).clamp(UNCOUNTED_RETRY_DELAY, MAX_BACKOFF)
     }
 
-    pub(super) fn fail(&self, seq: Seq, event_id: String, attempts: u32, reason: &str, step: &mut Step<'_>) -> Outcome {
-        let reason = sanitize_reason(reason);
-        step.report(WebhookReport::EventFailed { seq, event_id, reason: reason.clone() });
+    pub(super) fn fail(
+        &self,
+        seq: Seq,
+        event_id: String,
+        attempts: u32,
+        result: PostResult,
+        step: &mut Step<'_>,
+    ) -> Outcome {
+        let reason = sanitize_reason(&result.describe());
+        step.report(WebhookReport::EventFailed { seq, event_id, result });
         Outcome::Failed { attempts, reason, blocks: self.settings.block_on_failure }
     }
 
