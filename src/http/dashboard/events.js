@@ -9,7 +9,7 @@ const RETRY_NOW = {
   name: "Retry",
   verb: "events_retry",
   status: "retrying",
-  why: "The events that were refused and wait for their next attempt are due now. Scheduled events keep their time.",
+  why: "The events that wait for their next attempt are due now. Scheduled events keep their time.",
 };
 
 /** What can be done with events of a state. An act with a `status` is only for the events that this filter selects. */
@@ -101,7 +101,7 @@ function retryingNotes(waiting) {
       h(
         "a",
         { href: listAddress(name, "retrying"), "data-key": `retrying ${name}` },
-        `${count(events, "rejected event")} waiting for a retry${name && ` at webhook ${name}`}`,
+        `${count(events, "event")} waiting for a retry${name && ` at webhook ${name}`}`,
       ),
     );
   return h("div", {}, waiting.map(note));
@@ -112,7 +112,7 @@ function title(status, webhook) {
     failed:
       "Failed events are not retried automatically, and each blocks the later events of its aggregate. Fix the cause and retry, or discard them.",
     retrying:
-      "Each was refused and waits for its next attempt, and so do the later events of its aggregate. Fix the cause and retry, or discard them.",
+      "Each was rejected, or was sent while the destination was unavailable. It is sent again automatically, and the later events of its aggregate wait for it.",
     pending: "Committed by the application but not yet published, oldest first.",
   };
   const name = status ? `${status[0].toUpperCase()}${status.slice(1)} events` : "Events";
@@ -230,7 +230,7 @@ function list(found, options, tick, tools) {
     if (isNarrow || long) return empty("No events match the filter.", long);
     return {
       failed: () => empty("No failed events.", "Events that cannot be published appear here."),
-      retrying: () => empty("No events wait for a retry.", "Events that a destination has refused appear here."),
+      retrying: () => empty("No events wait for a retry.", "Events appear here after an unsuccessful attempt."),
       pending: () => empty("No pending events.", "Events that are waiting to be published appear here."),
     }[options.get("status")]?.() ?? empty("No events yet.", "Events appear here as soon as they are committed.");
   }

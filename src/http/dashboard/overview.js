@@ -157,7 +157,7 @@ function verdict(level, text, hint, found, tools) {
 /** Says at which destination a backlog is, unless it can only be the outbox. */
 function place({ webhook, others }, otherwise) {
   const where = webhook ? `at webhook ${webhook}` : "for the stream";
-  if (others > 0) return `${where}; ${number(others)} more behind`;
+  if (others > 0) return `${where}; ${count(others, "more destination")} behind`;
   return webhook ? where : otherwise;
 }
 

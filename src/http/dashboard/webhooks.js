@@ -108,7 +108,7 @@ export function furthestBehind({ webhooks, nats, outbox }, field) {
 }
 
 /**
- * Returns the destinations with rejected events that wait for a retry. `name` is empty for the stream.
+ * Returns the destinations with events that wait for a retry. `name` is empty for the stream.
  * @param {Status} status
  */
 export function withRetries({ webhooks, nats, outbox }) {
@@ -238,11 +238,9 @@ function card(webhook, tools) {
  */
 export function destinations(status) {
   if (!status?.webhooks.length) return [];
-  /** @param {string} name */
-  const retrying = (name) => withRetries(status).find((destination) => destination.name === name)?.events ?? 0;
   return [
-    { name: "", label: status.nats.enabled ? "Stream" : "Outbox", failed: status.outbox.failed + retrying("") },
-    ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed: failed + retrying(name) })),
+    { name: "", label: status.nats.enabled ? "Stream" : "Outbox", failed: status.outbox.failed },
+    ...status.webhooks.map(({ name, failed }) => ({ name, label: name, failed })),
   ];
 }
 
@@ -262,8 +260,7 @@ export function destinationChoice(choices, filter, address) {
       "a",
       { href: address(changed), "aria-current": isCurrent && "true", "data-key": `destination ${name}` },
       label,
-      failed > 0 &&
-        h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed or retrying")),
+      failed > 0 && h("span", { class: "count" }, number(failed), h("span", { class: "hidden" }, " failed")),
     );
   });
   return h(

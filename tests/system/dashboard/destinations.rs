@@ -143,6 +143,8 @@ fn expensive_list_is_refreshed_in_proportion_to_its_cost() {
 fn tab_tiles_and_charts_agree_about_an_event_that_waits_for_a_retry() {
     const TILES_PER_ROW: &str = "const tiles = [...document.querySelectorAll('.figures > div')];
         return Object.values(Object.groupBy(tiles, (tile) => tile.offsetTop)).map((row) => row.length)";
+    const LINES_OF_NUMBERS: &str = "const numbers = [...document.querySelectorAll('.figures b')];
+        return new Set(numbers.map((number) => number.getBoundingClientRect().top)).size";
     const COLOURS: &str = "const keys = [...document.querySelectorAll('.legend .outage')];
         return new Set(keys.map((key) => getComputedStyle(key, '::before').backgroundColor)).size";
     const CHARTED_AGE: &str =
@@ -165,6 +167,7 @@ fn tab_tiles_and_charts_agree_about_an_event_that_waits_for_a_retry() {
     for (width, rows) in [(1360, vec![8]), (900, vec![4, 4]), (400, vec![2; 4])] {
         browser.emulate(false, width);
         assert_eq!(browser.run(TILES_PER_ROW), serde_json::json!(rows), "{width} pixels");
+        assert_eq!(browser.run(LINES_OF_NUMBERS), rows.len(), "{width} pixels");
     }
 
     crm.stop();

@@ -188,7 +188,8 @@ fn every_view_counts_the_events_that_wait_for_a_retry_and_the_banner_sends_them(
     assert!(tiles.contains("Retrying21 aggregate blocked") && !tiles.contains("0 aggregates"), "{tiles}");
 
     fixture.open("failed");
-    browser.await_text("2 rejected events waiting for a retry at webhook crm");
+    browser.await_text("2 events waiting for a retry at webhook crm");
+    assert_eq!(browser.run("return document.querySelectorAll('.count').length"), 0, "no badge counts a retry");
     browser.run("document.querySelector('[data-key=\"retrying crm\"]').click()");
     browser.await_text("Retrying events at webhook crm");
     browser.await_text("Retrying\n2");
