@@ -73,14 +73,17 @@ impl TableScan {
         for lookup in query.lookups.values().chain([&by_key]) {
             let table = query.table(lookup.table);
             let selected = [&table.order[..], &lookup.used].concat();
-            let is_search = match LookupStatement::new(query, lookup, &selected).is_search(application) {
+            let statement = LookupStatement::new(query, lookup, &selected);
+            let is_search = match statement.is_search(application) {
                 Ok(is_search) => is_search,
                 Err(error) => {
                     return refused(format!("the rows of {} cannot be read: {}", table.name, message_of(&error)));
                 }
             };
             let scan = Self::of(query, lookup);
-            if (lookup.is_shared_scan() || !is_search) && !scans.contains(&scan) {
+            // SQLite passes over an index if the statistics say that most rows match. Another index would not help.
+            let lacks_index = !is_search && !statement.has_index;
+            if (lookup.is_shared_scan() || lacks_index) && !scans.contains(&scan) {
                 scans.push(scan);
             }
         }
@@ -114,7 +117,8 @@ impl TableScan {
             ),
             None => format!(
                 "look up {table} by an indexed column in a correlated subquery, as in (SELECT ... FROM {table} WHERE \
-                 column = outer.id), and use EXISTS instead of IN (SELECT ...)"
+                 column = outer.id), and use EXISTS instead of IN (SELECT ...); a range, an expression or \
+                 `outer.id IN (a, b)` searches no index, but `a = outer.id OR b = outer.id` does"
             ),
         }
     }

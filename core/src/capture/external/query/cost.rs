@@ -1,15 +1,17 @@
 //! Measures what a query costs, by computing a sample of its documents. This finds a slow plan whatever its cause.
 
-use rusqlite::{Connection, params_from_iter};
+use rusqlite::{Connection, ErrorCode, params_from_iter};
 
+use super::STEP;
 use super::admission::TableScan;
 use super::compile::CompiledQuery;
-use super::evaluate::Evaluator;
+use super::evaluate::{Evaluator, Outcome};
 use super::lookup::Lookup;
 use super::read_set::DocumentKey;
 use super::record::QueryRecord;
+use super::statement::LookupStatement;
+use super::table::Index;
 use super::trace::{Cost, Trace};
-use super::{STEP, take_steps};
 use crate::capture::common::cursor;
 use crate::capture::common::warnings::ColumnWarning;
 use crate::sqlite::error::{Result, Step};
@@ -50,14 +52,21 @@ fn measure(application: &Connection, record: &QueryRecord) -> Result<Option<Colu
     let evaluator = Evaluator::of(application, record)?;
     let mut spent = 0;
     for key in sample_keys(application, &query)? {
-        let (_, trace) = evaluator.evaluate(application, &key)?;
-        let mut lookups = trace.lookups.iter();
-        if let Some(warning) = lookups.find_map(|(number, cost)| judge(&query, query.lookups.get(number)?, *cost)) {
-            return Ok(Some(warning));
+        let (outcome, trace) = evaluator.evaluate(application, &key)?;
+        for (number, cost) in &trace.lookups {
+            let Some(lookup) = query.lookups.get(number) else { continue };
+            if let Some(warning) = judge(application, &query, lookup, *cost)? {
+                return Ok(Some(warning));
+            }
         }
         // Each row takes several steps, so plain SQLite then reads far fewer rows.
-        if trace.rows > FEW_ROWS && plain_steps(application, &query, &key)? < trace.rows {
+        if trace.rows > FEW_ROWS && plain_query_ends_within(trace.rows, application, &query, &key).step(STEP)? {
             return Ok(describe_extra_rows(&query, &trace));
+        }
+        if trace.exceeds_limit
+            && let Outcome::Failed(reason) = outcome
+        {
+            return Ok(Some(ColumnWarning { what: format!("a document cannot be sent: {reason}"), remedy: None }));
         }
         spent += trace.cost().in_rows();
         if spent > MAX_SAMPLE_ROWS {
@@ -86,29 +95,69 @@ fn sample_keys(application: &Connection, query: &CompiledQuery) -> Result<Vec<Do
     Ok(oldest.into_iter().zip(newest).flat_map(<[_; 2]>::from).flatten().collect())
 }
 
-fn judge(query: &CompiledQuery, lookup: &Lookup, Cost { rows, steps }: Cost) -> Option<ColumnWarning> {
+fn judge(
+    application: &Connection,
+    query: &CompiledQuery,
+    lookup: &Lookup,
+    cost: Cost,
+) -> Result<Option<ColumnWarning>> {
+    let Cost { rows, steps } = cost;
     let table = &query.table(lookup.table).name;
     if lookup.is_shared() && rows > FEW_ROWS {
         let what = format!("each document reads the same rows of {table}, about {rows} of them");
         let remedy = format!("search {table} for an indexed column that equals a column of the document");
-        return Some(ColumnWarning { what, remedy: Some(remedy) });
+        return Ok(Some(ColumnWarning { what, remedy: Some(remedy) }));
     }
     let explained = rows * (STEPS_PER_ROW + STEPS_PER_COLUMN * lookup.used.len());
     if steps <= explained + SPARE_STEPS {
-        return None;
+        return Ok(None);
     }
     let what = format!(
         "a document is slow to compute: SQLite takes {steps} steps in {table}, although its rows explain at most \
          {explained}"
     );
-    Some(ColumnWarning { what, remedy: Some(TableScan::of(query, lookup).remedy()) })
+    let remedy = if is_index_passed_over(application, query, lookup).step(STEP)? {
+        format!(
+            "{table} has a fitting index, which SQLite does not choose; run ANALYZE in the application's database, \
+             because its statistics may be out of date"
+        )
+    } else {
+        TableScan::of(query, lookup).remedy()
+    };
+    Ok(Some(ColumnWarning { what, remedy: Some(remedy) }))
 }
 
-/// Returns the steps that one document takes on the application's own tables.
-fn plain_steps(application: &Connection, query: &CompiledQuery, key: &DocumentKey) -> Result<usize> {
-    let mut statement = application.prepare(&query.sql).step(STEP)?;
-    statement.exists(params_from_iter(&key.0)).step(STEP)?;
-    Ok(take_steps(&statement))
+/// Returns whether SQLite scans the table despite an index, or the table already has the index that would be advised.
+fn is_index_passed_over(application: &Connection, query: &CompiledQuery, lookup: &Lookup) -> rusqlite::Result<bool> {
+    let table = query.table(lookup.table);
+    let selected = [&table.order[..], &lookup.used].concat();
+    let statement = LookupStatement::new(query, lookup, &selected);
+    if !statement.has_index {
+        return Ok(false);
+    }
+    let sorted = lookup.order.requested.iter().map(|key| key.column).filter(|column| Some(*column) != table.rowid);
+    let advised = Vec::from_iter(lookup.columns().into_iter().chain(sorted));
+    let is_advised =
+        |index: &Index| index.columns == advised && lookup.prefix(table, index).len() >= lookup.terms.len();
+    Ok(lookup.usable_indexes(table).any(is_advised) || !statement.is_search(application)?)
+}
+
+/// Returns whether one document takes fewer than `steps` on the application's own tables.
+fn plain_query_ends_within(
+    steps: usize,
+    application: &Connection,
+    query: &CompiledQuery,
+    key: &DocumentKey,
+) -> rusqlite::Result<bool> {
+    let mut statement = application.prepare(&query.sql)?;
+    let rows = statement.query(params_from_iter(&key.0))?;
+    application.progress_handler(steps as i32, Some(|| true))?;
+    let result = rows.mapped(|_| Ok(())).collect::<rusqlite::Result<()>>();
+    application.progress_handler(0, None::<fn() -> bool>)?;
+    match result {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => Ok(false),
+        result => result.map(|()| true),
+    }
 }
 
 fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWarning> {
@@ -116,8 +165,9 @@ fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWar
     let table = &query.table(query.lookups.get(number)?.table).name;
     let what = format!("a document reads about {} rows of {table}, far more than in the application", cost.rows);
     let remedy = format!(
-        "outboxd searches an index only with = and IS NULL, and not for a range or an expression; add such a condition \
-         on {table}, or have the application store the id of the row that the document needs"
+        "outboxd reads every row of {table} that matches the = and IS NULL conditions, unless it can stop at EXISTS or \
+         at the LIMIT of an ORDER BY on indexed columns, without DISTINCT or NULLS LAST; write the subquery that way, or \
+         have the application store the id of the row that the document needs"
     );
     Some(ColumnWarning { what, remedy: Some(remedy) })
 }

@@ -25,6 +25,10 @@ use crate::sqlite::sql_value::OwnedValue;
 /// The most rows that one document may read. A lookup counts as a row too.
 const MAX_ROWS: usize = 100_000;
 
+/// The most steps of SQLite's virtual machine that the lookups of one document may take. The other captures wait
+/// meanwhile, and a lookup that returns no row can still have examined a whole table.
+const MAX_LOOKUP_STEPS: usize = 100_000_000;
+
 /// How to perform and record one lookup.
 #[derive(Debug)]
 pub(super) struct Fetcher {
@@ -115,14 +119,19 @@ impl Fetcher {
     fn count(&self, bytes: usize, trace: &mut Trace) -> rusqlite::Result<()> {
         trace.rows += 1;
         trace.bytes += bytes;
-        if trace.rows <= MAX_ROWS && trace.bytes <= MAX_BYTES {
+        let reason = if trace.rows > MAX_ROWS || trace.bytes > MAX_BYTES {
+            format!(
+                "it reads more than {MAX_ROWS} rows or {} MiB, the last of them in {}; join fewer rows into one document",
+                MAX_BYTES >> 20,
+                self.table
+            )
+        } else if trace.lookup_steps > MAX_LOOKUP_STEPS {
+            "its searches examine too many rows; add an index for them, and run ANALYZE".into()
+        } else {
             return Ok(());
-        }
-        Err(fault(format!(
-            "it reads more than {MAX_ROWS} rows or {} MiB, the last of them in {}; join fewer rows into one document",
-            MAX_BYTES >> 20,
-            self.table
-        )))
+        };
+        trace.exceeds_limit = true;
+        Err(fault(reason))
     }
 
     /// Returns the positions of a row's secrets among the selected columns.
@@ -235,9 +244,11 @@ impl RowSource for DocumentSource<'_> {
     fn close(&self, handle: Handle) {
         let Some(lookup) = self.open.borrow_mut()[handle.0].take() else { return };
         let mut trace = self.trace.borrow_mut();
+        let steps = take_steps(&lookup.statement);
+        trace.lookup_steps += steps;
         let cost = trace.lookups.entry(lookup.number).or_default();
         cost.rows += lookup.rows;
-        cost.steps += take_steps(&lookup.statement);
+        cost.steps += steps;
     }
 }
 

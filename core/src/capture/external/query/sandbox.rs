@@ -70,6 +70,8 @@ impl Sandbox {
             format!("{message}; use only SQLite's built-in functions and collations")
         } else if let Some((missing, _)) = message.split_once(" - should this be a string literal") {
             format!("{missing}; correct the name, or put it in single quotes if it is text")
+        } else if message.starts_with("no such index") {
+            "it has INDEXED BY; remove that clause, because outboxd chooses the indexes".into()
         } else if message.starts_with("no such") {
             format!("{message}; correct the query, or finish the migration that it needs")
         } else {

@@ -17,6 +17,8 @@ pub(super) struct LookupStatement<'a> {
     selected: &'a [usize],
     /// The terms by which the planner may choose an index.
     searchable: Vec<&'a Term>,
+    /// An index begins with a term that differs between documents.
+    pub(super) has_index: bool,
     matches_text: bool,
 }
 
@@ -25,10 +27,11 @@ impl<'a> LookupStatement<'a> {
         let table = query.table(lookup.table);
         let is_key =
             |term: &Term| query.key_source.is_searched_by(lookup) && query.key_source.columns.contains(&term.column);
-        let searchable = indexed_with(table, lookup, is_key)
-            .or_else(|| indexed_with(table, lookup, |term| term.operand == Operand::Variable))
-            .unwrap_or_else(|| lookup.terms.iter().collect());
-        Self { table, lookup, selected, searchable, matches_text: false }
+        let indexed = indexed_with(table, lookup, is_key)
+            .or_else(|| indexed_with(table, lookup, |term| term.operand == Operand::Variable));
+        let has_index = indexed.is_some();
+        let searchable = indexed.unwrap_or_else(|| lookup.terms.iter().collect());
+        Self { table, lookup, selected, searchable, has_index, matches_text: false }
     }
 
     /// Lets a number also match its spellings in a text column, as it does in a join with a numeric column. For example,

@@ -22,8 +22,12 @@ pub(crate) struct Trace {
     pub(crate) bytes: usize,
     /// The steps of the query itself, without those of its lookups.
     pub(super) query_steps: usize,
+    /// The steps of the lookups that have ended.
+    pub(super) lookup_steps: usize,
     /// By the number of the lookup.
     pub(super) lookups: BTreeMap<usize, Cost>,
+    /// The document has failed because of what it costs.
+    pub(super) exceeds_limit: bool,
 }
 
 /// The work that SQLite has done in the application's file.
@@ -62,7 +66,6 @@ impl Trace {
     }
 
     pub(crate) fn cost(&self) -> Cost {
-        let lookup_steps: usize = self.lookups.values().map(|cost| cost.steps).sum();
-        Cost { rows: self.rows, steps: self.query_steps + lookup_steps }
+        Cost { rows: self.rows, steps: self.query_steps + self.lookup_steps }
     }
 }

@@ -181,6 +181,66 @@ fn slow_document_gets_a_warning_until_its_advice_is_followed_and_a_large_one_get
 }
 
 #[test]
+fn join_that_reads_every_child_in_the_application_too_gets_no_warning() {
+    let mut file = devices(Kind::External);
+    file.accept("SELECT DISTINCT d.id FROM devices d JOIN readings ON device = d.id");
+    assert_eq!(file.cost_warning(), "");
+}
+
+#[test]
+fn index_that_the_statistics_rule_out_is_not_advised_again() {
+    let mut file = devices(Kind::External);
+    file.run("ANALYZE; INSERT INTO devices VALUES (2, 1)");
+    file.accept("SELECT id, (SELECT sum(level) FROM readings WHERE device = d.id) AS x FROM devices d");
+    let warning = file.cost_warning();
+    assert!(warning.contains("run ANALYZE") && !warning.contains("CREATE INDEX"), "{warning}");
+}
+
+#[test]
+fn sampled_document_that_is_too_large_gets_a_warning() {
+    let mut file = devices(Kind::External);
+    file.run("UPDATE readings SET level = zeroblob(2200)");
+    file.declare_query(query(
+        "SELECT id, (SELECT sum(length(level)) FROM readings WHERE device = d.id) AS x FROM devices d",
+    ));
+    assert!(file.cost_warning().contains("cannot be sent: it reads more than"), "{}", file.cost_warning());
+}
+
+/// Each of the device's readings examines all readings, and finds none.
+#[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
+fn document_whose_searches_examine_too_many_rows_fails_until_it_has_the_advised_index() {
+    let mut file = devices(Kind::External);
+    file.reconfigure(|settings| settings.verify = false);
+    file.run("CREATE INDEX by_kind ON readings (kind); INSERT INTO devices VALUES (2, 1)");
+    file.declare_query(query(
+        "SELECT id, (SELECT count((SELECT at FROM readings WHERE level = -r.id AND kind = 1))
+            FROM readings r WHERE device = d.id) AS x FROM devices d",
+    ));
+    assert!(file.bad_documents().contains("examine too many rows"), "{}", file.bad_documents());
+    assert_eq!(file.data(), [json!({"id": 2, "x": 0})]);
+
+    let warning = file.cost_warning();
+    file.run(&warning[warning.find("CREATE INDEX").expect(&warning)..]);
+    file.daemon().settle();
+    assert_eq!(file.bad_documents(), "");
+    assert_eq!(file.data().len(), 2);
+}
+
+#[test]
+fn refusal_names_the_clause_that_causes_it() {
+    for (sql, clause) in [
+        ("SELECT id FROM readings INDEXED BY by_time", "INDEXED BY"),
+        ("WITH d AS MATERIALIZED (SELECT id FROM devices) SELECT id FROM d", "MATERIALIZED"),
+        ("SELECT id, (SELECT max(level) FROM readings WHERE id < d.id) AS x FROM devices d", "a range"),
+    ] {
+        let mut file = devices(Kind::External);
+        file.declare_query(query(sql));
+        assert!(file.refusal().contains(clause), "{sql}: {}", file.refusal());
+    }
+}
+
+#[test]
 fn shared_list_is_not_stored_for_each_document_and_its_changes_are_followed() {
     for rest in [
         "shop IN (SELECT id FROM shops WHERE active = 1) AS x FROM orders",
