@@ -183,8 +183,8 @@ fn query_errors(config: &Config, index: usize) -> Vec<Violation> {
         let message = if config.tenant_pattern().is_some() {
             "a query can be captured only in the external setup, which does not support tenants; remove the query"
         } else {
-            "a query can be captured only in the external setup; set capture.database to the application's file, because \
-             only `run` and `dev` take --capture-from"
+            "a query can be captured only in the external setup; set capture.database to the application's file, \
+             because only `run` and `dev` take --capture-from"
         };
         violations.push((&["capture.query.type", "capture.database"], message.into()));
     }

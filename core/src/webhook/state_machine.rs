@@ -135,8 +135,8 @@ pub enum WebhookEffect {
 /// Something to log, count or show in the status.
 #[derive(Debug)]
 pub enum WebhookReport {
-    /// A request ended after `elapsed` milliseconds. `created` has the time of each of its events. `is_retry` means that
-    /// one of them has used an attempt before.
+    /// A request ended after `elapsed` milliseconds. `created` has the time of each of its events. `is_retry` means
+    /// that one of them has used an attempt before.
     Completed {
         result: PostResult,
         class: ResultClass,

@@ -28,7 +28,7 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
                 }
                 match class {
                     ResultClass::Delivered => status.verdicts.accept(now),
-                    // Neither a batch that one event makes fail nor another rejection of an event points to the endpoint.
+                    // A batch that one event makes fail does not point to the endpoint, nor does a rejected retry.
                     ResultClass::Rejected if created.len() == 1 && !is_retry => status.verdicts.reject(now),
                     ResultClass::Rejected | ResultClass::Outage | ResultClass::Ambiguous | ResultClass::Gone => {}
                 }

@@ -214,8 +214,8 @@ fn find_key_source(sandbox: &Sandbox, select: &str, key: &[&ResultColumn]) -> Re
     if !columns.iter().enumerate().all(|(part, column)| literals.contains(&(table, *column, probe(part)))) {
         return refused(format!(
             "each document depends on all rows of {}, as with LIMIT, a window function, a FULL JOIN, a key from \
-             a recursive or MATERIALIZED CTE, or a GROUP BY without the key or on a NOCASE column; remove that clause, or move it \
-             into a correlated subquery",
+             a recursive or MATERIALIZED CTE, or a GROUP BY without the key or on a NOCASE column; remove that \
+             clause, or move it into a correlated subquery",
             sandbox.catalog.tables[table].name
         ));
     }

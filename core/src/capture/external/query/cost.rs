@@ -166,8 +166,8 @@ fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWar
     let what = format!("a document reads about {} rows of {table}, far more than in the application", cost.rows);
     let remedy = format!(
         "outboxd reads every row of {table} that matches the = and IS NULL conditions, unless it can stop at EXISTS or \
-         at the LIMIT of an ORDER BY on indexed columns, without DISTINCT or NULLS LAST; write the subquery that way, or \
-         have the application store the id of the row that the document needs"
+         at the LIMIT of an ORDER BY on indexed columns, without DISTINCT or NULLS LAST; write the subquery that way, \
+         or have the application store the id of the row that the document needs"
     );
     Some(ColumnWarning { what, remedy: Some(remedy) })
 }

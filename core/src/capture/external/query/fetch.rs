@@ -121,7 +121,8 @@ impl Fetcher {
         trace.bytes += bytes;
         let reason = if trace.rows > MAX_ROWS || trace.bytes > MAX_BYTES {
             format!(
-                "it reads more than {MAX_ROWS} rows or {} MiB, the last of them in {}; join fewer rows into one document",
+                "it reads more than {MAX_ROWS} rows or {} MiB, the last of them in {}; join fewer rows into one \
+                 document",
                 MAX_BYTES >> 20,
                 self.table
             )
