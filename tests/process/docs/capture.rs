@@ -247,6 +247,6 @@ fn queries_page_shows_a_document_and_then_publishes_an_order_with_its_lines() {
     });
 
     operator.change_shop("ALTER TABLE orders ADD total");
-    operator.write_config(&format!("{config}\n{}", block(&page("README.md"), "toml", "capture.query")));
+    operator.write_config(&block(&page("README.md"), "toml", "capture.query"));
     operator.run("outboxd config check --config config.toml");
 }
