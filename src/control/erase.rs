@@ -21,7 +21,9 @@ use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::capture::external::erase::emitted_rows::EmittedRows;
 use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
 use outboxd_core::erase::reassigned::ReassignedRow;
-use outboxd_core::erase::{AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered};
+use outboxd_core::erase::{
+    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered, empty_wal_beside_capture,
+};
 use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation;
 use outboxd_core::outbox::submit::SubjectRule;
@@ -440,8 +442,12 @@ impl<F: EraseFrontEnd> Run<'_, F> {
                     self.report.leave(Remainder::ReplicatedWal);
                     return Ok(());
                 }
-                TruncateResult::BlockedByReader | TruncateResult::Busy => F::rest(RETRY_DELAY).await,
+                TruncateResult::BlockedByReader | TruncateResult::Busy => {}
             }
+            if self.front.read(empty_wal_beside_capture).await? {
+                return Ok(());
+            }
+            F::rest(RETRY_DELAY).await;
         }
         self.report.fail(Failure::Wal);
         Ok(())

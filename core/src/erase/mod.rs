@@ -33,6 +33,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
+use crate::capture;
 use crate::capture::external::erase::emitted_rows;
 use crate::capture::external::restore::returned;
 use crate::event::{AggregateKey, Seq};
@@ -248,4 +249,19 @@ pub fn empty_wal(path: &Path) -> Result<TruncateResult> {
     let conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
     let holders = LockInspector::new(&sidecar(Path::new(conn.path().unwrap_or_default()), "-shm"));
     wal::truncate(&conn, TIMEOUT, Box::new(move || holders.is_writing()), || ())
+}
+
+/// Tries once to empty the WAL of an external outbox, and returns whether it has. Any other outbox is left alone.
+///
+/// A comparison, such as the one for the snapshots of an erasure, reads the outbox almost without a pause. It stops only
+/// when it must wait for the write lock, which no application needs in this file.
+pub fn empty_wal_beside_capture(outbox: &Connection) -> Result<bool> {
+    /// About the time of one chunk of a comparison.
+    const TIMEOUT: Duration = Duration::from_millis(250);
+    if capture::application_path(outbox)?.is_none() {
+        return Ok(false);
+    }
+    let path = Path::new(outbox.path().unwrap_or_default());
+    let conn = connection::open(path, Access::Write, &ConnectionSettings::default())?.conn;
+    Ok(wal::truncate_after_readers(&conn, TIMEOUT)? == TruncateResult::Truncated)
 }

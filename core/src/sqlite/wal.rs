@@ -167,6 +167,15 @@ pub fn truncate<T>(
     result
 }
 
+/// Truncates the WAL as soon as its readers have finished. Unlike [`truncate`], this also waits for the reader of an old
+/// snapshot, and so blocks all writers for up to `timeout`.
+pub(crate) fn truncate_after_readers(conn: &Connection, timeout: Duration) -> Result<TruncateResult> {
+    set_busy_timeout(timeout);
+    let (is_busy, ..) =
+        conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step("checkpoint the WAL")?;
+    Ok(if is_busy { TruncateResult::Busy } else { TruncateResult::Truncated })
+}
+
 /// Checkpoints the WAL, then truncates it unless another process has a transaction open. This never waits.
 ///
 /// A truncation makes a deferred transaction fail at its first write, just as a commit does. `holders` inspects the

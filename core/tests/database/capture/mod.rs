@@ -3,6 +3,7 @@
 
 mod backfill;
 mod emit_table;
+mod erasure;
 mod events;
 mod exclusion;
 mod gaps;
