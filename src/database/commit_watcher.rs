@@ -140,7 +140,7 @@ struct WatcherThread {
     own_writes: (u64, bool),
     /// The shortest recent time from another process's first write to the end of its commit.
     commit_time: Duration,
-    /// The interval of the fallback poll.
+    /// The interval of the fallback poll. A commit that takes longer than this is left to that poll.
     safety_poll: Duration,
 }
 
@@ -233,7 +233,7 @@ impl WatcherThread {
                 }
             }
             let is_quiet = self.is_embedded && changed_at.elapsed() > QUIET_PERIOD;
-            let is_done = no_own_write && (lock_is_free || is_quiet || started.elapsed() > limits::SAFETY_POLL);
+            let is_done = no_own_write && (lock_is_free || is_quiet || started.elapsed() > self.safety_poll);
             if is_done || self.stop.load(Ordering::Relaxed) {
                 return;
             }
