@@ -94,7 +94,7 @@ fn journal_mode_and_locking_mode_can_be_changed_only_without_the_daemon() {
         connect(&node).execute_batch(sql).expect(sql);
     }
     node.start().expect("the daemon switches back to WAL mode");
-    connect(&node).execute_batch(EMIT).expect("insert");
+    application::open(&node.database()).expect("open database").execute_batch(EMIT).expect("insert");
     await_published(&node, 1, s(20));
 }
 
