@@ -253,7 +253,7 @@ impl Node {
 
     /// Like [`Self::spawn`], with the daemon's command line appended to `wrapper`. The daemon must take over the
     /// wrapper's process, as it does under Valgrind.
-    pub(crate) fn spawn_under(&mut self, mut wrapper: Command) -> Result<(), LabError> {
+    pub fn spawn_under(&mut self, mut wrapper: Command) -> Result<(), LabError> {
         let daemon = self.command(&["run"]);
         wrapper.current_dir(&self.dir).arg(daemon.get_program()).args(daemon.get_args());
         self.spawn_command(wrapper)

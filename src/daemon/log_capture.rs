@@ -23,7 +23,7 @@ use crate::exit::Exit;
 use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher};
 use crate::telemetry::heartbeat::Heartbeat;
-use crate::telemetry::shared_status::CaptureLog;
+use crate::telemetry::shared_status::{CaptureLog, RelayRole};
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::external::admin::report;
@@ -38,7 +38,8 @@ use outboxd_core::sqlite::lock_file;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 
-/// How long the daemon's start waits for the triggers or a read-only baseline, so that the first changes after it have events.
+/// How long the daemon's start waits for the election, and then for the triggers or a read-only baseline, so that the
+/// first changes after the start have events.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stop that takes longer than this is logged.
@@ -160,14 +161,14 @@ impl LogCapture {
         // Without it, writes do not wait for a copy.
         let opens = notifier.as_ref().and_then(|_| OpenWatcher::new(&settings.application).ok());
         let settings = watch::Sender::new(settings);
-        let (started, mut is_started) = watch::channel(false);
+        let (started, is_started) = watch::channel(false);
         let stop = CancellationToken::new();
         let mut worker = Worker {
             heartbeat: context.shared_status.loops().register("capture", limits::STALL),
             context: context.clone(),
             runtime: Handle::current(),
             settings: settings.subscribe(),
-            is_leader,
+            is_leader: is_leader.clone(),
             started,
             stop: stop.clone(),
             notifier,
@@ -185,7 +186,7 @@ impl LogCapture {
             .name("outboxd-capture".into())
             .spawn(move || target.enter(|| worker.run()))
             .map_err(|error| StoreError::Crashed(format!("cannot start the capture thread: {error}")))?;
-        let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
+        wait_for_start(is_leader, is_started.clone()).await;
         Ok(Some(Self { settings, is_started, stop: Some(stop.drop_guard()) }))
     }
 
@@ -209,6 +210,19 @@ impl LogCapture {
             }
         }
     }
+}
+
+/// Waits until the capture has begun, or this daemon is a standby.
+///
+/// The time of the election is not counted against the capture. The reader runs only after the election, and needs the
+/// whole timeout to notice that it is late.
+async fn wait_for_start(mut is_leader: watch::Receiver<bool>, mut is_started: watch::Receiver<bool>) {
+    tokio::select! {
+        _ = is_started.wait_for(|is_started| *is_started) => return,
+        _ = is_leader.wait_for(|is_leader| *is_leader) => {}
+        () = tokio::time::sleep(START_TIMEOUT) => return,
+    }
+    let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
 }
 
 struct Worker {
@@ -238,7 +252,6 @@ struct Worker {
 impl Worker {
     fn run(&mut self) {
         let mut is_written = false;
-        let began = Instant::now();
         while !self.stop.is_cancelled() {
             self.heartbeat.expect_within(STEP_TIMEOUT);
             if !*self.is_leader.borrow_and_update() {
@@ -246,8 +259,9 @@ impl Worker {
                     reader.close();
                 }
                 self.context.shared_status.update(|status| status.capture_log = None);
-                // An election takes less than this, so it is a standby.
-                self.started.send_modify(|is_started| *is_started |= began.elapsed() > 2 * MAX_WAIT);
+                // The election may still be in progress, because it waits for a sync.
+                let is_standby = self.context.shared_status.update(|status| status.relay_role == RelayRole::Standby);
+                self.started.send_modify(|is_started| *is_started |= is_standby);
                 let changed =
                     self.runtime.block_on(async { tokio::time::timeout(MAX_WAIT, self.is_leader.changed()).await });
                 if matches!(changed, Ok(Err(_))) {

@@ -32,6 +32,7 @@ mod package;
 mod pasted;
 mod privileges;
 mod rest;
+mod slow_disk;
 mod storage;
 mod systemd;
 mod wheel;
