@@ -113,6 +113,8 @@ fn stored_data(node: &Node) -> Vec<String> {
 
 /// Starts this build's daemon on a recorded database, and checks that everything continues where the release stopped.
 fn assert_continues(world: &World, node: &mut Node) {
+    // Otherwise the daemon would end the drift that is checked below, as soon as the schema has settled.
+    node.set("capture.restore", false);
     node.start().expect("daemon starts");
     assert_eq!(schema_version(&node.database()), ddl::VERSION);
 

@@ -373,6 +373,7 @@ fn only_webhook_is_removed_once_its_daemon_has_stopped() {
         let mut node = site.node("shop");
         let _picky = add_rejecting_webhook(&mut node);
         node.start().expect("start");
+        await_webhook(&node, "picky", "its registration", |webhook| webhook["state"] == "active");
         assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
         node.remove_webhook("picky").write_config().expect("write config");
         assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
