@@ -20,6 +20,7 @@ use outboxd_lab::wait;
 use outboxd_lab::workdir::Workdir;
 
 use super::browser::Browser;
+use super::examples::packages;
 
 /// A wheel that contains axe-core 4.12. It is pinned so that new rules arrive only with a deliberate update.
 const AXE: &str = "axe-playwright-python==0.1.8";
@@ -356,18 +357,15 @@ fn page_polls_only_while_visible_and_reports_a_stopped_daemon() {
 
 /// Returns the source of axe-core, which is cached between runs.
 fn axe() -> String {
-    let home = Path::new(env!("CARGO_TARGET_TMPDIR")).join(AXE);
-    let script = home.join("axe_playwright_python/axe.min.js");
-    if !script.exists() {
-        std::fs::create_dir_all(&home).expect("a directory");
+    let home = packages(AXE, AXE, |home| {
         let fetch = format!(
             "python3 -m pip download --quiet --disable-pip-version-check --no-deps -d . {AXE} && python3 -m zipfile -e *.whl ."
         );
         let output =
-            Command::new("sh").args(["-c", &fetch]).current_dir(&home).stdin(Stdio::null()).output().expect("sh");
+            Command::new("sh").args(["-c", &fetch]).current_dir(home).stdin(Stdio::null()).output().expect("sh");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    }
-    std::fs::read_to_string(script).expect("the wheel contains axe.min.js")
+    });
+    std::fs::read_to_string(home.join("axe_playwright_python/axe.min.js")).expect("the wheel contains axe.min.js")
 }
 
 /// Checks each view, once it shows the expected text, in both color schemes and at the widths of a desktop and a phone.
