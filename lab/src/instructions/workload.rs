@@ -90,9 +90,7 @@ impl Workload {
             Self::Webhook | Self::Batches => Ok(posted.load(Ordering::Relaxed)),
             Self::Inbox => count_acknowledged(&client),
         })?;
-        // Under Callgrind the daemon's clock is slow, and its exit includes writing the profile.
-        let status = node.stop(TIMEOUT)?;
-        ensure(status.success(), || format!("the daemon did not stop cleanly ({status})"))?;
+        node.stop_cleanly()?;
         let recorded = application::query_i64(&node.database(), if self == Self::Inbox { APPLIED } else { PUBLISHED })?;
         ensure(recorded == expected as i64, || format!("the daemon has recorded {recorded} of {expected} events"))
     }
