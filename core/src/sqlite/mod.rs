@@ -25,6 +25,7 @@ mod lost_locks;
 pub(crate) mod math;
 pub mod orphaned_wal;
 pub mod permissions;
+pub(crate) mod range_order;
 pub(crate) mod secure_delete;
 pub mod separate_wal;
 pub(crate) mod span;

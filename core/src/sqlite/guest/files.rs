@@ -69,7 +69,7 @@ impl Version {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Part {
     Database,
     Wal,
@@ -210,11 +210,16 @@ impl Files {
         self.with(part, |file| read_up_to(file, buffer, offset))
     }
 
+    /// Returns zero for an empty database file.
+    pub(super) fn page_size(&self) -> u64 {
+        if self.header.page_size == 1 { 1 << 16 } else { u64::from(self.header.page_size) }
+    }
+
     /// Returns the size of a file. The size of the database excludes an incomplete last page, as left by a file copy
     /// that is in progress. SQLite would pad an incomplete page with zeros, whereas it detects a missing page.
     pub(super) fn size(&self, part: Part) -> io::Result<u64> {
         let size = self.with(part, |file| Ok(file.metadata()?.len()))?;
-        let page_size = if self.header.page_size == 1 { 1 << 16 } else { u64::from(self.header.page_size) };
+        let page_size = self.page_size();
         Ok(match part {
             Part::Database if (1..size).contains(&page_size) => size - size % page_size,
             Part::Database | Part::Wal => size,

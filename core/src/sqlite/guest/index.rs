@@ -16,6 +16,7 @@ const COMMIT: Range<usize> = 0..48;
 const COMMIT_COPY: Range<usize> = 48..96;
 const FRAMES_OFFSET: usize = 16;
 const SALT: Range<usize> = 32..40;
+const CHECKPOINTED_OFFSET: usize = 96;
 const CHECKPOINT_TARGET_OFFSET: usize = 128;
 
 /// An invalid header, which makes SQLite rebuild the index from the WAL.
@@ -71,6 +72,41 @@ impl IndexHeader {
         }
         bytes[..HEADER_BYTES].copy_from_slice(&*self.0);
         Some(bytes)
+    }
+}
+
+/// The committed frames of a WAL.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Frames {
+    /// The page number of each frame.
+    pub(super) pages: Vec<u32>,
+    /// How many of the first frames are in the database file (`nBackfill`). SQLite does not read them from the WAL.
+    pub(super) checkpointed: usize,
+}
+
+impl Frames {
+    /// Reads the frames of an index. `copy` returns some bytes of the region with a given number.
+    pub(super) fn of_index(copy: impl Fn(usize, Range<usize>) -> Vec<u8>) -> Self {
+        let words = |region: usize, bytes: Range<usize>| {
+            Vec::from_iter(copy(region, bytes).as_chunks().0.iter().copied().map(u32::from_ne_bytes))
+        };
+        let header = words(0, 0..HEADER_BYTES);
+        let count = header[FRAMES_OFFSET / size_of::<u32>()] as usize;
+        let checkpointed = header[CHECKPOINTED_OFFSET / size_of::<u32>()] as usize;
+        let mut pages = Vec::new();
+        let mut region = 0;
+        while pages.len() < count {
+            let start = if region == 0 { HEADER_BYTES } else { 0 };
+            let end = HASH_TABLE_OFFSET.min(start + (count - pages.len()) * size_of::<u32>());
+            pages.extend(words(region, start..end));
+            region += 1;
+        }
+        Self { pages, checkpointed: checkpointed.min(count) }
+    }
+
+    /// Returns the page numbers of the frames that SQLite reads from the WAL.
+    pub(super) fn live_pages(&self) -> &[u32] {
+        &self.pages[self.checkpointed..]
     }
 }
 

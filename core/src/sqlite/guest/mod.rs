@@ -9,15 +9,19 @@
 //! | `files` | The file descriptors of one snapshot, and the check for changes to the files |
 //! | `session` | The pages, the WAL index and the parsed schema that are reused from one snapshot to the next |
 //! | `index` | Copies the WAL index of the application |
+//! | `pages` | Which pages a statement reads, and which pages have been written since an earlier snapshot |
+//! | `branches` | Which searches are affected by a change to an interior page of a table |
 //! | `vfs` | The VFS that cannot create, write, delete or lock a file |
 //! | `gate` | Decides whether an ordinary connection may be opened now |
 //! | `connection` | An ordinary connection that has passed the gate |
 //! | `writer` | Runs write transactions in the gaps between the transactions of the application |
 
+pub(crate) mod branches;
 mod connection;
 mod files;
 pub(crate) mod gate;
 mod index;
+pub(crate) mod pages;
 mod reader;
 mod session;
 mod vfs;

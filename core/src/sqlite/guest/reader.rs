@@ -15,6 +15,7 @@ use super::connection::GuestConnection;
 use super::files::{Files, Version};
 use super::gate::{self, Request};
 use super::session::{STEP, SchemaId, Session};
+use super::vfs::UnlockedConnection;
 use crate::platform;
 use crate::sqlite::connection::{self, FileIdentity, sidecar};
 use crate::sqlite::error::{Result, StoreError};
@@ -72,7 +73,8 @@ pub enum Obstacle {
 /// A connection in a read transaction, and the state of the file when the transaction began.
 #[derive(Debug)]
 pub struct Snapshot<'a> {
-    conn: &'a Connection,
+    pub(super) conn: &'a UnlockedConnection,
+    pub(super) files: &'a Files,
     pub journal: Journal,
     pub(crate) identity: FileIdentity,
     pub(crate) schema: SchemaId,
@@ -91,7 +93,7 @@ impl Deref for Snapshot<'_> {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
-        self.conn
+        self.conn.conn()
     }
 }
 
@@ -255,7 +257,8 @@ impl GuestReader {
         let is_overwritten = !is_shared && self.is_overwritten(&files);
         let files = Arc::new(files);
         let attempt = Session::run(&mut self.session, &files, is_index_live, |conn, schema| {
-            job(&Snapshot { conn, journal, identity, schema, commits, is_writing, is_shared, is_overwritten })
+            let files = &files;
+            job(&Snapshot { conn, files, journal, identity, schema, commits, is_writing, is_shared, is_overwritten })
         });
         let Some(result) = attempt else { return Ok(Attempt::Failed(Obstacle::Changed)) };
         self.last_kept =

@@ -74,7 +74,7 @@ impl Session {
         slot: &mut Option<Self>,
         files: &Arc<Files>,
         is_index_live: bool,
-        job: impl FnOnce(&Connection, SchemaId) -> Result<T>,
+        job: impl FnOnce(&UnlockedConnection, SchemaId) -> Result<T>,
     ) -> Option<Result<T>> {
         let (mut session, schema) = match Self::resume_or_open(slot.take(), files, is_index_live) {
             Ok(begun) => begun,
@@ -105,12 +105,12 @@ impl Session {
 
     /// Runs `job`, and returns its result if the snapshot is still valid. If the job reads only cached pages, such as
     /// the schema's, its result is kept even if the files change while it runs.
-    fn run_checked<T>(&self, files: &Files, job: impl FnOnce(&Connection) -> T) -> Option<T> {
+    fn run_checked<T>(&self, files: &Files, job: impl FnOnce(&UnlockedConnection) -> T) -> Option<T> {
         if !files.is_undisturbed() {
             return None;
         }
         let checked_reads = self.unlocked.reads();
-        let result = job(self.unlocked.conn());
+        let result = job(&self.unlocked);
         let is_valid = self.unlocked.reads() == checked_reads || files.is_undisturbed();
         is_valid.then_some(result)
     }

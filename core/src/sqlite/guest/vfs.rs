@@ -6,10 +6,12 @@
 #![allow(unsafe_code, reason = "a VFS is a C interface")]
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ops::Range;
 use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
+use foldhash::HashSet;
 use parking_lot::Mutex;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_io_methods, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
@@ -25,6 +27,8 @@ struct State {
     /// slice.
     regions: Vec<Vec<u64>>,
     reads: u64,
+    /// The file and the offset of each read, while the reads are being recorded.
+    recording: Option<HashSet<(Part, u64)>>,
 }
 
 impl State {
@@ -63,7 +67,9 @@ impl UnlockedConnection {
 
     /// Releases the files. Every read fails until the next call of [`attach`](Self::attach).
     pub(super) fn detach(&mut self) {
-        self.vfs.state.lock().files = None;
+        let mut state = self.vfs.state.lock();
+        state.files = None;
+        state.recording = None;
     }
 
     /// Overwrites the start of the WAL index.
@@ -79,6 +85,35 @@ impl UnlockedConnection {
     /// Returns how often SQLite has read from a file.
     pub(super) fn reads(&self) -> u64 {
         self.vfs.state.lock().reads
+    }
+
+    /// Returns a copy of some bytes of a region of the WAL index.
+    pub(super) fn copy_index(&self, region: usize, bytes: Range<usize>) -> Vec<u8> {
+        assert!(bytes.start <= bytes.end && bytes.end <= REGION_BYTES);
+        let mut copy = vec![0; bytes.len()];
+        let start = self.vfs.state.lock().region(region);
+        // SAFETY: The bytes are within the region. SQLite is not writing to it, because only this thread can use the
+        // connection.
+        unsafe { ptr::copy_nonoverlapping(start.add(bytes.start), copy.as_mut_ptr(), copy.len()) };
+        copy
+    }
+
+    /// Counts a read that has bypassed SQLite.
+    pub(super) fn count_read(&self) {
+        self.vfs.state.lock().reads += 1;
+    }
+
+    pub(super) fn start_recording(&self) {
+        self.vfs.state.lock().recording = Some(HashSet::default());
+    }
+
+    pub(super) fn recorded_reads(&self) -> usize {
+        self.vfs.state.lock().recording.as_ref().map_or(0, HashSet::len)
+    }
+
+    /// Returns the file and the offset of each read since [`start_recording`](Self::start_recording).
+    pub(super) fn finish_recording(&self) -> HashSet<(Part, u64)> {
+        self.vfs.state.lock().recording.take().unwrap_or_default()
     }
 }
 
@@ -222,6 +257,9 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, buffer: *mut c_void, length: 
     };
     let mut state = file.state.lock();
     state.reads += 1;
+    if let Some(recording) = &mut state.recording {
+        recording.insert((file.part, offset));
+    }
     match state.files.as_ref().map(|files| files.read(file.part, buffer, offset)) {
         Some(Ok(count)) if count == length => ffi::SQLITE_OK,
         Some(Ok(_)) => ffi::SQLITE_IOERR_SHORT_READ,
