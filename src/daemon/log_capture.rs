@@ -21,7 +21,7 @@ use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::exit::Exit;
 use crate::limits;
-use crate::platform::{FileNotifier, OpenWatcher};
+use crate::platform::{FileNotifier, OpenWatcher, thread_cpu_time};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::{CaptureLog, RelayRole};
 use outboxd_core::capture::Captures;
@@ -179,6 +179,7 @@ impl LogCapture {
             failing_since: None,
             problem: String::new(),
             served: None,
+            cpu_time: Duration::ZERO,
             _maintenance_lock: SharedLock::acquire(context.store.path()).ok(),
         };
         let target = Target::current();
@@ -245,6 +246,8 @@ struct Worker {
     started: watch::Sender<bool>,
     /// The last answer of [`Self::is_served`], and its time.
     served: Option<(bool, Instant)>,
+    /// The thread's CPU time at the end of the last step.
+    cpu_time: Duration,
     /// Keeps `maintenance` waiting if a forced stop releases the daemon's lock before this thread has ended.
     _maintenance_lock: Option<SharedLock>,
 }
@@ -304,7 +307,7 @@ impl Worker {
     }
 
     fn step(&mut self, is_written: bool) -> Result<Next, StoreError> {
-        let Self { context, runtime, settings, stop, reader, heartbeat, notifier, opens, .. } = self;
+        let Self { context, runtime, settings, stop, reader, heartbeat, notifier, opens, cpu_time, .. } = self;
         let reader = match reader {
             Some(reader) => reader,
             None => {
@@ -316,13 +319,21 @@ impl Worker {
         if settings.has_changed().unwrap_or(false) {
             reader.reconfigure(settings.borrow_and_update().clone());
         }
+        let mut writer_cpu_time = Duration::ZERO;
         let mut write = |job: Job| {
             let kind = if job.must_sync() { JobKind::Operate } else { JobKind::Capture };
             // The writer reports a lock on outboxd's file.
             heartbeat.set_idle();
-            let written = runtime.block_on(stop.run_until_cancelled(context.writer.write(kind, move |tx| job.run(tx))));
+            let transaction = context.writer.write(kind, move |tx| {
+                let started = thread_cpu_time();
+                job.run(tx).map(|notices| (notices, thread_cpu_time().saturating_sub(started)))
+            });
+            let written = runtime.block_on(stop.run_until_cancelled(transaction));
             heartbeat.expect_within(STEP_TIMEOUT);
-            written.unwrap_or_else(|| Err(StoreError::Crashed("the daemon is stopping".into())))
+            let (notices, spent) =
+                written.unwrap_or_else(|| Err(StoreError::Crashed("the daemon is stopping".into())))?;
+            writer_cpu_time += spent;
+            Ok(notices)
         };
         let now = Instant::now();
         for file_use in opens.iter().flat_map(OpenWatcher::take_uses) {
@@ -332,6 +343,10 @@ impl Worker {
             reader.record_lock_directory();
         }
         let next = reader.step(&mut write, is_written, now, context.clock.now());
+        if settings.borrow().read_only {
+            let earlier = std::mem::replace(cpu_time, thread_cpu_time());
+            reader.record_cpu_time(cpu_time.saturating_sub(earlier) + writer_cpu_time);
+        }
         // The reader's own use of the file does not count.
         opens.iter_mut().for_each(OpenWatcher::reset);
         let path = settings.borrow().application.clone();
@@ -387,6 +402,7 @@ impl Worker {
             is_locked_out: found.is_locked_out,
             overdue_write,
             delay_ms: found.delay.map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+            has_rollback_journal: found.delay.is_some() && found.has_rollback_journal,
             ..CaptureLog::from(found.unattended)
         };
         self.context.shared_status.update(|status| status.capture_log = Some(log));

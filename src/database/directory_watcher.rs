@@ -25,10 +25,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::limits;
-use crate::platform::DirectoryNotifier;
+use crate::platform::{DirectoryNotifier, thread_cpu_time};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{FileNotice, TenantName};
 use tracker::Tracker;
@@ -260,9 +259,4 @@ impl Worker {
 /// Returns the pause after a round of polling that took `cpu_time`.
 fn poll_interval(cpu_time: Duration) -> Duration {
     (cpu_time * 100 / limits::TENANT_POLL_CPU_PERCENT).max(limits::TENANT_POLL)
-}
-
-/// Elapsed time would overstate the cost of polling on a busy machine.
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }

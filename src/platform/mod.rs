@@ -20,6 +20,11 @@ pub(crate) use linux::*;
 pub(crate) use macos::*;
 pub(crate) use sizes::SUN_PATH_BYTES;
 
+/// Returns the CPU time that this thread has used. Elapsed time would overstate the cost of work on a busy machine.
+pub(crate) fn thread_cpu_time() -> std::time::Duration {
+    rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
 /// The effective user and groups of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Credentials {

@@ -25,6 +25,8 @@ const PURE: &[&str] = &[
     "core/src/jetstream",
     "core/src/leader",
     "core/src/capture/external/reader/progress.rs",
+    "core/src/capture/external/reader/scan/missing.rs",
+    "core/src/capture/external/reader/scan/timer.rs",
     "core/src/capture/external/reader/schedule.rs",
     "core/src/publisher",
     "core/src/wire",

@@ -39,8 +39,8 @@ pub(super) fn lines(status: &Status) -> Vec<Line> {
         if !external.queries.is_empty() {
             lines.push(("queries", external.queries.join(", ")));
         }
-        if delay.is_some_and(|seconds| seconds >= LONG_DELAY_SECONDS) {
-            lines.push(("note", format!("for a shorter delay, {}", CaptureLog::DELAY_REMEDY)));
+        if let (Some(LONG_DELAY_SECONDS..), Some(log)) = (delay, log) {
+            lines.push(("note", format!("for a shorter delay, {}", log.delay_remedy())));
         }
         if external.has_not_begun {
             lines.push(("waiting", ExternalCaptures::NOT_BEGUN.into()));

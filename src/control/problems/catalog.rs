@@ -10,8 +10,8 @@ use super::{ProblemLevel, ProblemTopic, custom_events, disks, read_only};
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantsStatus, WebhookStatus};
 use crate::telemetry::humanize::{abridged, bytes, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{
-    ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole, WebhookState,
-    loss_remedy,
+    CaptureLog, ConfigStatus, ConsumerState, DaemonState, DatabaseProblems, LastReload, NatsStatus, RelayRole,
+    WebhookState, loss_remedy,
 };
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::{TableVerification, count_captures};
@@ -122,7 +122,7 @@ catalog! {
     CaptureWriteOverdue { why: &'a str } =>
         "capture_write_overdue", Capture, WARN, Check::new("capture writes", Warn), None;
     /// The rounds of a read-only capture take very long, or make no progress.
-    CaptureDelayed { seconds: f64 } =>
+    CaptureDelayed { seconds: f64, log: &'a CaptureLog } =>
         "capture_delayed", Capture, WARN, Check::new("capture delay", Warn), None;
     /// The capture has become read-only, and its triggers still fill the log.
     TriggersUnused {} =>
@@ -394,7 +394,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Vec<Problem<'a>>) {
         }
         found.extend(present(&log.overdue_write).map(|why| Problem::CaptureWriteOverdue { why }));
         if let Some(seconds @ LONG_DELAY_SECONDS..) = log.delay_seconds() {
-            found.push(Problem::CaptureDelayed { seconds });
+            found.push(Problem::CaptureDelayed { seconds, log });
         }
         if log.has_unused_triggers {
             found.push(Problem::TriggersUnused {});
@@ -597,7 +597,7 @@ impl Problem<'_> {
                     .in_list(why)
                     .in_doctor(why, "fix the cause; the daemon keeps trying, and no change is lost")
             }
-            Self::CaptureDelayed { seconds } => read_only::describe_delay(seconds),
+            Self::CaptureDelayed { seconds, log } => read_only::describe_delay(seconds, log),
             Self::TriggersUnused {} => read_only::describe_unused_triggers(),
             Self::EmitIgnored {} => read_only::describe_ignored_events(),
             Self::TablesSkipped { tables } => {

@@ -10,12 +10,14 @@ fn describe(headline: &str, what: &str, fix: &str) -> Description {
     Description::new(headline, &both).in_list(both).in_doctor(what, fix)
 }
 
-pub(super) fn describe_delay(seconds: f64) -> Description {
-    let what = format!(
-        "changes wait for up to {}, because the tables are large or the application hardly pauses between its commits",
-        duration(seconds)
-    );
-    describe("The read-only capture is slow", &what, CaptureLog::DELAY_REMEDY)
+pub(super) fn describe_delay(seconds: f64, log: &CaptureLog) -> Description {
+    let cause = if log.has_rollback_journal {
+        "the application uses a rollback journal, and its tables are large or it hardly pauses between its commits"
+    } else {
+        "many rows have to be compared, as after a restart or a large change"
+    };
+    let what = format!("changes wait for up to {}, because {cause}", duration(seconds));
+    describe("The read-only capture is slow", &what, log.delay_remedy())
 }
 
 pub(super) fn describe_unused_triggers() -> Description {

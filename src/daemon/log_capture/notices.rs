@@ -52,6 +52,11 @@ pub(super) fn log(notices: Vec<Notice>, application: &Path) {
                 );
                 log_rows_without_key(&table, without_key);
             }
+            Notice::Overlooked { table } => tracing::warn!(
+                table,
+                "a full comparison found changes that were missed when they were written; their events are late, but \
+                 none is lost. Unless the file was replaced, please report this as a bug"
+            ),
             Notice::Unreadable { table, why } => {
                 tracing::warn!(table, why, "cannot compare a table; some of its changes may have no events")
             }

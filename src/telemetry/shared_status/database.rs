@@ -244,6 +244,9 @@ pub struct CaptureLog {
     /// About how long a change waits for its event at most. Present while a daemon runs a read-only capture.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
+    /// The capture is read-only, and the application's file is not in WAL mode. Absent if false.
+    #[serde(rename = "rollback_journal", skip_serializing_if = "std::ops::Not::not")]
+    pub has_rollback_journal: bool,
     /// The capture is read-only, but the file still has its triggers or its log. Absent if false.
     #[serde(rename = "unused_triggers", skip_serializing_if = "std::ops::Not::not")]
     pub has_unused_triggers: bool,
@@ -259,9 +262,16 @@ impl From<Unattended> for CaptureLog {
 }
 
 impl CaptureLog {
-    /// What to do about a long [delay](Self::delay_ms).
-    pub(crate) const DELAY_REMEDY: &str =
-        "capture fewer or smaller tables, or use triggers by removing capture.read_only or --read-only";
+    /// Returns what to do about a long [delay](Self::delay_ms).
+    pub(crate) fn delay_remedy(&self) -> &'static str {
+        if self.has_rollback_journal {
+            "switch the application's file to WAL mode, in which the daemon reads only what has changed; if the \
+             application does not allow that, capture fewer tables, or use triggers by removing capture.read_only or \
+             --read-only"
+        } else {
+            "capture fewer or smaller tables, or use triggers by removing capture.read_only or --read-only"
+        }
+    }
 
     pub(crate) fn delay_seconds(&self) -> Option<f64> {
         self.delay_ms.map(|millis| millis as f64 / 1000.0)

@@ -37,6 +37,8 @@ pub enum Notice {
     Compared { table: String, findings: Findings },
     /// A verification has found changes that were not logged, and has written their events.
     Unlogged { table: String, findings: Findings },
+    /// The verification of a read-only capture has found changes in pages that seemed unchanged. They get their events.
+    Overlooked { table: String },
     /// The table cannot be compared.
     Unreadable { table: String, why: String },
     /// A usable emit table has appeared in the application's file.

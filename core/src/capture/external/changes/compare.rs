@@ -12,19 +12,18 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, params_from_iter};
 
 use super::Changes;
+use super::rows::RowComparer;
 use crate::capture::common::plan::{TriggerPlan, column};
 use crate::capture::common::{cursor, table};
+use crate::capture::external::log::BATCH_ROWS;
 use crate::capture::external::log::layout::{Layout, logged_columns};
 use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::triggers::sample_triggers;
-use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
 use crate::capture::external::store::comparison::{Comparison, Pass};
 use crate::capture::external::store::read_sets::Evaluations;
-use crate::capture::external::store::stored_hashes::StoredHashes;
 use crate::capture::external::store::{Record, State};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::key_order::KeyOrder;
@@ -32,7 +31,7 @@ use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 
-const STEP: &str = "compare a captured table";
+pub(super) const STEP: &str = "compare a captured table";
 
 /// The most rows that one chunk examines.
 pub(crate) const CHUNK_ROWS: usize = 5_000;
@@ -63,8 +62,6 @@ pub(crate) struct Chunk {
     pub(crate) examined: usize,
     /// How many of the examined rows cannot have events, because another row has the same id.
     pub(crate) shadowed: u64,
-    /// How many of `rows` have no hash yet.
-    pub(crate) unknown: u64,
     /// The capture is read-only, so a difference is an ordinary change and not a change that the triggers have missed.
     pub(crate) is_read_only: bool,
     pub(crate) end: ChunkEnd,
@@ -94,27 +91,54 @@ impl Chunk {
             gone: Vec::new(),
             examined: 0,
             shadowed: 0,
-            unknown: 0,
             is_read_only,
             end: ChunkEnd::Finished,
             evaluations: Evaluations::default(),
         }
     }
 
+    /// Returns an empty chunk of a capture.
+    pub(crate) fn of(state: &State, capture: i64) -> Result<Self> {
+        let layout = state.records.get(&capture).and_then(|record| state.layouts.get(&record.layout));
+        let Some(layout) = layout else {
+            return Err(StoreError::Conflict("the capture of the table ended during its comparison".into()));
+        };
+        Ok(Self::new(capture, layout.clone(), state.file.is_read_only()))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.gone.is_empty() && !self.evaluations.changes_faults()
+    }
+
+    /// Looks up the names of the settings among the rows, if the rows lack their names.
+    pub(super) fn look_up_names(&mut self, application: &Connection, state: &State) {
+        if !self.rows.is_empty()
+            && let Some(lookup) = state.name_lookup(&self.layout)
+        {
+            self.rows.iter_mut().for_each(|row| row.look_up_name(application, &self.layout, &lookup));
+        }
     }
 }
 
 /// The queries that read one table.
 #[derive(Debug)]
 pub(crate) struct Scanner {
-    plan: TriggerPlan,
+    pub(super) plan: TriggerPlan,
     order: KeyOrder,
     /// The result columns of a scan: the logged columns, followed by the columns of the scan's cursor.
     output: String,
     /// The query that looks up a row by its key.
-    find: String,
+    pub(super) find: String,
+}
+
+/// Returns the result columns for the values of a row.
+pub(super) fn logged_output(plan: &TriggerPlan) -> String {
+    Vec::from_iter(logged_columns(plan).into_iter().map(|name| column("x", name))).join(", ")
+}
+
+/// Returns the FROM and WHERE clauses for the row whose key is the parameters.
+pub(super) fn row_by_key(plan: &TriggerPlan) -> String {
+    plan.row(&Vec::from_iter((1..=plan.key.len()).map(|i| format!("?{i}"))))
 }
 
 impl Scanner {
@@ -127,11 +151,9 @@ impl Scanner {
     /// [`StoreError::Refused`] if the table needs a function or collation that only the application has.
     pub(crate) fn new(conn: &Connection, plan: TriggerPlan) -> Result<Self> {
         let order = cursor::key_order(&plan);
-        let logged = Vec::from_iter(logged_columns(&plan).into_iter().map(|name| column("x", name)));
-        let output = format!("{}, {}", logged.join(", "), order.column_list());
+        let output = format!("{}, {}", logged_output(&plan), order.column_list());
         let scan = format!("SELECT {output} {}", order.all_in_order(cursor::rows_with_key(&plan)).sql());
-        let parameters = Vec::from_iter((1..=plan.key.len()).map(|i| format!("?{i}")));
-        let find = format!("SELECT {} {}", plan.key_of("x").join(", "), plan.row(&parameters));
+        let find = format!("SELECT {} {}", plan.key_of("x").join(", "), row_by_key(&plan));
         for sql in [&scan, &find] {
             if let Err(error) = conn.prepare(sql) {
                 return Err(match cursor::missing_definition(&error) {
@@ -199,36 +221,36 @@ impl Scanner {
         changes: &Changes,
         size: ChunkSize,
     ) -> Result<Chunk> {
-        let layout = state.records.get(&capture).and_then(|record| state.layouts.get(&record.layout));
-        let Some(layout) = layout else {
-            return Err(StoreError::Conflict("the capture of the table ended during its comparison".into()));
-        };
-        let chunk = Chunk::new(capture, layout.clone(), state.file.is_read_only());
-        let scans_table = self.order.scans_table() && matches!(comparison.pass, Pass::Table(_));
-        let limit = if scans_table { size.rows_of_table_scan } else { size.rows };
-        let mut reader = ChunkReader { scanner: self, application, own, limit, chunk };
+        let mut chunk = Chunk::of(state, capture)?;
         let _snapshot = own.unchecked_transaction().step(STEP)?;
+        let mut read_hashes =
+            |after| self.read_hashes(application, own, &state.layouts, after, size.rows, &mut chunk).step(STEP);
         let end = match &comparison.pass {
-            Pass::FormerKeys(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
+            Pass::FormerKeys(after) => match read_hashes(after)? {
                 Some(last) => ChunkEnd::Next(Pass::FormerKeys(last)),
                 None => ChunkEnd::Next(Pass::Table(Vec::new())),
             },
-            Pass::Table(after) => match reader.read_table(comparison, after, changes).step(STEP)? {
-                Some(last) => ChunkEnd::Next(Pass::Table(last)),
-                None => self.count(application, size.may_count).step(STEP)?,
-            },
-            Pass::Hashes(after) => match reader.read_hashes(&state.layouts, after).step(STEP)? {
+            Pass::Table(after) => {
+                let layout = chunk.layout.clone();
+                let mut rows = RowComparer::new(self, application, own, comparison, chunk).step(STEP)?;
+                rows.distrust_hashes(changes.ids(layout.aggregate_type()));
+                let last = self.read_table(&mut rows, after, size).step(STEP)?;
+                chunk = rows.chunk;
+                chunk.look_up_names(application, state);
+                match last {
+                    Some(last) => ChunkEnd::Next(Pass::Table(last)),
+                    None => self.count(application, size.may_count).step(STEP)?,
+                }
+            }
+            // Confirming these deletions would need one long snapshot, which a read-only capture may never get. The
+            // rounds that follow this comparison confirm them in short steps.
+            Pass::Hashes(_) if state.file.is_read_only() && !self.plan.has_binary_key() => ChunkEnd::Finished,
+            Pass::Hashes(after) => match read_hashes(after)? {
                 Some(last) => ChunkEnd::Next(Pass::Hashes(last)),
                 None => ChunkEnd::Finished,
             },
         };
-        let mut chunk = Chunk { end, ..reader.chunk };
-        if !chunk.rows.is_empty()
-            && let Some(lookup) = state.name_lookup(layout)
-        {
-            chunk.rows.iter_mut().for_each(|row| row.look_up_name(application, layout, &lookup));
-        }
-        Ok(chunk)
+        Ok(Chunk { end, ..chunk })
     }
 
     /// Counts the rows without a key. If `counts_all` is true, also counts the rows with a key.
@@ -244,109 +266,55 @@ impl Scanner {
         let rows = if counts_all { Some(count("NOT INDEXED")? - without_key) } else { None };
         Ok(ChunkEnd::Table { rows, without_key })
     }
-}
 
-/// Fills one chunk with at most `limit` rows.
-struct ChunkReader<'a> {
-    scanner: &'a Scanner,
-    application: &'a Connection,
-    own: &'a Connection,
-    limit: usize,
-    chunk: Chunk,
-}
-
-impl ChunkReader<'_> {
     /// Looks up the hash of each row. Returns the cursor after the chunk, or `None` at the end of the table.
     fn read_table(
-        &mut self,
-        comparison: &Comparison,
+        &self,
+        rows: &mut RowComparer<'_>,
         after: &[OwnedValue],
-        changes: &Changes,
+        size: ChunkSize,
     ) -> rusqlite::Result<Option<Vec<OwnedValue>>> {
-        let layout = self.chunk.layout.clone();
-        // The logged changes are about to replace the stored hashes of these rows, so a matching hash proves nothing.
-        let logged: HashSet<&[u8]> = changes.ids(layout.aggregate_type()).collect();
-        let mut hashes = StoredHashes::new(self.own, self.chunk.capture)?;
-        let Scanner { plan, order, output, .. } = self.scanner;
-        let ranges = order.ranges(self.application, cursor::rows_with_key(plan), after);
-        let can_share_ids = !matches!(&plan.key[..], [only] if only.is_rowid);
-        let mut nominated = HashSet::new();
-        let mut id = Vec::new();
-        let mut bytes = 0;
-        let mut events = 0;
-        ranges.find_map(output, Some(self.limit), |found| {
-            let values = |count| (0..count).map(|index| found.get_ref_unwrap(index));
-            row::write_id(values(layout.key_len()), &mut id);
-            let measured = values(layout.width()).inspect(|value| bytes += row::length(*value));
-            let hash = layout.hash(measured);
-            let stored = hashes.get(&id)?;
-            let is_always_nominated = comparison.sends_every_row() || logged.contains(&id[..]);
-            let differs = stored.is_some_and(|stored| stored != hash);
-            let is_nominated = is_always_nominated || stored != Some(hash);
-            let is_shadowed = if !is_nominated || !can_share_ids {
-                false
-            } else if differs && self.is_shadowed(&id, values(layout.key_len()))? {
-                true
-            } else {
-                // An earlier row of this chunk may have the same id.
-                !nominated.insert(id.clone())
-            };
-            if is_shadowed {
-                self.chunk.shadowed += 1;
-            } else if is_nominated {
-                let needs_event = is_always_nominated || stored.is_some() || comparison.kind_if_new.is_some();
-                let kept = if needs_event { layout.width() } else { layout.key_len() };
-                self.chunk.unknown += u64::from(stored.is_none());
-                events += usize::from(needs_event);
-                self.chunk.rows.push(Row::with_hash(id.clone(), hash, values(kept).map(OwnedValue::from).collect()));
-            }
-            self.chunk.examined += 1;
-            if self.chunk.examined >= self.limit || events >= BATCH_ROWS || bytes >= BATCH_BYTES {
-                let cursor = layout.width()..found.as_ref().column_count();
+        let limit = if self.order.scans_table() { size.rows_of_table_scan } else { size.rows };
+        let ranges = self.order.ranges(rows.application, cursor::rows_with_key(&self.plan), after);
+        ranges.find_map(&self.output, Some(limit), |found| {
+            rows.compare(found)?;
+            if rows.chunk.examined >= limit || rows.is_full() {
+                let cursor = rows.chunk.layout.width()..found.as_ref().column_count();
                 return Ok(Some(cursor.map(|index| found.get_ref_unwrap(index).into()).collect()));
             }
             Ok(None)
         })
     }
 
-    /// Returns whether the hash of this id belongs to another row of the table, as for the keys `1` and `'1'`.
-    fn is_shadowed<'v>(&self, id: &[u8], key: impl Iterator<Item = ValueRef<'v>>) -> rusqlite::Result<bool> {
-        const KEY: &str = "SELECT key FROM outboxd_log_rows WHERE capture = ?1 AND id = ?2";
-        let key = Vec::from_iter(key.map(OwnedValue::from));
-        let stored: Vec<u8> = self.own.fetch_one(KEY, (self.chunk.capture, row::text(id)), |row| row.get(0))?;
-        let Some(other) = row::decode_key(id, &stored).filter(|other| *other != key && other.len() == key.len()) else {
-            return Ok(false);
-        };
-        // The column's affinity may convert `other` to `key`, so the lookup must check which of the two rows it has
-        // found.
-        let is_other = |found: &rusqlite::Row<'_>| {
-            Ok(other.iter().enumerate().all(|(index, part)| found.get_ref_unwrap(index) == part.as_value()))
-        };
-        Ok(self.application.fetch_optional(&self.scanner.find, params_from_iter(&other), is_other)? == Some(true))
-    }
-
     /// Looks up the row of each hash. Returns the last id of the chunk, or `None` after the last hash.
-    fn read_hashes(&mut self, layouts: &HashMap<i64, Arc<Layout>>, after: &[u8]) -> rusqlite::Result<Option<Vec<u8>>> {
+    fn read_hashes(
+        &self,
+        application: &Connection,
+        own: &Connection,
+        layouts: &HashMap<i64, Arc<Layout>>,
+        after: &[u8],
+        limit: usize,
+        chunk: &mut Chunk,
+    ) -> rusqlite::Result<Option<Vec<u8>>> {
         const HASHES: &str = "SELECT id, key, layout FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id";
-        let chunk = &mut self.chunk;
-        let mut statement = self.own.prepare_cached(HASHES)?;
+        let mut statement = own.prepare_cached(HASHES)?;
         let mut rows = statement.query((chunk.capture, row::text(after)))?;
-        let mut find = self.application.prepare_cached(&self.scanner.find)?;
+        let mut find = application.prepare_cached(&self.find)?;
         let mut last = None;
         while let Some(known) = rows.next()? {
             let id = known.get_ref(0)?.as_bytes()?;
             let key = row::decode_key(id, known.get_ref(1)?.as_bytes()?).unwrap_or_default();
-            if !self.scanner.finds(&mut find, &key, id)? {
+            if !self.finds(&mut find, &key, id)? {
                 let layout = layouts.get(&known.get(2)?).unwrap_or(&chunk.layout).clone();
                 chunk.gone.push((layout, Row::with_hash(id.into(), 0, key)));
             }
             chunk.examined += 1;
-            if chunk.examined >= self.limit || chunk.gone.len() >= BATCH_ROWS {
+            if chunk.examined >= limit || chunk.gone.len() >= BATCH_ROWS {
                 last = Some(id.into());
                 break;
             }
         }
-        self.scanner.remove_existing(self.application, &mut chunk.gone)?;
+        self.remove_existing(application, &mut chunk.gone)?;
         Ok(last)
     }
 }

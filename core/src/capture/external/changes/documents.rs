@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use rusqlite::Connection;
 
 use super::compare::{Chunk, ChunkEnd};
+use super::range_source::{Listing, RangeComparer};
 use super::stale::StaleDocuments;
 use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
@@ -32,6 +33,8 @@ const URGENT_FACTOR: usize = 4;
 /// A segment of the read sets takes this many entries for each row of a full chunk. Each chunk rewrites most of its
 /// segment, so the factor limits how often a first comparison writes an entry.
 const SEGMENT_FACTOR: usize = 6;
+
+const SHARED_ID: &str = "two keys of different types, such as 1 and '1', give this id; store all keys with one type";
 
 /// The hash of a document's last event.
 struct Hashed {
@@ -64,6 +67,8 @@ pub(crate) struct DocumentReader<'a> {
     evaluated: HashSet<(Vec<u8>, Vec<u8>)>,
     /// The hash of each document in the chunk, by its id.
     nominated: HashMap<Vec<u8>, i64>,
+    /// The documents of the current range, in a round of a read-only capture.
+    listing: Option<Listing>,
 }
 
 impl<'a> DocumentReader<'a> {
@@ -90,7 +95,14 @@ impl<'a> DocumentReader<'a> {
             has_faults: read_sets::has_faults(own, capture)?,
             evaluated: HashSet::new(),
             nominated: HashMap::new(),
+            listing: None,
         })
+    }
+
+    /// Prepares the reader for ranges. `full_rows` is the row limit of a chunk that has not been shortened.
+    pub(super) fn for_ranges(mut self, full_rows: usize) -> Self {
+        self.chunk.evaluations.segment_capacity = SEGMENT_FACTOR * full_rows;
+        Self { rows_left: usize::MAX, listing: Some(Listing::default()), ..self }
     }
 
     /// Evaluates the first documents of `stale`, and removes them from `stale`. Then evaluates the oldest part of the
@@ -216,6 +228,7 @@ impl<'a> DocumentReader<'a> {
         let outcome = self.resolve_shared_id(key, outcome, hashed.as_ref())?;
         let rival = self.record_fault(key, &outcome)?;
         self.chunk.examined += usize::from(matches!(outcome, Outcome::Document(_)));
+        self.list(key, &id, &outcome, hashed.as_ref());
         let is_nominated = match (outcome, hashed) {
             (Outcome::Document(document), hashed) => self.nominate(document, hashed.map(|hashed| hashed.hash)),
             (Outcome::Absent, Some(hashed)) => {
@@ -235,6 +248,20 @@ impl<'a> DocumentReader<'a> {
         rival.map_or(Ok(flow), |rival| self.add(&rival))
     }
 
+    /// Adds a document that has a hash or a fault to the listing of its range.
+    fn list(&mut self, key: &DocumentKey, id: &[u8], outcome: &Outcome, hashed: Option<&Hashed>) {
+        let Some(listing) = &mut self.listing else { return };
+        let has_hash = match (outcome, hashed) {
+            (Outcome::Absent, _) => return,
+            (_, Some(hashed)) => hashed.key == *key,
+            (Outcome::Document(_), None) => true,
+            (Outcome::Failed(_), None) => false,
+        };
+        listing.ids.push(id);
+        listing.counts.hashed += u32::from(has_hash);
+        listing.counts.has_shared_id |= matches!(outcome, Outcome::Failed(reason) if reason == SHARED_ID);
+    }
+
     /// In a column without a type, `1` and `'1'` are two keys with one id. The key that has had an event keeps the id.
     fn resolve_shared_id(&self, key: &DocumentKey, outcome: Outcome, hashed: Option<&Hashed>) -> Result<Outcome> {
         let owner = match hashed {
@@ -249,9 +276,7 @@ impl<'a> DocumentReader<'a> {
         let other =
             if let Outcome::Document(other) = &owner { Some(&other.hash) } else { self.nominated.get(&document.id) };
         if other.is_some_and(|hash| *hash != document.hash) {
-            return Ok(Outcome::Failed(
-                "two keys of different types, such as 1 and '1', give this id; store all keys with one type".into(),
-            ));
+            return Ok(Outcome::Failed(SHARED_ID.into()));
         }
         Ok(Outcome::Document(document))
     }
@@ -299,13 +324,40 @@ impl<'a> DocumentReader<'a> {
 
     fn spend(&mut self, rows: usize) -> ControlFlow<()> {
         self.rows_left = self.rows_left.saturating_sub(rows);
-        let is_full = self.rows_left == 0 || self.bytes_left == 0 || self.events_left == 0;
-        if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if self.is_full() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     fn finish(mut self, end: ChunkEnd) -> Chunk {
         self.chunk.evaluations.reads.sort_unstable();
         self.chunk.evaluations.reads.dedup();
         Chunk { end, ..self.chunk }
+    }
+}
+
+impl RangeComparer for DocumentReader<'_> {
+    fn compare(&mut self, row: &rusqlite::Row<'_>) -> Result<usize> {
+        let Some(key) = self.evaluator.keys.read_key(row) else { return Ok(1) };
+        let rows_left = self.rows_left;
+        // The caller asks whether the chunk is full.
+        let _ = self.add(&key)?;
+        Ok(rows_left - self.rows_left)
+    }
+
+    fn end_range(&mut self) -> Listing {
+        // The next range must read its own pages, even for a document that this range has evaluated.
+        self.evaluated.clear();
+        self.listing.replace(Listing::default()).unwrap_or_default()
+    }
+
+    fn is_full(&self) -> bool {
+        self.rows_left == 0 || self.bytes_left == 0 || self.events_left == 0
+    }
+
+    fn findings(&self) -> usize {
+        self.chunk.rows.len() + self.chunk.gone.len()
+    }
+
+    fn into_chunk(self: Box<Self>) -> Chunk {
+        self.finish(ChunkEnd::Finished)
     }
 }

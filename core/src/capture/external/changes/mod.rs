@@ -6,11 +6,15 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `compare` | Find the rows of a table that differ from their stored hashes |
+//! | `rows` | Compare one row with its stored hash |
 //! | `stale` | Find the documents of a query that logged changes have made stale |
 //! | `documents` | Compare the stale documents, or all documents, with their stored hashes |
+//! | `range_source` | Read a range of rows or documents, and look up an id, for a read-only capture |
 
 pub(crate) mod compare;
 pub(crate) mod documents;
+pub(crate) mod range_source;
+mod rows;
 pub(crate) mod stale;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -10,7 +10,7 @@ use serde::de::IgnoredAny;
 
 use super::compile::CompiledQuery;
 use super::fetch::{DocumentSource, Fetcher};
-use super::keys::KeyScanner;
+use super::keys::{KeyPlaces, KeyScanner};
 use super::read_set::DocumentKey;
 use super::record::QueryRecord;
 use super::trace::Trace;
@@ -33,6 +33,7 @@ pub(crate) struct Evaluator {
     /// By the number of the lookup.
     fetchers: BTreeMap<usize, Fetcher>,
     pub(crate) keys: KeyScanner,
+    pub(crate) places: KeyPlaces,
 }
 
 /// The result of running the query for one key.
@@ -54,12 +55,14 @@ impl Evaluator {
             fetchers.insert(*number, Fetcher::new(application, &query, record, lookup)?);
         }
         let keys = KeyScanner::new(&query);
+        let places = keys.places(application, &query)?;
         Ok(Self {
             sandbox: Mutex::new(query.sandbox.conn),
             sql: query.sql,
             layout: Arc::new(query.layout),
             fetchers,
             keys,
+            places,
         })
     }
 

@@ -13,6 +13,7 @@ use super::trace::Cost;
 use super::{STEP, take_steps};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::key_order::{KeyOrder, RowSelection};
+use crate::sqlite::range_order::RangeOrder;
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
 
@@ -23,9 +24,17 @@ pub(crate) struct KeyScanner {
     order: KeyOrder,
     rows: RowSelection,
     /// The result columns for the parts of a key.
-    output: String,
+    pub(crate) output: String,
     /// The statement that selects the keys which equal its parameters.
     find: String,
+}
+
+/// The order in which a read-only capture divides a query's documents into ranges.
+#[derive(Debug)]
+pub(crate) struct KeyPlaces {
+    pub(crate) order: RangeOrder,
+    /// The statement that selects the keys which equal its parameters, each followed by its place.
+    pub(crate) locate: String,
 }
 
 impl KeyScanner {
@@ -63,6 +72,33 @@ impl KeyScanner {
             output: table.references(key),
             find: LookupStatement::new(query, &Self::lookup(query), key).without_ties(),
         }
+    }
+
+    /// Returns the storage order of the key's table, in which a document's children are usually stored too. If several
+    /// rows can have one key, returns the order of the keys instead, which keeps those rows in one range.
+    pub(super) fn places(&self, application: &Connection, query: &CompiledQuery) -> Result<KeyPlaces> {
+        let table = query.table(query.key_source.table);
+        let key = &query.key_source.columns;
+        let mut unique_indexes = table.indexes.iter().filter(|index| index.is_unique);
+        let is_unique = unique_indexes.any(|index| index.columns.iter().all(|column| key.contains(column)));
+        let rowid = table.rowid.map(|position| table.columns[position].name.as_str());
+        let stored = RangeOrder::of_storage(application, &table.name, rowid)?;
+        let order = match stored {
+            Some(order) if is_unique && !order.scans_table() => order,
+            _ => {
+                let collated = |part: &usize| {
+                    (table.reference(key[*part]), format!(" COLLATE {}", quote(&table.columns[key[*part]].collation)))
+                };
+                let order = KeyOrder { columns: self.parts.iter().map(collated).collect(), ..self.order };
+                let has_key = Vec::from_iter(key.iter().map(|column| table.reference(*column) + " IS NOT NULL"));
+                let rows = format!("FROM {} AS x WHERE {}", quote(&table.name), has_key.join(" AND "));
+                RangeOrder::new(order, RowSelection::new(rows, Vec::new()))
+            }
+        };
+        let lookup = Self::lookup(query);
+        let output = format!("{}, {}", self.output, order.place_columns());
+        let locate = LookupStatement::new(query, &lookup, key).selecting(&output);
+        Ok(KeyPlaces { order, locate })
     }
 
     /// Calls `visit` once for each key after the cursor, until `visit` breaks. Returns the next cursor, or `None` at
@@ -112,7 +148,8 @@ impl KeyScanner {
         Ok((is_found, Cost { rows: 1, steps: take_steps(&statement) }))
     }
 
-    fn read_key(&self, row: &rusqlite::Row<'_>) -> Option<DocumentKey> {
+    /// Reads the first columns of a row. Returns `None` if one of them is NULL.
+    pub(crate) fn read_key(&self, row: &rusqlite::Row<'_>) -> Option<DocumentKey> {
         DocumentKey::new((0..self.parts.len()).map(|part| row.get_ref_unwrap(part)))
     }
 }

@@ -57,9 +57,18 @@ impl<'a> LookupStatement<'a> {
         Ok(access_path(application, &self.without_ties())?.starts_with("SEARCH"))
     }
 
+    /// Like [`Self::without_ties`], with other result columns.
+    pub(super) fn selecting(&self, output: &str) -> String {
+        self.text_with_output(output, Vec::new())
+    }
+
     fn text(&self, ties: Vec<String>) -> String {
+        self.text_with_output(&self.table.references(self.selected), ties)
+    }
+
+    fn text_with_output(&self, output: &str, ties: Vec<String>) -> String {
         let Self { table, lookup, .. } = self;
-        let mut sql = format!("SELECT {} FROM {} AS x WHERE 1", table.references(self.selected), quote(&table.name));
+        let mut sql = format!("SELECT {output} FROM {} AS x WHERE 1", quote(&table.name));
         for (number, term) in (1..).zip(lookup.conditions()) {
             let condition = self.condition(number, term);
             // The `+` applies to the whole comparison, because it would take the affinity from a column.

@@ -241,8 +241,8 @@ impl Comparer {
     }
 }
 
-/// Returns the ids of the captures that a round verifies. A read-only capture [compares](super::scan) its tables after
-/// every write anyway, so its rounds only retry the tables that were set aside.
+/// Returns the ids of the captures that a round verifies. A read-only capture [verifies](super::scan) its tables in
+/// another way, so these rounds only retry the tables that were set aside.
 fn verified_captures(Context { settings, state, .. }: Context<'_>) -> impl Iterator<Item = i64> {
     let is_set_aside = |capture| state.comparison(capture).is_some_and(|comparison| comparison.failure.is_some());
     let captured = state.records.iter().filter(|(_, record)| record.definition.is_some());

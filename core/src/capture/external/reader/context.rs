@@ -54,6 +54,11 @@ impl<'a> Outbox<'a> {
         Self { write, own: context.own, cursor: context.state.cursor, notices: Vec::new(), error: None }
     }
 
+    /// Returns the revision that outboxd's file has unless somebody else has committed.
+    pub(super) fn revision(&self) -> i64 {
+        self.cursor.revision
+    }
+
     pub(super) fn commit(&mut self, work: Work) -> Result<()> {
         self.try_commit(work).inspect_err(|error| self.error = Some(error.clone()))
     }

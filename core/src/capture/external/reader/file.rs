@@ -99,10 +99,13 @@ impl ApplicationFile {
         is_written
     }
 
+    pub(super) fn has_rollback_journal(&self) -> bool {
+        self.last_seen.is_some_and(|seen| seen.journal == Journal::Rollback)
+    }
+
     /// Returns whether another program may have commits in a WAL that the snapshots do not include.
     pub(super) fn has_separate_wal(&mut self, Context { settings, now, .. }: Context<'_>) -> bool {
-        let has_rollback_journal = self.last_seen.is_some_and(|seen| seen.journal == Journal::Rollback);
-        if has_rollback_journal || self.single_wal_at.is_some_and(|at| now < at + SEPARATE_WAL_INTERVAL) {
+        if self.has_rollback_journal() || self.single_wal_at.is_some_and(|at| now < at + SEPARATE_WAL_INTERVAL) {
             return false;
         }
         let sidecars = if settings.read_only { Sidecars::Untouched } else { Sidecars::Maintained };

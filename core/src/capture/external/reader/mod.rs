@@ -14,7 +14,7 @@
 //! | `schedule`, `copying` | Decide what to do next |
 //! | `batch` | Turn a snapshot into events |
 //! | `comparer`, `chunk_source`, `rounds`, `pace` | Compare the tables and the documents of queries |
-//! | `scan`, `scan_timer` | Compare all tables and documents after each write, in a read-only capture |
+//! | `scan` | Compare what each write may have changed, in a read-only capture |
 //! | `upkeep`, `repair` | Write to the application's file |
 //! | `late_start` | Notice that declared captures cannot begin |
 //! | `owner`, `original` | Make sure that an application's file and its outbox stay a pair |
@@ -26,7 +26,6 @@ mod context;
 mod copying;
 mod emit_watch;
 mod file;
-mod lanes;
 mod late_start;
 mod observe;
 mod original;
@@ -36,7 +35,6 @@ mod progress;
 mod repair;
 mod rounds;
 mod scan;
-mod scan_timer;
 mod schedule;
 mod stability;
 mod steps;
@@ -78,7 +76,7 @@ pub struct ReaderSettings {
     pub declarations: Declarations,
     /// Whether the application's commits are synced before their events are written.
     pub barrier: bool,
-    /// Whether the tables are compared from time to time, even if nothing suggests that the log has missed a change.
+    /// Whether the tables are compared from time to time, even if nothing suggests that a change was missed.
     pub verify: bool,
     /// Whether changes are found by comparison alone, without writing or locking the application's file.
     pub read_only: bool,
@@ -143,6 +141,8 @@ pub struct ReaderStatus {
     pub lacks_baseline: bool,
     /// About how long a change waits for its event at most, in a read-only capture.
     pub delay: Option<Duration>,
+    /// The application's file is not in WAL mode.
+    pub has_rollback_journal: bool,
     pub unattended: Unattended,
     /// The application's file has an outbox of its own with pending events.
     pub has_pending_outbox: bool,
@@ -208,6 +208,11 @@ impl LogReader {
         self.has_seen_lock_directory = true;
     }
 
+    /// Records the CPU time of the last step and of its transactions, by which a read-only capture paces itself.
+    pub fn record_cpu_time(&mut self, spent: Duration) {
+        self.steps.scan.record_cpu_time(spent);
+    }
+
     pub fn status(&self) -> &ReaderStatus {
         &self.steps.status
     }
@@ -228,7 +233,7 @@ impl LogReader {
             Err(StoreError::Conflict(_)) => Ok(Next::After(Duration::from_millis(1))),
             Err(error) => {
                 self.close();
-                self.steps.scan.timer.record_outage(now);
+                self.steps.scan.record_outage(now);
                 Err(error)
             }
         }
@@ -240,6 +245,7 @@ impl LogReader {
         let context = Context { settings: &self.settings, own: &self.own, state, now, clock };
         let mut outbox = Outbox::new(write, context);
         let next = self.steps.run(context, &mut outbox, is_written);
+        self.steps.scan.end_step(&outbox);
         self.notices.append(&mut outbox.notices);
         match outbox.error {
             Some(error) => Err(error),

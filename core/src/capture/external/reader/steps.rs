@@ -74,7 +74,7 @@ impl Steps {
             deliveries: Deliveries::default(),
             schedule: Schedule::default(),
             comparer: Comparer::default(),
-            scan: Scan::default(),
+            scan: Scan::new(&settings.outbox),
             upkeep: Upkeep::default(),
             rest: None,
             status: ReaderStatus::default(),
@@ -92,9 +92,10 @@ impl Steps {
     pub(super) fn run(&mut self, context: Context<'_>, outbox: &mut Outbox<'_>, is_written: bool) -> Result<Next> {
         self.status.has_separate_wal = self.file.has_separate_wal(context);
         self.comparer.pace.begin_step(context.now);
-        self.scan.timer.begin_step(context.now);
+        self.scan.begin_step(context);
         let has_news = self.check_for_news(context, is_written)?;
-        self.status.delay = context.settings.read_only.then(|| self.scan.timer.delay(context.now));
+        self.status.delay = context.settings.read_only.then(|| self.scan.delay(context.now));
+        self.status.has_rollback_journal = self.file.has_rollback_journal();
         if !has_news && let Some(wait) = self.rest.and_then(|rest| rest.remaining(context.state.cursor, context.now)) {
             return Ok(Next::Change(wait));
         }
@@ -115,6 +116,10 @@ impl Steps {
     /// after each commit would cost more than the rounds do.
     fn remaining_scan_pause(&self, context: Context<'_>) -> Option<Duration> {
         let Mode::ReadOnly { scan_at: Some(scan_at) } = self.mode(context) else { return None };
+        // Other work may be due much later, and a write must end that wait.
+        if !self.scan.has_urgent_work() {
+            return None;
+        }
         if scan_at <= context.now || context.state.active_comparisons().next().is_some() {
             return None;
         }
@@ -130,7 +135,7 @@ impl Steps {
         }
         // No round runs until changed declarations have been applied, because they may exclude a column.
         let is_applied = state.file.declarations == settings.declarations;
-        Mode::ReadOnly { scan_at: if is_applied { self.scan.timer.due_at() } else { None } }
+        Mode::ReadOnly { scan_at: if is_applied { self.scan.due_at() } else { None } }
     }
 
     /// Returns whether the file was written, or custom events were delivered, since the last step.
@@ -139,7 +144,7 @@ impl Steps {
         let is_first_look = self.file.stamp.is_none();
         let is_written = self.file.check_for_write(is_announced, now);
         if is_written || is_first_look {
-            self.scan.timer.record_write(now);
+            self.scan.record_write(context);
         }
         if is_written {
             self.comparer.rounds.record_write(now);
@@ -159,14 +164,14 @@ impl Steps {
     fn wait_for(&mut self, obstacle: Obstacle, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let blocked_for = self.file.blocked_for(context.now);
         if obstacle == Obstacle::Changed || blocked_for < LONG_LOCK {
-            self.scan.timer.record_work(context.now);
+            self.scan.record_attempt(context.now);
             let pause = self.observer.progress.retry_after(context.now);
             return Ok(Next::After(if obstacle == Obstacle::HotJournal { pause.max(blocked_for / 4) } else { pause }));
         }
         // Forget the stalls, because taking a shared lock would not have helped against this obstacle.
         self.observer.progress.reset();
         self.comparer.progress.reset();
-        self.scan.timer.record_outage(context.now);
+        self.scan.record_outage(context.now);
         if obstacle == Obstacle::HotJournal {
             if context.settings.read_only {
                 return Err(application::needs_rollback(self.file.path()));
@@ -182,11 +187,17 @@ impl Steps {
     /// Lets the schedule choose an action for this snapshot, and performs the action.
     fn act(&mut self, view: View, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<Next> {
         let now = context.now;
-        self.scan.observe(&view, context);
+        if context.settings.read_only {
+            self.scan.observe(&view, context)?;
+        }
         let comparison = self.comparer.next(context, &view)?;
         let seen = self.summarize(&view, comparison, context);
         self.record_status(&view, &seen, context);
-        match self.schedule.decide(&seen, now) {
+        let action = self.schedule.decide(&seen, now);
+        if matches!(action, Action::Read { .. } | Action::Repair { .. }) {
+            self.scan.record_other_work(now);
+        }
+        match action {
             Action::Read { compare: true } => return self.read(view, comparison, context, outbox),
             Action::Read { compare: false } => return self.read(view, None, context, outbox),
             Action::Repair { is_settled } => self.repair(&view, is_settled, context, outbox)?,
@@ -283,8 +294,6 @@ impl Steps {
         if outbox.notices.iter().any(|notice| matches!(notice, Notice::Unlogged { .. })) {
             self.comparer.rounds.record_finding();
         }
-        // The rounds of a read-only capture skip a table that has a stored comparison, so another round must follow.
-        self.scan.timer.record_write(context.now);
         let has_finished_comparison = outbox.notices.iter().any(|notice| matches!(notice, Notice::Compared { .. }));
         if has_finished_comparison && self.status.lacks_baseline {
             // The baseline must be on disk. If a power failure lost its hashes, the baseline would be read again, and
@@ -336,7 +345,6 @@ impl Steps {
             Ok(Outcome::Done | Outcome::RestartedLog) => {
                 self.file.record_change(now);
                 self.comparer.rounds.record_write(now);
-                self.scan.timer.record_write(now);
                 self.status.write_error = None;
             }
             Ok(Outcome::Discarded) => self.schedule.postpone_plan(),

@@ -428,12 +428,6 @@ pub(super) fn known_rows(conn: &Connection, id: i64) -> Result<i64> {
     conn.fetch_one("SELECT known_rows FROM outboxd_log_captures WHERE id = ?1", [id], |row| row.get(0)).step(READ)
 }
 
-/// Returns the ids of all captures, starting with the capture that has the most rows.
-pub(super) fn largest_first(conn: &Connection) -> Result<Vec<i64>> {
-    const SQL: &str = "SELECT id FROM outboxd_log_captures ORDER BY known_rows DESC, id DESC";
-    conn.fetch_all(SQL, [], |row| row.get(0)).step(READ)
-}
-
 /// Removes a capture with its hashes. The version counters stay.
 pub(super) fn delete(tx: &Transaction<'_>, id: i64) -> Result<()> {
     verified::forget(tx, id)?;

@@ -9,6 +9,7 @@ use std::ops::Range;
 use rusqlite::{CachedStatement, Connection};
 
 use crate::capture::external::log::row;
+use crate::sqlite::statements::CachedStatements;
 
 const MAX_WINDOW: usize = 512;
 
@@ -62,6 +63,12 @@ impl<'a> StoredHashes<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns up to `limit` ids that have a hash and follow the id `after`, in ascending order.
+pub(crate) fn ids_after(own: &Connection, capture: i64, after: &[u8], limit: usize) -> rusqlite::Result<Vec<Vec<u8>>> {
+    const SQL: &str = "SELECT id FROM outboxd_log_rows WHERE capture = ?1 AND id > ?2 ORDER BY id LIMIT ?3";
+    own.fetch_all(SQL, (capture, row::text(after), limit as i64), |row| Ok(row.get_ref(0)?.as_bytes()?.into()))
 }
 
 #[cfg(test)]

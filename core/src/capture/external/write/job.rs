@@ -44,7 +44,7 @@ pub(crate) enum Work {
     Batch(Box<Changes>, Option<Chunk>, Millis),
     /// Writes the events for the differences that a round of a read-only capture has found at this time.
     Differences(Chunk, Millis),
-    /// Records that a round of a read-only capture has compared these captures. Each pair is the id of a capture and
+    /// Records that a read-only capture has compared all rows of these captures. Each pair is the id of a capture and
     /// the number of its rows without a key.
     EndRound(Vec<(i64, u64)>, Millis),
     /// Continues the version counters of an earlier capture: the aggregate type, and each id with its version.
