@@ -1,5 +1,7 @@
 //! Snapshots that are read without a lock, beside a writer in another process.
 
+mod ranges;
+
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;

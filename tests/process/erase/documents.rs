@@ -92,6 +92,22 @@ fn restored_document_is_withheld_through_later_changes_until_it_is_erased_again(
 }
 
 #[test]
+fn erased_document_stays_withheld_after_a_backup_is_copied_over_the_file_of_a_running_read_only_capture() {
+    let shop = Shop::with_cards(Kind::ReadOnly, CARDS);
+    std::fs::copy(shop.node.database(), shop.node.dir().join("app.bak")).expect("back up");
+    shop.change(DELETE, 3);
+    shop.erase("--related");
+    shop.await_events(10);
+    shop.copy_backup_over_application();
+    await_status(&shop.node, "the report", s(60), |status| {
+        status["capture"]["external"]["erased_rows_returned"] == json!(["card/7", "card/8", "people/p1"])
+    });
+    shop.await_idle();
+    shop.change("UPDATE tickets SET votes = 1", 1);
+    assert!(!shop.sent_after(8).contains(MARK), "{}", shop.sent_after(8));
+}
+
+#[test]
 fn changed_query_is_not_taken_for_a_restore() {
     let mut shop = Shop::with_cards(Kind::External, CARDS);
     shop.change(DELETE, 3);

@@ -33,6 +33,11 @@ impl Shop {
         std::fs::rename(self.node.dir().join("app.bak"), self.node.database()).expect("restore");
     }
 
+    /// Restores the backup as `cp` does, so that the file keeps its inode.
+    pub(super) fn copy_backup_over_application(&self) {
+        std::fs::copy(self.node.dir().join("app.bak"), self.node.database()).expect("restore");
+    }
+
     /// Runs `db backup` or `db restore`.
     fn db(&self, command: &str) {
         cli(&self.node, &format!("db {command} {}/own.bak", self.node.dir().display())).ok().expect(command);
@@ -73,6 +78,23 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
             shop.erase("");
             shop.assert_no_report();
         }
+    }
+}
+
+#[test]
+fn erased_row_stays_withheld_after_a_backup_is_copied_over_the_file_of_a_running_read_only_capture() {
+    for journal_mode in ["delete", "wal"] {
+        let shop = Shop::with_people(Kind::ReadOnly, false);
+        sql(&shop.node.database(), &format!("PRAGMA journal_mode = {journal_mode}"));
+        // Unlike a backup by VACUUM INTO, this one has the same schema version and root pages.
+        std::fs::copy(shop.node.database(), shop.node.dir().join("app.bak")).expect("back up");
+        shop.change(DELETE, 1);
+        shop.erase("");
+        shop.copy_backup_over_application();
+        shop.await_report();
+        shop.change("UPDATE people SET note = 'later' WHERE id = 'p2'", 1);
+        assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
+        assert!(!shop.stored().contains(MARK));
     }
 }
 

@@ -63,6 +63,7 @@ fn writer_that_never_pauses_meets_no_lock_and_the_delay_is_shown() {
         });
     });
     shop.assert_replay_equals_table();
+    assert_eq!(shop.node.status().expect("status")["capture"]["log"]["rollback_journal"], true);
 }
 
 #[test]
