@@ -1,6 +1,6 @@
 //! What a captured query costs: its first pass, the delay of a change beside that of a captured row, and memory.
 
-mod shop;
+pub(super) mod shop;
 
 use std::time::{Duration, Instant};
 

@@ -18,7 +18,7 @@ use crate::node::Node;
 use crate::workdir::sync_filesystem;
 use crate::{LabError, cannot, ensure, wait};
 
-const QUERY: &str = "SELECT o.id, c.name AS customer,
+pub(crate) const QUERY: &str = "SELECT o.id, c.name AS customer,
         (SELECT json_group_array(json_object('product', p.name, 'quantity', l.quantity))
         FROM lines l JOIN products p ON p.id = l.product_id WHERE l.order_id = o.id) AS lines
     FROM orders o LEFT JOIN customers c ON c.id = o.customer_id WHERE o.status = 'paid'";
@@ -29,7 +29,7 @@ const LINES_PER_ORDER: usize = 3;
 const BESTSELLER_STRIDE: usize = 10;
 
 /// A smaller shop would have no order with the bestseller.
-pub(super) const MIN_ORDERS: usize = BESTSELLER_STRIDE;
+pub(crate) const MIN_ORDERS: usize = BESTSELLER_STRIDE;
 
 /// The time between two changed lines during a wide change. It leaves most of the daemon's time to the wide change.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,7 +40,7 @@ const STREAM: &str = "EVENTS";
 
 /// The format of the keys of orders and lines. Only a shop with integers can be changed.
 #[derive(Clone, Copy)]
-pub(super) enum Keys {
+pub(crate) enum Keys {
     Integers,
     /// 26 hexadecimal digits without an order.
     Random,
@@ -237,7 +237,7 @@ fn between(start_ns: i128, end_ns: i128) -> Duration {
 
 /// Returns the statements that fill the shop. Customers and products are drawn at random, so that the read sets of
 /// neighboring orders are far apart in outboxd's file.
-fn setup(orders: usize, keys: Keys) -> String {
+pub(crate) fn setup(orders: usize, keys: Keys) -> String {
     let customers = orders.div_ceil(5);
     let products = orders.div_ceil(100);
     let lines = orders * LINES_PER_ORDER;
