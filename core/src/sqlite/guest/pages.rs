@@ -29,7 +29,7 @@ pub(crate) type PageNumber = u32;
 /// The header of a frame. Its checksum covers the salt and all earlier frames of the WAL.
 type FrameHeader = [u8; FRAME_HEADER_BYTES as usize];
 
-/// The state of the files in one snapshot, from which a later snapshot can tell what has been written.
+/// The state of the files in one snapshot, from which a later snapshot can find what has been written.
 #[derive(Clone, Debug)]
 pub(crate) struct FileMark {
     database: Version,

@@ -1,4 +1,4 @@
-//! The statements with which a read-only capture reads a range of a table or of a query's documents, and looks up an id.
+//! The statements with which a read-only capture reads a range of rows or documents, and looks up an id.
 
 use std::ops::ControlFlow;
 

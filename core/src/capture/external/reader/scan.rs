@@ -238,8 +238,8 @@ impl Scan {
         }
     }
 
-    /// Chooses the next turn of a lane. A turn counts even if its snapshot is discarded, so that a table which cannot be
-    /// read between two commits does not hold up the others.
+    /// Chooses the next turn of a lane. A turn counts even if its snapshot is discarded, so that a table which cannot
+    /// be read between two commits does not hold up the others.
     fn take_turn(&mut self, lane: Lane, context: Context<'_>) -> Result<Option<Turn>> {
         let now = self.timer.since(context.now);
         if lane == Lane::Verification && self.timer.backlog.verification.is_none() {
@@ -315,8 +315,8 @@ impl Scan {
         applied.map(|()| Next::Now)
     }
 
-    /// Returns whether a turn builds the ranges after a stored comparison. Like that comparison, it earns no pause, but it
-    /// must not hold up the comparisons of other tables.
+    /// Returns whether a turn builds the ranges after a stored comparison. Like that comparison, it earns no pause,
+    /// but it must not hold up the comparisons of other tables.
     fn completes_comparison(&self, turn: Option<Turn>, lane: Lane, context: Context<'_>) -> bool {
         let (Some(Turn::Task(id, Task::Compare)), Lane::Background) = (turn, lane) else { return false };
         let capture = &self.captures[&id];

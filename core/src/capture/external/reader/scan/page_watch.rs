@@ -1,7 +1,7 @@
 //! Finds the pages that have changed since ranges read them.
 //!
 //! A *watched* page has a digest of the contents that all of its fresh ranges have read. A page has changed if its
-//! digest differs. Usually the WAL tells which pages to check. Otherwise a *sweep* checks all watched pages, in as many
+//! digest differs. Usually the WAL shows which pages to check. Otherwise a *sweep* checks all watched pages, in as many
 //! snapshots as that takes.
 //!
 //! A changed page *affects* the ranges that have read it. An interior page of a table is the exception. It affects only

@@ -1,4 +1,4 @@
-//! Performs one task of a capture in a snapshot. Nothing here has an effect, because the snapshot may be discarded (L9).
+//! Performs one task of a capture in a snapshot. That has no effect, because the snapshot may be discarded (L9).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -32,7 +32,7 @@ pub(super) struct ComparedRange {
 
 /// What has become of some ids.
 #[derive(Debug, Default)]
-pub(super) struct Whereabouts {
+pub(super) struct LookupResults {
     /// The ids whose rows exist, by the index of the range that they are in.
     pub(super) found: BTreeMap<usize, Vec<Vec<u8>>>,
     pub(super) settled: Vec<Vec<u8>>,
@@ -44,11 +44,11 @@ pub(super) struct Whereabouts {
 pub(super) enum TaskResult {
     /// The ranges, and the pages that they have read.
     Compared(Vec<ComparedRange>, Vec<PageContent>),
-    LookedUp(Whereabouts),
+    LookedUp(LookupResults),
     /// The scan continues after this place, unless it has ended.
-    Scanned(Whereabouts, Option<Place>),
+    Scanned(LookupResults, Option<Place>),
     /// The census continues after this id, unless it has ended.
-    Counted(Whereabouts, Option<Vec<u8>>),
+    Counted(LookupResults, Option<Vec<u8>>),
 }
 
 pub(super) struct TaskReader<'a> {
@@ -76,9 +76,9 @@ impl TaskReader<'_> {
             Task::Census => {
                 let limit = self.budget.div_ceil(ROWS_PER_LOOKUP);
                 let ids = stored_hashes::ids_after(own, self.id, capture.census_cursor(), limit).step(READ)?;
-                let (whereabouts, count) = self.look_up(ids.iter().map(Vec::as_slice), &mut chunk)?;
+                let (lookups, count) = self.look_up(ids.iter().map(Vec::as_slice), &mut chunk)?;
                 let is_finished = count == ids.len() && count < limit;
-                TaskResult::Counted(whereabouts, if is_finished { None } else { ids[..count].last().cloned() })
+                TaskResult::Counted(lookups, if is_finished { None } else { ids[..count].last().cloned() })
             }
         };
         Ok((chunk, result))
@@ -148,9 +148,13 @@ impl TaskReader<'_> {
     }
 
     /// Looks up the first of these ids, and adds the deletions to `chunk`. Also returns the number of those ids.
-    fn look_up<'i>(&mut self, ids: impl Iterator<Item = &'i [u8]>, chunk: &mut Chunk) -> Result<(Whereabouts, usize)> {
+    fn look_up<'i>(
+        &mut self,
+        ids: impl Iterator<Item = &'i [u8]>,
+        chunk: &mut Chunk,
+    ) -> Result<(LookupResults, usize)> {
         let Context { own, state, .. } = self.context;
-        let mut whereabouts = Whereabouts::default();
+        let mut lookups = LookupResults::default();
         let mut index = 0;
         let mut count = 0;
         for id in ids {
@@ -165,15 +169,15 @@ impl TaskReader<'_> {
             match lookup {
                 Lookup::Found(place) => {
                     index = self.range_of(&place, index)?;
-                    whereabouts.found.entry(index).or_default().push(id.into());
+                    lookups.found.entry(index).or_default().push(id.into());
                 }
-                Lookup::Settled => whereabouts.settled.push(id.into()),
-                Lookup::Unconfirmed => whereabouts.unconfirmed.push(id.into()),
+                Lookup::Settled => lookups.settled.push(id.into()),
+                Lookup::Unconfirmed => lookups.unconfirmed.push(id.into()),
             }
             self.spend(ROWS_PER_LOOKUP);
             count += 1;
         }
-        Ok((whereabouts, count))
+        Ok((lookups, count))
     }
 
     /// Continues the scan of the table for the ids whose lookups have proved nothing.
@@ -189,13 +193,13 @@ impl TaskReader<'_> {
             if meter.add(1) >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         self.spend(meter.cost);
-        let mut whereabouts = Whereabouts::default();
+        let mut lookups = LookupResults::default();
         let mut index = 0;
         for (id, place) in found {
             index = self.range_of(&place, index)?;
-            whereabouts.found.entry(index).or_default().push(id);
+            lookups.found.entry(index).or_default().push(id);
         }
-        Ok(TaskResult::Scanned(whereabouts, cut))
+        Ok(TaskResult::Scanned(lookups, cut))
     }
 
     /// Returns the index of the range that has this place. The range `likely` is tried first.

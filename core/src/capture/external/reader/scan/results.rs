@@ -116,16 +116,16 @@ impl Scan {
                 differing.extend(capture.record_ranges(lane, compared, now, &mut self.ids)?);
                 is_overlooked = differing.iter().any(|index| trusted.contains(index));
             }
-            TaskResult::LookedUp(whereabouts) => {
-                capture.record_whereabouts(whereabouts, is_sweeping, now, &mut self.ids)?;
+            TaskResult::LookedUp(lookups) => {
+                capture.record_lookups(lookups, is_sweeping, now, &mut self.ids)?;
             }
-            TaskResult::Scanned(whereabouts, cut) => {
-                capture.record_whereabouts(whereabouts, is_sweeping, now, &mut self.ids)?;
+            TaskResult::Scanned(lookups, cut) => {
+                capture.record_lookups(lookups, is_sweeping, now, &mut self.ids)?;
                 capture.record_scan(cut);
             }
-            TaskResult::Counted(whereabouts, last) => {
+            TaskResult::Counted(lookups, last) => {
                 is_overlooked = lane == Lane::Verification && has_deletion && capture.is_settled();
-                capture.record_whereabouts(whereabouts, is_sweeping, now, &mut self.ids)?;
+                capture.record_lookups(lookups, is_sweeping, now, &mut self.ids)?;
                 if last.is_none() {
                     self.unreported.insert(id, capture.ranges.summary.without_key);
                 }

@@ -391,7 +391,7 @@ fn change_during_a_verification_is_not_reported_as_missed() {
         let mut deleted = 0;
         while world.waiting(Lane::Verification) > 0 {
             deleted += 1;
-            // The reader is not told of the write, so it continues the verification.
+            // The reader is not notified of the write, so it continues the verification.
             world.application.execute("DELETE FROM t WHERE rowid = ?1", [deleted * 150]).unwrap();
             for _ in 0..6 {
                 world.step();

@@ -264,8 +264,8 @@ mod tests {
     const STEP: Duration = Duration::from_millis(5);
     const HOUR: Duration = Duration::from_secs(3_600);
 
-    /// Works for an hour on a backlog that never ends. Each step takes `elapsed`, of which [`STEP`] is CPU time. Returns
-    /// each lane's share of a core in tenths of a percent.
+    /// Works for an hour on a backlog that never ends. Each step takes `elapsed`, of which [`STEP`] is CPU time.
+    /// Returns each lane's share of a core in tenths of a percent.
     fn shares(lanes: &[Lane], elapsed: Duration) -> [u128; 3] {
         let mut timer = ScanTimer::default();
         let start = Instant::now();

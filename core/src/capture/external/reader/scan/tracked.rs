@@ -13,7 +13,7 @@ use super::bug::Bug;
 use super::id_file::IdFile;
 use super::missing::{MissingIds, Stage};
 use super::ranges::Ranges;
-use super::reading::{ComparedRange, Whereabouts};
+use super::reading::{ComparedRange, LookupResults};
 use super::timer::{Lane, Since};
 use crate::capture::external::changes::range_source::RangeSource;
 use crate::capture::external::query::record::QueryRecord;
@@ -206,23 +206,23 @@ impl TrackedCapture {
 
     /// Passes the id of each row that was found to the row's range, because the row may be deleted before that range is
     /// read.
-    pub(super) fn record_whereabouts(
+    pub(super) fn record_lookups(
         &mut self,
-        whereabouts: Whereabouts,
+        lookups: LookupResults,
         is_sweeping: bool,
         now: Since,
         ids: &mut IdFile,
     ) -> Result<()> {
-        for (index, found) in &whereabouts.found {
+        for (index, found) in &lookups.found {
             let has_all_ids = !is_sweeping && self.ranges.stale_since(*index).is_none();
             if !has_all_ids && !Bug::Orphan.is_injected() {
                 self.ranges.take_over(*index, found, now, ids)?;
             }
         }
-        for id in whereabouts.found.values().flatten().chain(&whereabouts.settled) {
+        for id in lookups.found.values().flatten().chain(&lookups.settled) {
             self.missing.remove(id);
         }
-        for id in &whereabouts.unconfirmed {
+        for id in &lookups.unconfirmed {
             self.missing.await_scan(id, now);
         }
         Ok(())
