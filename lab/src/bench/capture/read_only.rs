@@ -6,17 +6,21 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
+use super::delivery::order_id;
 use super::query::shop::{self, Keys};
 use super::{CapturedApplication, VALUES, create_table, summary};
+use crate::application::now_ns;
 use crate::bench::drain::DRAIN_TIMEOUT;
 use crate::bench::memory::TARGET_PEAK_MIB;
 use crate::bench::report::format_thousands;
 use crate::bench::{BenchContext, median};
+use crate::nats_client::{Client, StoredMessage};
 use crate::workdir::sync_filesystem;
 use crate::{LabError, application, cannot, ensure, wait};
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+const STREAM: &str = "EVENTS";
 
 /// The most changes in one measurement.
 const MAX_CHANGES: usize = 300;
@@ -182,7 +186,7 @@ fn declare_table(ctx: &BenchContext<'_>, rows: usize) -> Result<CapturedApplicat
 /// A daemon, and an application that stays connected.
 struct Run {
     conn: Connection,
-    outbox: Connection,
+    client: Client,
     rows: usize,
     captured: CapturedApplication,
 }
@@ -193,9 +197,10 @@ impl Run {
         captured.fixture.node.set("capture.read_only", true).write_config()?;
         captured.fixture.node.start()?;
         let outbox = application::open(&captured.fixture.node.database())?;
-        let run = Self { conn, outbox, rows, captured };
+        let client = Client::connect(&captured.fixture.nats.url())?;
+        let run = Self { conn, client, rows, captured };
         wait::until("the first reading", START_TIMEOUT, || {
-            let captures = summary(&run.outbox)?;
+            let captures = summary(&outbox)?;
             ensure(!captures.verified.is_empty() && captures.comparing.is_empty(), || format!("{captures:?}"))
         })?;
         run.wait_until_settled()?;
@@ -227,28 +232,29 @@ impl Run {
         Ok(ChangeDelays { median: median(&delays), longest: delays.iter().copied().fold(0.0, f64::max), cpu_percent })
     }
 
-    /// Changes different aggregates, and returns the seconds until each event was published.
+    /// Changes different aggregates, and returns the seconds until the stream had stored each event. The outbox can
+    /// show an event as published half a second later.
     fn make_changes(&self, change: Change) -> Result<Vec<f64>, LabError> {
-        const PUBLISHED: &str = "SELECT CAST(aggregate_id AS INTEGER) FROM outbox_events WHERE status = 'published'";
-        let mut published = self.outbox.prepare(PUBLISHED).map_err(cannot("read the outbox"))?;
+        let earlier = self.client.count(STREAM)? as usize;
         let count = self.changes();
-        let mut waiting = HashMap::new();
-        let mut delays = Vec::new();
-        let start = Instant::now();
-        while delays.len() < count {
+        let mut committed_ns = HashMap::new();
+        let mut next = Instant::now();
+        for number in 0..count {
             wait::check_interrupted()?;
-            ensure(start.elapsed() < DRAIN_TIMEOUT, || format!("{} changes have no event", waiting.len()))?;
-            let written = delays.len() + waiting.len();
-            if written < count && start.elapsed() >= COMMIT_INTERVAL * written as u32 {
-                waiting.insert(change.make(&self.conn, written, self.rows)?, Instant::now());
-            }
-            for id in published.query_map([], |row| row.get::<_, i64>(0)).map_err(cannot("read the outbox"))? {
-                let committed_at = waiting.remove(&id.map_err(cannot("read the outbox"))?);
-                delays.extend(committed_at.map(|at| at.elapsed().as_secs_f64()));
-            }
-            std::thread::sleep(POLL_INTERVAL);
+            committed_ns.insert(change.make(&self.conn, number, self.rows)?, now_ns());
+            next += COMMIT_INTERVAL;
+            std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
-        Ok(delays)
+        wait::until("the changes to be published", DRAIN_TIMEOUT, || {
+            let published = self.client.count(STREAM)? as usize - earlier;
+            ensure(published >= count, || format!("{published} of {count}"))
+        })?;
+        let delay = |message: &StoredMessage| {
+            let committed_ns = order_id(message).and_then(|id| committed_ns.get(&(id as i64)));
+            let committed_ns = committed_ns.ok_or_else(|| LabError::failed("an unchanged order has an event"))?;
+            Ok((message.stored_ns - committed_ns) as f64 / 1e9)
+        };
+        self.client.messages(STREAM)?[earlier..].iter().map(delay).collect()
     }
 
     /// Stops the daemon, and prints and returns its peak memory in MiB.
