@@ -57,9 +57,12 @@ impl Capture {
         !matches!(self.reader.step(&mut write, is_written, self.now, 0), Ok(Next::Change(_)))
     }
 
+    /// A transaction that was spilled and rolled back looks like the start of a restore, so the reader may wait for some
+    /// seconds without a write.
     fn catch_up(&mut self) {
+        self.step(true);
         for _ in 0..3 {
-            assert!((0..10_000).any(|count| !self.step(count == 0)), "the reader never waits");
+            assert!((0..10_000).any(|_| !self.step(false)), "the reader never waits");
             self.now += Duration::from_secs(10);
         }
     }
