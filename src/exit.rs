@@ -56,6 +56,7 @@ impl Exit {
             StoreError::Corrupt(_)
             | StoreError::Constraint(_)
             | StoreError::Sqlite(_)
+            | StoreError::Unreadable(_)
             | StoreError::Refused(_)
             | StoreError::NotFound(_)
             | StoreError::Conflict(_) => Self::Failure,

@@ -189,7 +189,7 @@ impl Context {
     /// Returns the configured source, or the one stored in the database if none is configured.
     pub(crate) fn source(&self, conn: &Connection) -> Result<String, StoreError> {
         if self.config.source.is_empty() {
-            return Ok(schema::meta_get(conn, "source")?.unwrap_or_default());
+            return Ok(schema::meta::SOURCE.get(conn)?.unwrap_or_default());
         }
         Ok(self.config.source.clone())
     }

@@ -228,7 +228,7 @@ pub(super) async fn resolve_source(config: &Config, store: &Store) -> Result<Str
     if !config.source.is_empty() {
         return Ok(config.source.clone());
     }
-    let stored = store.read(|conn| outboxd_core::schema::meta_get(conn, "source")).await.map_err(store_failure)?;
+    let stored = store.read(|conn| outboxd_core::schema::meta::SOURCE.get(conn)).await.map_err(store_failure)?;
     stored.filter(|source| !source.is_empty()).ok_or_else(|| {
         fail(
             Exit::Config,

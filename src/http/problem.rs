@@ -128,6 +128,7 @@ impl Problem {
             | StoreError::Denied(_)
             | StoreError::NoAccess { .. }
             | StoreError::Sqlite(_)
+            | StoreError::Unreadable(_)
             | StoreError::NoFile { .. }
             | StoreError::NotADatabase { .. }
             | StoreError::Replaced { .. }

@@ -20,9 +20,8 @@ use crate::capture::published::PublishedTable;
 use crate::capture::spec::CaptureSpec;
 use crate::capture::{Captures, Image};
 use crate::event::{Millis, Seq};
-use crate::outbox::reconcile::RESYNC_DUE_KEY;
 use crate::outbox::{audit, stream_gaps};
-use crate::schema;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -39,18 +38,16 @@ pub struct ResyncProgress {
     pub finished: bool,
 }
 
-/// The latest resync of a table, in `outboxd_meta`.
+/// Whatever resets the cursors of a table's backfills removes its resync too.
+pub(crate) const RESYNCS: Family<Cache<StoredResync>> = meta::RESYNC.typed();
+
+/// The latest resync of a table.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct StoredResync {
+pub(crate) struct StoredResync {
     id: String,
     scan: Option<Scan>,
     cursor: Vec<OwnedValue>,
     is_finished: bool,
-}
-
-/// Whatever resets the cursors of a table's backfills removes this key too.
-fn key(table: &str) -> String {
-    format!("backfill-resync {table}")
 }
 
 /// Returns whether the events of a capture have enough to write its rows.
@@ -78,7 +75,7 @@ pub fn start(tx: &Transaction<'_>, actor: &str, table: &str) -> Result<ResyncPro
     }
     let id = uuid::Uuid::now_v7().to_string();
     start.write(tx, &id, &spec.aggregate_type)?;
-    schema::meta_set_json(tx, &key(&start.table), Some(&StoredResync { id: id.clone(), ..StoredResync::default() }))?;
+    RESYNCS.of(&start.table).set(tx, &StoredResync { id: id.clone(), ..StoredResync::default() })?;
     audit::write(tx, actor, "copy resync", &start.table, &id)?;
     Ok(ResyncProgress { table: start.table, id, rows: 0, finished: false })
 }
@@ -89,8 +86,7 @@ pub fn start(tx: &Transaction<'_>, actor: &str, table: &str) -> Result<ResyncPro
 /// # Errors
 /// [`StoreError::Refused`] if this is no longer the table's resync.
 pub fn scan(tx: &Transaction<'_>, table: &str, id: &str, budget: Duration, now: Millis) -> Result<ResyncProgress> {
-    let stored = schema::meta_get(tx, &key(table))?.and_then(|json| serde_json::from_str::<StoredResync>(&json).ok());
-    let Some(mut record) = stored.filter(|record| record.id == id) else {
+    let Some(mut record) = RESYNCS.of(table).get(tx)?.filter(|record| record.id == id) else {
         return Err(StoreError::Refused(format!(
             "another resync, a migration or a restore has interrupted the resync of {table}; run it again"
         )));
@@ -106,7 +102,7 @@ pub fn scan(tx: &Transaction<'_>, table: &str, id: &str, budget: Duration, now: 
         };
     }
     let rows = scan.end.rows;
-    schema::meta_set_json(tx, &key(table), Some(&record))?;
+    RESYNCS.of(table).set(tx, &record)?;
     // Every reader has all rows now, unless it is a webhook.
     if record.is_finished && store::list(tx)?.is_empty() {
         missed::clear(tx, table)?;
@@ -174,10 +170,7 @@ fn copyable(conn: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
 
 /// Returns whether a restore has taken back published changes of a captured table, and no resync has followed.
 pub(crate) fn is_due(conn: &Connection) -> Result<bool> {
-    const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
-    let types: Vec<String> =
-        conn.fetch_all(SQL, [RESYNC_DUE_KEY], |r| r.get(0)).step("read what a restore has lost")?;
-    has_copyable(conn, &types)
+    has_copyable(conn, &meta::RESYNC_DUE.list(conn)?)
 }
 
 /// What has become of the first event of a resync.

@@ -15,6 +15,7 @@ use crate::capture::{self, CaptureOptions};
 use crate::maintenance::{direct, upgrade};
 use crate::outbox::private_stream;
 use crate::outbox::stream_history::published_stream;
+use crate::schema::meta::{self, Cache, Key};
 use crate::schema::{self, SchemaLayout, emit_table};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step};
@@ -110,14 +111,13 @@ pub struct Additions {
     pub webhooks: BTreeSet<String>,
 }
 
-/// The key of the [`Additions`] in `outboxd_meta`, so that they are forgotten when the tables are removed.
-const ADDITIONS_KEY: &str = "dev_additions";
+/// The record is forgotten when the tables are removed.
+pub(crate) const ADDITIONS: Key<Cache<Additions>> = meta::DEV_ADDITIONS.typed();
 
 /// Records what this start adds and whether it uses the private stream. Returns the additions of all starts.
 pub fn record_start(path: &Path, new: Additions, has_stream: bool) -> Result<Additions> {
     direct::write(path, |tx| {
-        let stored = schema::meta_get(tx, ADDITIONS_KEY)?;
-        let mut all: Additions = stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        let mut all = ADDITIONS.get(tx)?.unwrap_or_default();
         let captures = capture::list(tx)?;
         let webhooks = store::list(tx)?;
         all.captures.retain(|table| captures.iter().any(|capture| capture.table.eq_ignore_ascii_case(table)));
@@ -126,7 +126,7 @@ pub fn record_start(path: &Path, new: Additions, has_stream: bool) -> Result<Add
         all.wal_mode |= new.wal_mode;
         all.captures.extend(new.captures);
         all.webhooks.extend(new.webhooks);
-        schema::meta_set(tx, ADDITIONS_KEY, serde_json::json!(all).to_string())?;
+        ADDITIONS.set(tx, &all)?;
         if has_stream {
             private_stream::claim(tx)?;
         }

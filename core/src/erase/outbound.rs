@@ -10,12 +10,12 @@ use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
 use crate::event::{AggregateKey, ERASED_PAYLOAD, Seq};
 use crate::jetstream::subject::SubjectTemplate;
 use crate::limits;
-use crate::outbox::reconcile::STREAM_KEY;
 use crate::outbox::replay::is_erased;
 use crate::outbox::rows::{self, StoredText};
 use crate::outbox::submit::SubjectRule;
 use crate::outbox::{destinations, operations, origin, stream_history, subjects};
-use crate::schema::{self, webhooks};
+use crate::schema::meta;
+use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
@@ -231,7 +231,7 @@ impl Publications {
             }
         }
         // The second query reads the whole outbox if no row has a stream.
-        if let Some(latest) = schema::meta_get(conn, STREAM_KEY)?
+        if let Some(latest) = meta::STREAM.get(conn)?
             && let Some(oldest) = stream_history::published_stream(conn)?
         {
             found.streams.entry(latest).or_default();

@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 use crate::event::{Millis, time};
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored::StoredPlace;
+use crate::limits;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::Result;
-use crate::{limits, schema};
 pub(super) use trail::{Trail, is_pause};
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
@@ -26,7 +27,9 @@ const NANOS_PER_MILLI: i64 = 1_000_000;
 /// How far the time of an ack may be from the time at which its message was stored.
 const ACK_SLACK: Millis = 2_000;
 
-/// The record of one durable consumer, in `outboxd_meta`.
+pub(crate) const PASSED: Family<Cache<Passed>> = meta::INBOX_PASSED.typed();
+
+/// The record of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passed {
     /// Set if the consumer was told to take only new events.
@@ -92,15 +95,13 @@ impl PassedRange {
 }
 
 impl Passed {
-    /// Reads the record of a durable consumer. An unreadable record counts as empty.
     pub(super) fn read(conn: &Connection, durable: &str) -> Result<Self> {
-        let Some(json) = schema::meta_get(conn, &key(durable))? else { return Ok(Self::default()) };
-        Ok(serde_json::from_str(&json).unwrap_or_default())
+        Ok(PASSED.of(durable).get(conn)?.unwrap_or_default())
     }
 
     pub(super) fn write(&self, tx: &Transaction<'_>, durable: &str) -> Result<()> {
-        let is_empty = *self == Self::default();
-        schema::meta_set_json(tx, &key(durable), (!is_empty).then_some(self))
+        let key = PASSED.of(durable);
+        if *self == Self::default() { key.delete(tx) } else { key.set(tx, self) }
     }
 
     /// Records that the consumer has passed a stream up to `last`, along the current trail.
@@ -175,8 +176,4 @@ pub(super) fn stored_by(stream_seq: u64, at: Millis) -> MessageMarker {
 
 pub(super) fn millis(message: MessageMarker) -> Millis {
     message.stored_at / NANOS_PER_MILLI
-}
-
-fn key(durable: &str) -> String {
-    format!("inbox_passed:{durable}")
 }

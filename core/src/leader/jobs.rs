@@ -10,7 +10,7 @@ use crate::leader::election::LeaderInput;
 use crate::leader::store::{self, LeadershipClaim};
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::publisher::settings::RelaySettings;
-use crate::schema::meta_set;
+use crate::schema::meta;
 use crate::sqlite::error::Result;
 
 /// A write transaction of the leader election.
@@ -37,10 +37,11 @@ impl LeaderJob {
     /// drawn anew for each job.
     pub fn run(&self, tx: &Transaction<'_>, now: Instant, system_time: Millis, random: u32) -> Result<LeaderInput> {
         Ok(match *self {
-            LeaderJob::StandbyHeartbeat => meta_set(tx, store::STANDBY_HEARTBEAT_KEY, system_time)
-                .map(|()| LeaderInput::StandbyHeartbeatWritten)?,
+            LeaderJob::StandbyHeartbeat => {
+                meta::STANDBY_HEARTBEAT.set(tx, system_time).map(|()| LeaderInput::StandbyHeartbeatWritten)?
+            }
             LeaderJob::LeaderHeartbeat => {
-                meta_set(tx, store::LEADER_HEARTBEAT_KEY, system_time).map(|()| LeaderInput::LeaderHeartbeatWritten)?
+                meta::LEADER_HEARTBEAT.set(tx, system_time).map(|()| LeaderInput::LeaderHeartbeatWritten)?
             }
             LeaderJob::TakeOver(claim, ref settings) => {
                 LeaderInput::TakeoverFinished(store::take_over(tx, claim, settings, now, system_time, random)?)

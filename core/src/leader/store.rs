@@ -15,10 +15,11 @@ use crate::outbox::destinations::{self, Destination};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::rows::{self, ModifiedAggregate};
-use crate::outbox::{private_stream, reconcile, stream_gaps, subjects};
+use crate::outbox::{private_stream, stream_gaps, subjects};
 use crate::publisher::settings::RelaySettings;
-use crate::schema::{self, meta_number, meta_set};
-use crate::sqlite::error::{Result, Step};
+use crate::schema;
+use crate::schema::meta;
+use crate::sqlite::error::Result;
 use crate::webhook::{self, settings::WebhookSettings};
 
 /// The heartbeats that the leader and a standby exchange.
@@ -34,16 +35,12 @@ pub struct Heartbeats {
     pub epoch: Option<Epoch>,
 }
 
-/// The keys of the heartbeats in `outboxd_meta`.
-pub(crate) const LEADER_HEARTBEAT_KEY: &str = "owner_seen_ms";
-pub(crate) const STANDBY_HEARTBEAT_KEY: &str = "standby_seen_ms";
-
 /// Reads the heartbeats. `max_lease` is the longest possible lease duration.
 pub fn read_heartbeats(conn: &Connection, now: Millis, max_lease: Millis) -> Result<Heartbeats> {
     let is_leased = lease::any_live(conn, now, max_lease)?;
     Ok(Heartbeats {
-        leader: meta_number(conn, LEADER_HEARTBEAT_KEY)?,
-        standby: meta_number(conn, STANDBY_HEARTBEAT_KEY)?,
+        leader: meta::LEADER_HEARTBEAT.get(conn)?,
+        standby: meta::STANDBY_HEARTBEAT.get(conn)?,
         is_leased,
         epoch: lease::current_epoch(conn)?,
     })
@@ -109,7 +106,7 @@ pub(crate) fn take_over(
     let (is_valid, crashed) = match claim {
         LeadershipClaim::Lock { crashed } => (true, crashed),
         LeadershipClaim::HeartbeatTimeout { last_heartbeat, until, .. } => {
-            (now <= until && meta_number(tx, LEADER_HEARTBEAT_KEY)? == last_heartbeat, true)
+            (now <= until && meta::LEADER_HEARTBEAT.get(tx)? == last_heartbeat, true)
         }
         LeadershipClaim::Reclaim(lost) => (lease::current_epoch(tx)?.is_none_or(|epoch| epoch <= lost), false),
     };
@@ -119,8 +116,8 @@ pub(crate) fn take_over(
     schema::ensure_meta(tx, &settings.source)?;
     let lost = if let LeadershipClaim::Reclaim(lost) = claim { lost } else { 0 };
     // `lease::take_over` adds one.
-    meta_set(tx, "epoch", next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
-    meta_set(tx, LEADER_HEARTBEAT_KEY, wall)?;
+    meta::EPOCH.set(tx, next_epoch(lease::current_epoch(tx)?.unwrap_or(0).max(lost), wall, random) - 1)?;
+    meta::LEADER_HEARTBEAT.set(tx, wall)?;
     // The new leader reads everything from the start.
     rows::clear_modified(tx, i64::MAX)?;
     let epoch = lease::take_over(tx, crashed)?;
@@ -133,13 +130,10 @@ pub(crate) fn take_over(
 
 /// Records whether the new leader lacks the lock file, and returns whether it or its predecessor took over without it.
 fn record_claim(tx: &Transaction<'_>, claim: LeadershipClaim) -> Result<bool> {
-    const KEY: &str = "leader_without_lock";
     match claim {
-        LeadershipClaim::HeartbeatTimeout { .. } => meta_set(tx, KEY, 1).map(|()| true),
-        LeadershipClaim::Lock { .. } => {
-            Ok(tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [KEY]).step("take over as leader")? > 0)
-        }
-        LeadershipClaim::Reclaim(_) => Ok(meta_number(tx, KEY)?.is_some()),
+        LeadershipClaim::HeartbeatTimeout { .. } => meta::LEADER_WITHOUT_LOCK.set(tx).map(|()| true),
+        LeadershipClaim::Lock { .. } => meta::LEADER_WITHOUT_LOCK.delete_if_exists(tx),
+        LeadershipClaim::Reclaim(_) => meta::LEADER_WITHOUT_LOCK.exists(tx),
     }
 }
 
@@ -157,12 +151,11 @@ pub fn record_destination(tx: &Transaction<'_>, settings: &RelaySettings) -> Res
         return Ok(Vec::new());
     }
     let follows_dev = private_stream::record_relay(tx)?;
-    let follows_other_stream =
-        schema::meta_get(tx, reconcile::STREAM_KEY)?.is_some_and(|name| *name != *settings.stream);
+    let follows_other_stream = meta::STREAM.get(tx)?.is_some_and(|name| *name != *settings.stream);
     if follows_dev || follows_other_stream || webhook::store::is_summarizing(tx)? {
         stream_gaps::record(tx)?;
     }
-    meta_set(tx, reconcile::STREAM_KEY, &settings.stream)?;
+    meta::STREAM.set(tx, &settings.stream)?;
     destinations::record(tx, Destination { stream: settings.stream.clone(), source: settings.source.clone() })?;
     subjects::record(tx, &settings.template.to_string())
 }

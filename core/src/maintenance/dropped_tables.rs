@@ -155,7 +155,7 @@ mod tests {
     fn dropped_tables_are_recreated_with_the_same_source() {
         let dir = tempfile::tempdir().unwrap();
         let (path, conn) = shop(&dir);
-        let source = schema::meta_get(&conn, "source").unwrap().unwrap();
+        let source = schema::meta::SOURCE.get(&conn).unwrap().unwrap();
         LeaderLock::try_acquire(&path).unwrap().unwrap().record_source(&source);
         for object in ddl::objects().filter(|object| object.kind == "table") {
             conn.execute_batch(&format!("DROP TABLE {}", object.name)).unwrap();
@@ -187,7 +187,7 @@ mod tests {
         let report = maintenance::init(&path, "", false).unwrap();
         assert!(report.restored.iter().any(|what| what.contains("after a schema-only dump")), "{report:?}");
         assert!(!report.restored.iter().any(|what| what.contains("are lost")), "{report:?}");
-        assert_ne!(report.source, schema::meta_get(&conn, "source").unwrap().unwrap(), "two databases, two sources");
+        assert_ne!(report.source, schema::meta::SOURCE.get(&conn).unwrap().unwrap(), "two databases, two sources");
         assert_healthy(&copied);
         assert_eq!(maintenance::init(&path, "", false).unwrap().restored, [""; 0]);
 

@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use crate::capture::inline::sidecar;
 use crate::capture::{self, CaptureFault};
 use crate::maintenance::{dropped_tables, upgrade};
+use crate::schema::meta;
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::{lock_file, orphaned_wal};
@@ -83,7 +84,7 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
         Err(other) => return Err(other),
     };
     let created_example = created_example && schema::create_assets(&tx)?;
-    let source = schema::meta_get(&tx, "source")?.unwrap_or_default();
+    let source = meta::SOURCE.get(&tx)?.unwrap_or_default();
     let mut notes = Vec::from_iter(connection::file_system_warning(path));
     let wal_conversion = opened.notes.into_iter().nth(notes.len());
     notes.extend(wal_notice);

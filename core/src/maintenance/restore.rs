@@ -337,7 +337,7 @@ mod tests {
             direct::write(&database, |tx| {
                 pause::replace(tx, present)?;
                 // Simulate a downgrade from a newer release.
-                schema::meta_set(tx, "schema_version", i64::MAX)
+                schema::meta::SCHEMA_VERSION.set(tx, i64::MAX)
             })
             .unwrap();
             restore(&database, &copy);

@@ -23,7 +23,8 @@ use crate::maintenance::upgrade;
 use crate::outbox::audit;
 use crate::outbox::lost_places;
 use crate::outbox::rows::timestamp;
-use crate::schema::{meta_get, meta_set, webhooks};
+use crate::schema::meta;
+use crate::schema::webhooks;
 use crate::sqlite::connection::{self, ConnectionSettings, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
@@ -35,9 +36,6 @@ const PREFETCH_ROWS: usize = 256;
 
 const DAY: Millis = 24 * 3_600_000;
 
-/// The key in `outboxd_meta` for the system time of two daemon starts, at least a day apart.
-const STARTS_KEY: &str = "started_at_ms";
-
 /// Records a daemon start at `wall`, and returns the time of a start at least a day earlier.
 ///
 /// Retention trusts that time. If the clock has jumped forward since, or is wrong after a boot, no rows expire before
@@ -46,12 +44,12 @@ const STARTS_KEY: &str = "started_at_ms";
 pub fn record_start(tx: &Transaction<'_>, wall: Millis, today: Option<Millis>) -> Result<Millis> {
     let (earlier, last) = add_start(read_starts(tx)?, wall);
     let earlier = today.map_or(earlier, |today| earlier.max(today)).min(wall);
-    meta_set(tx, STARTS_KEY, format!("{earlier} {last}"))?;
+    meta::STARTS.set(tx, &format!("{earlier} {last}"))?;
     Ok(earlier)
 }
 
 fn read_starts(conn: &Connection) -> Result<Option<(Millis, Millis)>> {
-    let stored = meta_get(conn, STARTS_KEY)?;
+    let stored = meta::STARTS.get(conn)?;
     let stored = stored.as_deref().and_then(|text| text.split_once(' '));
     Ok(stored.and_then(|(one, next)| Some((one.parse().ok()?, next.parse().ok()?))))
 }

@@ -9,6 +9,7 @@ use crate::capture::external::admin::{prune, read_only, report};
 use crate::capture::external::{LOG_TABLE, application};
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
+use crate::schema::meta;
 use crate::schema::{self, ddl, emit_table, webhooks};
 use crate::sqlite::connection::{self, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -217,7 +218,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
     const UNPUBLISHED: &str =
         "SELECT count(*) FROM outbox_events WHERE status = 'pending' OR status = 'failed' AND NOT ?1";
     let mut plan = UninstallPlan::default();
-    let was_converted = schema::meta_get(conn, "origin")?.as_deref() == Some("migrate");
+    let was_converted = meta::ORIGIN.get(conn)?.as_deref() == Some("migrate");
     let keeps_processed = was_converted || has_own_consumer(conn)?;
     let mut remove = |kind: &str, name: &str| plan.removes.push((kind.to_owned(), name.to_owned()));
     for trigger in schema::trigger_names(conn)? {
@@ -242,7 +243,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         }
     }
     if schema::stored_sql(conn, ddl::ASSETS.name)?.is_some() {
-        match schema::meta_get(conn, "assets")? {
+        match meta::ASSETS.get(conn)? {
             Some(_) => remove("table", ddl::ASSETS.name),
             None => plan.keeps.push("assets: it existed before outboxd".into()),
         }
@@ -284,7 +285,7 @@ fn has_own_consumer(conn: &Connection) -> Result<bool> {
     if schema::stored_sql(conn, ddl::PROCESSED.name)?.is_none() {
         return Ok(false);
     }
-    let existed_before = schema::meta_get(conn, schema::PROCESSED_EXISTED_KEY)?.is_some();
+    let existed_before = meta::PROCESSED_EXISTED.exists(conn)?;
     Ok(existed_before || conn.exists(OWN_RECORD, []).step("read processed_events")?)
 }
 

@@ -12,6 +12,7 @@ use rusqlite::{Connection, Transaction};
 use crate::event::time;
 use crate::maintenance::{backup, dropped_tables};
 use crate::outbox::audit;
+use crate::schema::meta;
 use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
 use crate::schema::{self, SchemaLayout, ddl, migration_tools};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
@@ -92,7 +93,7 @@ pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Resu
             )
         }));
     }
-    schema::meta_set(&tx, "schema_version", ddl::VERSION)?;
+    meta::SCHEMA_VERSION.set(&tx, ddl::VERSION)?;
     audit::write(&tx, "outboxd", "upgrade", "schema", &messages[0])?;
     tx.commit().step("commit the upgrade")?;
     Ok(messages)

@@ -4,8 +4,10 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, Seq};
-use crate::schema::{meta_json, meta_set_json};
+use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::Result;
+
+pub(crate) const CHECKED_STREAM: Key<Cache<CheckedStream>> = meta::CHECKED_STREAM.typed();
 
 /// The stream to which the outbox's acks refer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,10 +32,8 @@ pub struct CheckedStream {
 }
 
 impl CheckedStream {
-    pub(super) const KEY: &str = "checked_stream";
-
     pub fn read(conn: &Connection) -> rusqlite::Result<Option<Self>> {
-        meta_json(conn, Self::KEY)
+        CHECKED_STREAM.fetch(conn)
     }
 
     pub(crate) fn is_unconfirmed(&self, seq: Seq, published_at: Option<Millis>) -> bool {
@@ -42,6 +42,6 @@ impl CheckedStream {
     }
 
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        meta_set_json(tx, Self::KEY, Some(self))
+        CHECKED_STREAM.set(tx, self)
     }
 }

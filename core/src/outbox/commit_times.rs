@@ -6,27 +6,16 @@
 use rusqlite::Transaction;
 
 use crate::event::{Millis, time};
-use crate::schema;
+use crate::schema::meta;
 use crate::sqlite::error::Result;
 
 /// A smaller difference between the two times is not recorded.
 const TOLERANCE_MILLIS: u64 = 5_000;
 
-/// Followed by an event id, the key in `outboxd_meta`.
-macro_rules! commit_key {
-    () => {
-        "committed at "
-    };
-}
-
-/// An SQL expression for the commit time of a row of `outbox_events`.
+/// An SQL expression for the commit time of a row of `outbox_events`. The key is [`meta::COMMITTED_AT`].
 macro_rules! committed_at {
     () => {
-        concat!(
-            "coalesce((SELECT value FROM outboxd_meta WHERE key = '",
-            $crate::outbox::commit_times::commit_key!(),
-            "' || event_id), created_at)"
-        )
+        "coalesce((SELECT value FROM outboxd_meta WHERE key = 'committed at ' || event_id), created_at)"
     };
 }
 
@@ -40,12 +29,12 @@ macro_rules! age_columns {
 
 #[cfg(feature = "daemon")]
 pub(crate) use age_columns;
-pub(crate) use {commit_key, committed_at};
+pub(crate) use committed_at;
 
 /// Records the commit time of an event, unless `created_at` is close to it.
 pub(crate) fn record(tx: &Transaction<'_>, event_id: &str, created_at: Millis, committed_at: Millis) -> Result<()> {
     if created_at.abs_diff(committed_at) <= TOLERANCE_MILLIS {
         return Ok(());
     }
-    schema::meta_set(tx, &[commit_key!(), event_id].concat(), time::format_stored(committed_at))
+    meta::COMMITTED_AT.of(event_id).set(tx, &time::format_stored(committed_at))
 }

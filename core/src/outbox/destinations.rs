@@ -5,10 +5,10 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::schema::{meta_get, meta_set_json};
+use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::Result;
 
-const KEY: &str = "destinations";
+pub(crate) const DESTINATIONS: Key<Json<Vec<Destination>>> = meta::DESTINATIONS.typed();
 
 /// The number of destinations that are remembered.
 const LIMIT: usize = 32;
@@ -21,7 +21,7 @@ pub(crate) struct Destination {
 
 /// Returns the recorded destinations, newest first.
 pub(crate) fn read(conn: &Connection) -> Result<Vec<Destination>> {
-    Ok(meta_get(conn, KEY)?.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+    Ok(DESTINATIONS.get(conn)?.unwrap_or_default())
 }
 
 /// Records the current destination.
@@ -32,10 +32,10 @@ pub(crate) fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
     }
     all.insert(0, current);
     all.truncate(LIMIT);
-    meta_set_json(tx, KEY, Some(&all))
+    DESTINATIONS.set(tx, &all)
 }
 
 /// Forgets all of them, in a file that was copied from the database that has used them.
 pub(crate) fn forget(tx: &Transaction<'_>) -> Result<()> {
-    meta_set_json(tx, KEY, None::<&Destination>)
+    DESTINATIONS.delete(tx)
 }

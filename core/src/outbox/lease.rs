@@ -24,7 +24,7 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 use crate::event::time;
 use crate::event::{Millis, Seq};
 use crate::outbox::{pause, rows};
-use crate::schema::meta_number;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
@@ -130,7 +130,7 @@ pub struct RecordRequest {
 
 /// Returns the current leader's epoch, or `None` if our tables were emptied.
 pub fn current_epoch(conn: &Connection) -> Result<Option<Epoch>> {
-    meta_number(conn, "epoch")
+    meta::EPOCH.get(conn)
 }
 
 pub(crate) fn is_current_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> {
@@ -141,9 +141,7 @@ pub(crate) fn is_current_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> 
 ///
 /// If the previous leader `crashed`, the crash count is incremented for each row that may have been in flight.
 pub fn take_over(tx: &Transaction<'_>, crashed: bool) -> Result<Epoch> {
-    const NEXT: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('epoch', 1)
-        ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
-    let epoch = tx.fetch_one(NEXT, [], |row| row.get(0)).step("take over as leader")?;
+    let epoch = meta::EPOCH.add(tx, 1)?;
     revoke_leases(tx, None, crashed)?;
     Ok(epoch)
 }

@@ -10,21 +10,20 @@ use twox_hash::XxHash64;
 
 use super::checked_stream::CheckedStream;
 use crate::event::{Millis, Refill, SearchLimit, Seq, StoredPlace};
-use crate::schema::{meta_json, meta_set_json};
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "record where the stream had stored an event";
 
-/// Followed by the `seq` of a row, the key in `outboxd_meta` of a [`LostPlaces`].
-pub(super) const KEY: &str = "lost places ";
+pub(crate) const LOST_PLACES: Family<Cache<LostPlaces>> = meta::LOST_PLACES.typed();
 
 /// The limit on places per event. The first place and the latest ones are kept.
 const MAX_PLACES: usize = 8;
 
 /// The record of one row.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct LostPlaces {
+pub(crate) struct LostPlaces {
     /// A hash of the event's id. After a restore, another event can have the same `seq`.
     event: u64,
     places: Vec<StoredPlace>,
@@ -39,20 +38,16 @@ pub(super) struct LostPlaces {
     pub(super) left_in: Option<String>,
 }
 
-fn key(seq: Seq) -> String {
-    format!("{KEY}{seq}")
-}
-
 impl LostPlaces {
-    /// Returns an empty record if the row has none. Without its record, an event is published without the header.
+    /// Returns an empty record if the row has none.
     pub(super) fn read(conn: &Connection, seq: Seq, event_id: &str) -> rusqlite::Result<Self> {
         let event = XxHash64::oneshot(0, event_id.as_bytes());
-        let stored = meta_json::<Self>(conn, &key(seq))?;
+        let stored = LOST_PLACES.of(seq).fetch(conn)?;
         Ok(stored.filter(|stored| stored.event == event).unwrap_or(Self { event, ..Self::default() }))
     }
 
     pub(super) fn write(&self, tx: &Transaction<'_>, seq: Seq) -> Result<()> {
-        meta_set_json(tx, &key(seq), Some(self))
+        LOST_PLACES.of(seq).set(tx, self)
     }
 
     /// Adds the place of a lost ack, unless an earlier check has added it.
@@ -98,13 +93,13 @@ pub(super) fn read_refill(conn: &Connection, seq: Seq, event_id: &str) -> rusqli
 
 /// Returns whether a stream has lost any of the events in the outbox.
 pub(crate) fn exist(conn: &Connection) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || ':'", [KEY]).step(STEP)
+    Ok(!LOST_PLACES.is_empty(conn)?)
 }
 
 /// Deletes the record of a row that is replayed. Consumers must not pass over a replay.
 pub(super) fn forget(tx: &Transaction<'_>, event_id: &impl rusqlite::ToSql) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || (SELECT seq FROM outbox_events WHERE event_id = ?2)";
-    tx.execute_cached(SQL, (KEY, event_id)).map(drop).step(STEP)
+    tx.execute_cached(SQL, (LOST_PLACES.prefix(), event_id)).map(drop).step(STEP)
 }
 
 /// Deletes the records of those of these rows that no longer exist.
@@ -114,5 +109,5 @@ pub(crate) fn prune(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<()> {
     if !exist(tx)? {
         return Ok(());
     }
-    seqs.iter().try_for_each(|seq| tx.execute_cached(SQL, (KEY, seq)).map(drop).step(STEP))
+    seqs.iter().try_for_each(|seq| tx.execute_cached(SQL, (LOST_PLACES.prefix(), seq)).map(drop).step(STEP))
 }

@@ -3,22 +3,17 @@
 use rusqlite::Connection;
 
 use crate::outbox::{generation, lease};
-use crate::schema::{meta_get, webhooks};
+use crate::schema::meta;
+use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-
-/// The keys in `outboxd_meta`.
-pub(crate) const SOURCE_KEY: &str = "source";
-/// Written before a tenant's first event is sent. Every other trace of that may be lost with the WAL, if the
-/// database is renamed by itself while it is open.
-pub(crate) const HAS_EVENTS_KEY: &str = "tenant_has_events";
 
 /// A file that has had a leader is assumed to have published if it has more events than this.
 const MAX_UNPUBLISHED: i64 = 10_000;
 
 /// Returns the stored source, which is empty if there is none.
 pub fn source(conn: &Connection) -> Result<String> {
-    Ok(meta_get(conn, SOURCE_KEY)?.unwrap_or_default())
+    Ok(meta::SOURCE.get(conn)?.unwrap_or_default())
 }
 
 /// Returns false if no event can have reached a destination.
@@ -29,7 +24,7 @@ pub(crate) fn may_have_published(conn: &Connection) -> Result<bool> {
     const POSTED: &str = "SELECT 1 FROM outboxd_webhooks WHERE position > 0";
     const STEP: &str = "check whether the database has published";
     let highest = generation::highest_seq(conn)?;
-    let is_marked = meta_get(conn, HAS_EVENTS_KEY)?.is_some();
+    let is_marked = meta::TENANT_HAS_EVENTS.exists(conn)?;
     let has_had_no_leader = !is_marked && lease::current_epoch(conn)? == Some(0);
     if highest == 0 || has_had_no_leader {
         return Ok(false);

@@ -12,14 +12,11 @@ use rusqlite::{Connection, Transaction};
 use crate::event::Millis;
 use crate::event::time;
 use crate::outbox::audit;
-use crate::schema::{meta_number, meta_set, webhooks};
+use crate::schema::meta;
+use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
-
-/// Keys in `outboxd_meta`.
-const UNTIL_KEY: &str = "paused_until_ms";
-const DURATION_KEY: &str = "paused_for_ms";
 
 /// A stored pause. Both fields are [`Millis::MAX`] if it is indefinite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,8 +47,8 @@ impl Pause {
 pub fn begin(tx: &Transaction<'_>, actor: &str, now: Millis, duration: Option<Millis>) -> Result<Pause> {
     let duration = duration.unwrap_or(Millis::MAX);
     let until = now.saturating_add(duration);
-    meta_set(tx, UNTIL_KEY, until)?;
-    meta_set(tx, DURATION_KEY, duration)?;
+    meta::PAUSED_UNTIL.set(tx, until)?;
+    meta::PAUSED_FOR.set(tx, duration)?;
     webhooks::bump_revision(tx, None)?;
     let detail =
         if until == Millis::MAX { "until resume".into() } else { format!("until {}", time::format_stored(until)) };
@@ -81,30 +78,29 @@ pub fn expire(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
 pub(crate) fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
     remove(tx)?;
     let Some(Pause { until, duration }) = pause else { return Ok(()) };
-    meta_set(tx, UNTIL_KEY, until)?;
-    meta_set(tx, DURATION_KEY, duration)?;
+    meta::PAUSED_UNTIL.set(tx, until)?;
+    meta::PAUSED_FOR.set(tx, duration)?;
     webhooks::bump_revision(tx, None)
 }
 
 fn remove(tx: &Transaction<'_>) -> Result<bool> {
-    let removed = tx
-        .execute("DELETE FROM outboxd_meta WHERE key IN (?1, ?2)", [UNTIL_KEY, DURATION_KEY])
-        .step("remove the pause")?;
-    if removed > 0 {
+    meta::PAUSED_FOR.delete(tx)?;
+    let was_paused = meta::PAUSED_UNTIL.delete_if_exists(tx)?;
+    if was_paused {
         webhooks::bump_revision(tx, None)?;
     }
-    Ok(removed > 0)
+    Ok(was_paused)
 }
 
 /// Returns the stored pause, if any.
 pub fn read(conn: &Connection) -> Result<Option<Pause>> {
-    let Some(until) = meta_number(conn, UNTIL_KEY)? else { return Ok(None) };
-    Ok(Some(Pause { until, duration: meta_number(conn, DURATION_KEY)?.unwrap_or(Millis::MAX) }))
+    let Some(until) = meta::PAUSED_UNTIL.get(conn)? else { return Ok(None) };
+    Ok(Some(Pause { until, duration: meta::PAUSED_FOR.get(conn)?.unwrap_or(Millis::MAX) }))
 }
 
 /// Returns whether a pause is stored. Every lease checks this in its own transaction.
 pub(crate) fn is_paused(conn: &Connection) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [UNTIL_KEY]).step("check whether publishing is paused")
+    meta::PAUSED_UNTIL.exists(conn)
 }
 
 /// The interval at which to poll [`has_taken_effect`].

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::{meta_get, meta_set};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-/// The key of the mark in `outboxd_meta`. Its value is [`IN_USE`] or the result of [`latest_publish`].
-pub(super) const KEY: &str = "private_stream";
+/// The value of [`meta::PRIVATE_STREAM`] until it becomes the result of [`latest_publish`].
 const IN_USE: &str = "in use";
 
 /// Whether this process is `outboxd dev`, which serves a single database.
@@ -22,27 +21,27 @@ static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
 /// Records that this process publishes to the private stream.
 pub(crate) fn claim(tx: &Transaction<'_>) -> Result<()> {
     IS_CLAIMED.store(true, Ordering::Relaxed);
-    meta_set(tx, KEY, IN_USE)
+    meta::PRIVATE_STREAM.set(tx, IN_USE)
 }
 
 /// Records that this process is about to publish to a stream. Returns whether that ends the use of the private one.
 pub(crate) fn record_relay(tx: &Transaction<'_>) -> Result<bool> {
-    if IS_CLAIMED.load(Ordering::Relaxed) || meta_get(tx, KEY)?.as_deref() != Some(IN_USE) {
+    if IS_CLAIMED.load(Ordering::Relaxed) || meta::PRIVATE_STREAM.get(tx)?.as_deref() != Some(IN_USE) {
         return Ok(false);
     }
-    meta_set(tx, KEY, latest_publish(tx)?)?;
+    meta::PRIVATE_STREAM.set(tx, &latest_publish(tx)?)?;
     Ok(true)
 }
 
 /// Returns whether the database has used the private stream, and has published to no other since.
 pub fn is_only_stream(conn: &Connection) -> Result<bool> {
-    let Some(mark) = meta_get(conn, KEY)? else { return Ok(false) };
+    let Some(mark) = meta::PRIVATE_STREAM.get(conn)? else { return Ok(false) };
     Ok(mark == IN_USE || mark == latest_publish(conn)?)
 }
 
 /// Returns when the database last published to the private stream, if another relay has had it since.
 pub(crate) fn used_until(conn: &Connection) -> Result<Option<String>> {
-    Ok(meta_get(conn, KEY)?.and_then(|mark| mark.strip_prefix("until ").map(String::from)))
+    Ok(meta::PRIVATE_STREAM.get(conn)?.and_then(|mark| mark.strip_prefix("until ").map(String::from)))
 }
 
 fn latest_publish(conn: &Connection) -> Result<String> {

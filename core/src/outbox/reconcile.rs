@@ -25,29 +25,13 @@ use crate::outbox::commit_times::committed_at;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
 use crate::outbox::{audit, generation, stored_ids, versions};
-use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
+use crate::schema::meta;
+use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 use crate::text::count_with;
-
-/// The key in `outboxd_meta` that marks a backup. Its value is the last `seq` at the time of the backup, and the
-/// stream.
-const BACKUP_KEY: &str = "copied_at_seq";
-
-/// The key in `outboxd_meta` for the sequence and time of the stream's newest event at the last reconciliation. Later
-/// reconciliations stop there.
-pub(crate) const RECONCILED_KEY: &str = "compared_up_to";
-
-/// The key in `outboxd_meta` for the stream that the relay publishes to.
-pub(crate) const STREAM_KEY: &str = "stream";
-
-/// The start of the keys in `outboxd_meta` that name the aggregate types of lost events. Copies still have those changes.
-pub(crate) const RESYNC_DUE_KEY: &str = "resync due ";
-
-/// The start of the keys that have the sum of the version counters which a type has taken over from another outbox.
-const ADOPTED_KEY: &str = "adopted versions ";
 
 const STEP: &str = "reconcile the database with the stream";
 
@@ -67,11 +51,10 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
             || coalesce(' ' || (SELECT value FROM outboxd_meta WHERE key = ?2),
                 ' ' || (SELECT stream FROM outbox_events WHERE stream <> ?3 ORDER BY seq DESC LIMIT 1), '') WHERE TRUE
         ON CONFLICT (key) DO NOTHING";
+    conn.execute(SQL, [meta::BACKUP.name(), meta::STREAM.name(), SUMMARY_MARKER]).step("mark the backup")?;
+    meta::EPOCH.delete(conn)?;
     // Backfills restart, because consumers may have seen later states of the rows than the backup has.
-    const RESET: &str = "DELETE FROM outboxd_meta WHERE key = 'epoch' OR key GLOB 'backfill*'";
-    conn.execute(SQL, [BACKUP_KEY, STREAM_KEY, SUMMARY_MARKER])
-        .and_then(|_| conn.execute(RESET, []))
-        .step("mark the backup")?;
+    meta::delete_prefix(conn, meta::BACKFILL_PREFIX)?;
     lease::close_open_leases(conn)
 }
 
@@ -79,25 +62,30 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
 /// afterwards, so that the reconciliation looks only for later events.
 #[cfg(feature = "daemon")]
 pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
-    use super::{checked_stream::CheckedStream, lost_places, private_stream, stream_gaps};
-    let own = [BACKUP_KEY, RECONCILED_KEY, STREAM_KEY, RESYNC_DUE_KEY, ADOPTED_KEY];
-    let others = [stored_ids::KEY, stream_gaps::KEY, private_stream::KEY, CheckedStream::KEY, lost_places::KEY];
-    for key in own.into_iter().chain(others) {
-        schema::meta_take(tx, replaced, key)?;
+    let keys = [meta::BACKUP, meta::RECONCILED_UP_TO, meta::STREAM, meta::PRIVATE_STREAM];
+    let families = [
+        meta::RESYNC_DUE.prefix(),
+        meta::ADOPTED_VERSIONS.prefix(),
+        meta::STORED_ID.prefix(),
+        meta::STREAM_GAP.prefix(),
+        meta::LOST_PLACES.prefix(),
+    ];
+    for prefix in keys.iter().map(meta::Key::name).chain(families) {
+        meta::take(tx, replaced, prefix)?;
     }
-    Ok(())
+    meta::take(tx, replaced, meta::CHECKED_STREAM.name())
 }
 
 /// Returns whether this is a backup that has not been reconciled. Its pending events may be in the stream or in flight.
 ///
 /// A relay without a stream has nothing to reconcile with. The mark stays, and applies again if a stream is added.
 pub(crate) fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
-    Ok(is_marked(conn)? && schema::meta_get(conn, SUMMARY_KEY)?.is_none())
+    Ok(is_marked(conn)? && !meta::WEBHOOKS_ONLY.exists(conn)?)
 }
 
 /// Returns whether the database has the mark of a backup.
 pub fn is_marked(conn: &Connection) -> Result<bool> {
-    Ok(schema::meta_get(conn, BACKUP_KEY)?.is_some())
+    meta::BACKUP.exists(conn)
 }
 
 /// Our events that are in the stream but not in the database.
@@ -179,7 +167,7 @@ pub struct Reconciliation {
     highest_seq: Seq,
     /// For a backup, the scan stops at messages stored before this time.
     since: Millis,
-    /// The value of [`RECONCILED_KEY`] when the reconciliation began.
+    /// The value of [`meta::RECONCILED_UP_TO`] when the reconciliation began.
     reconciled: (u64, Millis),
     /// Pending rows that were found in the stream, with their stream sequence and subject. Unless events were lost,
     /// these are replays or results that are not yet recorded.
@@ -219,9 +207,9 @@ impl Reconciliation {
             committed_at!(),
             ") FROM outbox_events WHERE seq <= ?1 ORDER BY seq DESC LIMIT 1"
         );
-        let copied = schema::meta_get(conn, BACKUP_KEY)?;
-        let highest_seq = match schema::meta_number(conn, BACKUP_KEY)? {
-            Some(seq) => seq,
+        let copied = meta::BACKUP.get(conn)?;
+        let highest_seq = match &copied {
+            Some(mark) => mark.split(' ').next().and_then(|seq| seq.parse().ok()).unwrap_or(0),
             None => generation::highest_seq(conn)?,
         };
         let newest: Option<String> = conn.fetch_optional(NEWEST, [highest_seq], |r| r.get(0)).step(STEP)?;
@@ -280,7 +268,7 @@ impl Reconciliation {
                 EventMatch::Explained => is_known = true,
                 EventMatch::Lost => {
                     if !self.is_of_predecessor(tx, event)? {
-                        schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{}", event.key.kind), 1)?;
+                        meta::RESYNC_DUE.of(&event.key.kind).set(tx)?;
                     }
                     self.into_lost.add(tx, event)?;
                     if let Some(stream) = &self.stream_of_repeats {
@@ -321,7 +309,7 @@ impl Reconciliation {
             "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version >= ?3
             AND EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?4 || ?1)";
         let is_first = !self.is_backup && self.reconciled == (0, 0);
-        let values = (&*event.key.kind, &*event.key.id, event.aggregate_version, ADOPTED_KEY);
+        let values = (&*event.key.kind, &*event.key.id, event.aggregate_version, meta::ADOPTED_VERSIONS.prefix());
         Ok(is_first && conn.exists(SQL, values).step(STEP)?)
     }
 
@@ -369,9 +357,10 @@ impl Reconciliation {
         }
         // A file that was restored by hand still has its backfill cursors, which `mark_as_backup` removes from a
         // backup.
-        tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 OR key GLOB 'backfill*'", [BACKUP_KEY]).step(STEP)?;
+        meta::delete_prefix(tx, meta::BACKFILL_PREFIX)?;
+        meta::BACKUP.delete(tx)?;
         let (seq, at) = self.newest;
-        schema::meta_set(tx, RECONCILED_KEY, format!("{seq} {at}"))?;
+        meta::RECONCILED_UP_TO.set(tx, &format!("{seq} {at}"))?;
         Repeats::read(tx)?.mark_pending(tx)?;
         if self.into_lost.events > 0 {
             audit::write(tx, actor, "db restore", ddl::OUTBOX.name, &self.into_lost.to_string())?;
@@ -385,15 +374,13 @@ impl Reconciliation {
 pub(crate) fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versions: i64) -> Result<()> {
     const SETTLE: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2
         AND ?3 >= (SELECT total(version) FROM outboxd_versions WHERE aggregate_type = ?2)";
-    let key = format!("{ADOPTED_KEY}{aggregate_type}");
-    let total = schema::meta_number(tx, &key)?.unwrap_or(0).saturating_add(versions);
-    schema::meta_set(tx, &key, total)?;
-    tx.execute_cached(SETTLE, (RESYNC_DUE_KEY, aggregate_type, total)).map(drop).step(STEP)
+    let total = meta::ADOPTED_VERSIONS.of(aggregate_type).add(tx, versions)?;
+    tx.execute_cached(SETTLE, (meta::RESYNC_DUE.prefix(), aggregate_type, total)).map(drop).step(STEP)
 }
 
-/// Returns the value of [`RECONCILED_KEY`], or zeros.
+/// Returns the value of [`meta::RECONCILED_UP_TO`], or zeros.
 pub(crate) fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
-    let stored = schema::meta_get(conn, RECONCILED_KEY)?;
+    let stored = meta::RECONCILED_UP_TO.get(conn)?;
     let parts = stored.as_deref().and_then(|text| text.split_once(' '));
     Ok(parts.and_then(|(seq, at)| Some((seq.parse().ok()?, at.parse().ok()?))).unwrap_or_default())
 }
@@ -598,7 +585,7 @@ mod tests {
             )
             .unwrap();
         assert_eq!(in_doubt, "2 11 then events.old", "the stored subject is recorded, whichever template produced it");
-        assert_eq!(schema::meta_get(&file.conn, BACKUP_KEY).unwrap(), None);
+        assert_eq!(meta::BACKUP.get(&file.conn).unwrap(), None);
         assert_eq!(file.conn.query_row("SELECT count(*) FROM mails", [], |r| r.get::<_, i64>(0)).unwrap(), 1);
         assert!(file.conn.execute("UPDATE outbox_events SET payload_json = '1' WHERE event_id = 'n1'", []).is_err());
     }
@@ -608,7 +595,7 @@ mod tests {
         let file = file();
         file.run("INSERT INTO outboxd_meta VALUES ('backfill orders', '[7]')");
         mark_as_backup(&file.conn).unwrap();
-        assert_eq!(schema::meta_get(&file.conn, "backfill orders").unwrap(), None);
+        assert!(!meta::BACKFILL.of("orders").exists(&file.conn).unwrap());
     }
 
     #[test]

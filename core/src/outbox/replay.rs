@@ -18,6 +18,7 @@ use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, lost_places, rows};
+use crate::schema::meta;
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -314,9 +315,7 @@ pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
 
 /// Allocates a unique number for a replay under new message IDs.
 fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
-    const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('replays', 1)
-        ON CONFLICT (key) DO UPDATE SET value = CAST(value AS INTEGER) + 1 RETURNING CAST(value AS INTEGER)";
-    tx.query_row(SQL, [], |r| r.get(0)).step("allocate a replay number")
+    meta::REPLAYS.add(tx, 1)
 }
 
 /// The lower bound for a row that is looked up from the stream's first message.

@@ -9,13 +9,12 @@ use twox_hash::XxHash64;
 
 use crate::event::{AggregateKey, Millis, time};
 use crate::jetstream::stored_event::StoredEvent;
-use crate::schema;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 
-/// Followed by an event id, the key in `outboxd_meta` of a [`StoredId`]. The key alone has the time of the last record.
-pub(super) const KEY: &str = "stored id ";
+pub(crate) const STORED_IDS: Family<Cache<StoredId>> = meta::STORED_ID.typed();
 
 /// How long the ids are kept after the last was recorded.
 const RETENTION: Millis = 30 * 86_400_000;
@@ -49,15 +48,13 @@ pub(super) fn record(tx: &Transaction<'_>, stream: &str, event: &StoredEvent) ->
         stream_seq: event.stream_seq,
         stored_at: event.stored_at,
     };
-    schema::meta_set_json(tx, &[KEY, &event.event_id].concat(), Some(&stored))?;
-    tx.execute_cached(STAMP, [KEY]).step(STEP).map(drop)
+    STORED_IDS.of(&event.event_id).set(tx, &stored)?;
+    tx.execute_cached(STAMP, [meta::STORED_IDS_AT.name()]).step(STEP).map(drop)
 }
 
 impl StoredId {
     pub(crate) fn find(conn: &Connection, event_id: &str, aggregate: &AggregateKey) -> Result<Option<Self>> {
-        let json = schema::meta_get(conn, &[KEY, event_id].concat())?;
-        let stored = json.and_then(|json| serde_json::from_str::<Self>(&json).ok());
-        Ok(stored.filter(|stored| stored.aggregate == hash(aggregate)))
+        Ok(STORED_IDS.of(event_id).get(conn)?.filter(|stored| stored.aggregate == hash(aggregate)))
     }
 
     /// Marks the event as published, provided that it has the version of the stored one.
@@ -75,8 +72,8 @@ impl StoredId {
 pub(crate) fn expire(tx: &Transaction<'_>, now: Millis) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_meta WHERE key IN (
         SELECT key FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' ORDER BY key DESC LIMIT ?2)";
-    if schema::meta_number(tx, KEY)?.is_some_and(|at| at < now - RETENTION) {
-        tx.execute_cached(SQL, (KEY, EXPIRED_IDS)).step(STEP)?;
+    if meta::STORED_IDS_AT.get(tx)?.is_some_and(|at| at < now - RETENTION) {
+        tx.execute_cached(SQL, (STORED_IDS.prefix(), EXPIRED_IDS)).step(STEP)?;
     }
     Ok(())
 }

@@ -7,22 +7,19 @@ use rusqlite::{Connection, Transaction};
 
 use super::{generation, versions};
 use crate::event::Millis;
-use crate::schema::webhooks::{SUMMARY_KEY, SUMMARY_MARKER};
-use crate::schema::{meta_get, meta_number};
+use crate::schema::meta;
+use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "track the events that the stream lacks";
-
-/// Followed by an aggregate type, the key in `outboxd_meta` for the time at which its gap ended.
-pub(super) const KEY: &str = "stream gap ";
 
 /// Records a gap for every aggregate type that has had an event.
 pub fn record(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, CAST(unixepoch('subsec') * 1000 AS INTEGER)
         FROM outboxd_versions GROUP BY aggregate_type";
-    tx.execute_cached(SQL, [KEY]).step(STEP).map(drop)
+    tx.execute_cached(SQL, [meta::STREAM_GAP.prefix()]).step(STEP).map(drop)
 }
 
 /// Returns whether the outbox still has every event that it has had.
@@ -32,12 +29,12 @@ pub fn retains_all_events(conn: &Connection) -> Result<bool> {
 }
 
 pub(crate) fn clear(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [KEY, aggregate_type]).step(STEP).map(drop)
+    meta::STREAM_GAP.of(aggregate_type).delete(tx)
 }
 
 /// Returns the end of the recorded gap of an aggregate type.
 pub(crate) fn recorded_end(conn: &Connection, aggregate_type: &str) -> Result<Option<Millis>> {
-    meta_number(conn, &format!("{KEY}{aggregate_type}"))
+    meta::STREAM_GAP.of(aggregate_type).get(conn)
 }
 
 /// Returns whether events of a captured table have gone only to webhooks. No gap is recorded while the relay has no
@@ -46,7 +43,7 @@ pub(crate) fn has_unrecorded_gap(conn: &Connection, aggregate_type: &str) -> Res
     const LATEST_EVENT: &str = "SELECT 1 FROM outbox_events e CROSS JOIN outboxd_versions v
         WHERE e.aggregate_type = ?1 AND e.stream = ?2 AND e.event_type <> ?1 || '.deleted'
             AND v.aggregate_type = ?1 AND v.aggregate_id = e.aggregate_id AND v.version = e.aggregate_version";
-    if meta_get(conn, SUMMARY_KEY)?.is_some() {
+    if meta::WEBHOOKS_ONLY.exists(conn)? {
         return versions::exist(conn, aggregate_type);
     }
     conn.exists(LATEST_EVENT, [aggregate_type, SUMMARY_MARKER]).step(STEP)

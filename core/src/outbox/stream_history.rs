@@ -3,8 +3,7 @@
 use rusqlite::Connection;
 
 use crate::outbox::generation::highest_seq;
-use crate::outbox::reconcile::STREAM_KEY;
-use crate::schema::meta_get;
+use crate::schema::meta;
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -21,7 +20,7 @@ pub fn published_stream(conn: &Connection) -> Result<Option<String>> {
     if let Some(stream) = conn.fetch_optional(PUBLISHED, [], |row| row.get(0)).step(STEP)? {
         return Ok(Some(stream));
     }
-    let Some(stream) = meta_get(conn, STREAM_KEY)? else { return Ok(None) };
+    let Some(stream) = meta::STREAM.get(conn)? else { return Ok(None) };
     if conn.exists("SELECT 1 FROM outbox_events WHERE stream = ?1", [SUMMARY_MARKER]).step(STEP)? {
         return Ok(None);
     }
@@ -46,7 +45,7 @@ mod tests {
         let insert = "INSERT INTO outbox_events (event_id, event_type, aggregate_type, aggregate_id, aggregate_version,
             schema_version, payload_json) VALUES ('e1', 'order.paid', 'order', '1', 1, 1, '{}')";
         assert_eq!(after(insert), None);
-        schema::meta_set(&tx, STREAM_KEY, "EVENTS").unwrap();
+        meta::STREAM.set(&tx, "EVENTS").unwrap();
         assert_eq!(published_stream(&tx).unwrap(), None, "a relay ran, but never reached NATS");
         let publish = "UPDATE outbox_events SET status = 'published', stream = 'ORDERS', stream_seq = 1";
         assert_eq!(after(publish).as_deref(), Some("ORDERS"));

@@ -6,14 +6,12 @@
 use rusqlite::{Connection, Transaction};
 
 use crate::limits;
-use crate::schema::{meta_get, meta_set};
+use crate::schema::meta;
 use crate::sqlite::error::Result;
-
-const KEY: &str = "subjects";
 
 /// Returns the recorded templates, newest first.
 pub fn read(conn: &Connection) -> Result<Vec<String>> {
-    let stored = meta_get(conn, KEY)?.unwrap_or_default();
+    let stored = meta::SUBJECTS.get(conn)?.unwrap_or_default();
     Ok(stored.split_whitespace().map(str::to_owned).collect())
 }
 
@@ -24,7 +22,7 @@ pub fn record(tx: &Transaction<'_>, template: &str) -> Result<Vec<String>> {
         all.retain(|one| one != template);
         all.insert(0, template.to_owned());
         all.truncate(limits::SUBJECT_TEMPLATES);
-        meta_set(tx, KEY, all.join(" "))?;
+        meta::SUBJECTS.set(tx, &all.join(" "))?;
     }
     Ok(all)
 }

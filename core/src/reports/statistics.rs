@@ -25,7 +25,8 @@ use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
 use crate::outbox::commit_times::age_columns;
 use crate::outbox::rows::{integer, key, timestamp};
 use crate::outbox::{lease, pause};
-use crate::schema::{self, repair};
+use crate::schema::meta;
+use crate::schema::repair;
 use crate::sqlite::connection;
 use crate::sqlite::disk_forecast::DiskUsage;
 use crate::sqlite::disk_space::DiskSpace;
@@ -195,7 +196,7 @@ fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
         oldest_due(tx, now).step(COUNT)?.map_or(0.0, |since| (now - since) as f64 / 1_000.0)
     };
     Ok(Counts {
-        source: schema::meta_get(tx, "source")?.unwrap_or_default(),
+        source: meta::SOURCE.get(tx)?.unwrap_or_default(),
         outbox: outbox(tx, oldest_age).step(COUNT)?,
         retries: None,
         leased: lease::leased_rows(tx, now)?.len() as u64,

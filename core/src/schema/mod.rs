@@ -1,4 +1,4 @@
-//! Inspects and creates our schema, and accesses `outboxd_meta`.
+//! Inspects and creates our schema. [`meta`] lists the state in `outboxd_meta`.
 //!
 //! # Invariants
 //!
@@ -9,6 +9,7 @@ pub mod ddl;
 pub(crate) mod dependents;
 pub mod emit_table;
 pub mod frameworks;
+pub mod meta;
 pub mod migration_tools;
 pub mod portable;
 pub mod repair;
@@ -44,10 +45,10 @@ pub enum SchemaLayout {
 pub fn inspect(conn: &Connection) -> Result<SchemaLayout> {
     const STEP: &str = "read the schema";
     let outbox = columns(conn, "outbox_events").step(STEP)?;
-    let meta = columns(conn, "outboxd_meta").step(STEP)?;
+    let has_meta = !columns(conn, "outboxd_meta").step(STEP)?.is_empty();
     let has_seq = outbox.iter().any(|c| c == "seq");
-    if !meta.is_empty() {
-        let version = meta_get(conn, "schema_version")?.and_then(|v| v.parse().ok());
+    if has_meta {
+        let version = meta::SCHEMA_VERSION.get(conn)?;
         return Ok(match version {
             Some(version) if has_seq || version > ddl::VERSION => SchemaLayout::Ours { version },
             // The outbox was dropped, or our tables were copied without their rows. `init` restores what is missing.
@@ -114,30 +115,29 @@ pub fn create(tx: &Transaction<'_>, source: &str) -> Result<()> {
         }
     }
     if has_processed {
-        meta_set_json(tx, PROCESSED_EXISTED_KEY, Some(&true))?;
+        meta::PROCESSED_EXISTED.typed().set(tx, &true)?;
     }
     write_meta(tx, source, "init")
 }
 
-/// The key in `outboxd_meta` that exists if the database had `processed_events` before it had our tables.
-pub(crate) const PROCESSED_EXISTED_KEY: &str = "processed_events existed";
-
 /// Restores the initial rows of `outboxd_meta` if our tables were emptied, as test suites do.
 pub fn ensure_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
-    match meta_get(tx, "schema_version")? {
-        Some(_) => Ok(()),
-        None => write_meta(tx, source, "init"),
-    }
+    if meta::SCHEMA_VERSION.exists(tx)? { Ok(()) } else { write_meta(tx, source, "init") }
 }
 
 /// Writes the initial rows of `outboxd_meta`. `origin` is the command that created our tables: `init` or `migrate`.
 pub(crate) fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Result<()> {
-    const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('schema_version', ?1), ('source', ?2),
-        ('epoch', 0), ('created_at', strftime('%Y-%m-%d %H:%M:%f', 'now')), ('created_by', ?3), ('origin', ?4)
-        ON CONFLICT (key) DO NOTHING";
+    const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES (?1, ?2) ON CONFLICT (key) DO NOTHING";
+    const STEP: &str = "initialize outboxd_meta";
     let source = if source.is_empty() { uuid::Uuid::now_v7().to_string() } else { source.to_owned() };
-    let version = concat!("outboxd ", env!("CARGO_PKG_VERSION"));
-    tx.execute(SQL, (ddl::VERSION, source, version, origin)).step("initialize outboxd_meta").map(drop)
+    let now: String = tx.query_row("SELECT strftime('%Y-%m-%d %H:%M:%f', 'now')", [], |row| row.get(0)).step(STEP)?;
+    let insert = |key: &str, value: &dyn ToSql| tx.execute(SQL, (key, value)).map(drop).step(STEP);
+    insert(meta::SCHEMA_VERSION.name(), &ddl::VERSION)?;
+    insert(meta::SOURCE.name(), &source)?;
+    insert(meta::EPOCH.name(), &0)?;
+    insert(meta::CREATED_AT.name(), &now)?;
+    insert(meta::CREATED_BY.name(), &concat!("outboxd ", env!("CARGO_PKG_VERSION")))?;
+    insert(meta::ORIGIN.name(), &origin)
 }
 
 /// Returns an SQL script equivalent to `db init`, for teams that manage their own migrations. It needs SQLite 3.35 or
@@ -254,13 +254,11 @@ pub(crate) fn has_processed_table(conn: &Connection) -> Result<bool> {
 /// # Errors
 /// See [`has_assets`].
 pub fn create_assets(conn: &Connection) -> Result<bool> {
-    // An uninstall removes the table only if we created it.
-    const NOTE: &str = "INSERT INTO outboxd_meta (key, value) VALUES ('assets', 'made by outboxd')
-        ON CONFLICT (key) DO NOTHING";
     if has_assets(conn)? {
         return Ok(false);
     }
-    conn.execute_batch(ddl::ASSETS.sql).and_then(|()| conn.execute(NOTE, [])).step("create the assets table")?;
+    conn.execute_batch(ddl::ASSETS.sql).step("create the assets table")?;
+    meta::ASSETS.set(conn, "made by outboxd")?;
     Ok(true)
 }
 
@@ -284,51 +282,6 @@ pub(crate) fn has_assets(conn: &Connection) -> Result<bool> {
 /// Returns SQLite's schema cookie (`PRAGMA schema_version`), which grows with every schema change and in-place restore.
 pub fn cookie(conn: &Connection) -> Result<i64> {
     conn.fetch_one("PRAGMA schema_version", [], |r| r.get(0)).step("read PRAGMA schema_version")
-}
-
-/// Reads a value from `outboxd_meta` as text.
-pub fn meta_get(conn: &Connection, key: &str) -> Result<Option<String>> {
-    const SQL: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1";
-    conn.fetch_optional(SQL, [key], |r| r.get(0)).map(Option::flatten).step("read outboxd_meta")
-}
-
-/// Reads a record that [`meta_set_json`] has written. Returns `None` if it is missing or cannot be decoded.
-pub(crate) fn meta_json<T: serde::de::DeserializeOwned>(conn: &Connection, key: &str) -> rusqlite::Result<Option<T>> {
-    const SQL: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1";
-    let decode =
-        |row: &rusqlite::Row<'_>| Ok(row.get_ref(0)?.as_str().ok().and_then(|json| serde_json::from_str(json).ok()));
-    conn.fetch_optional(SQL, [key], decode).map(Option::flatten)
-}
-
-/// Reads a value from `outboxd_meta` as an integer.
-pub(crate) fn meta_number(conn: &Connection, key: &str) -> Result<Option<i64>> {
-    const SQL: &str = "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1";
-    conn.fetch_optional(SQL, [key], |r| r.get(0)).step("read outboxd_meta")
-}
-
-/// Writes a value to `outboxd_meta`.
-pub(crate) fn meta_set(tx: &Transaction<'_>, key: &str, value: impl ToSql) -> Result<()> {
-    const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES (?1, ?2)
-        ON CONFLICT (key) DO UPDATE SET value = excluded.value";
-    tx.execute_cached(SQL, (key, value)).map(drop).step("write outboxd_meta")
-}
-
-/// Writes a value to `outboxd_meta` as JSON, or deletes it.
-pub(crate) fn meta_set_json(tx: &Transaction<'_>, key: &str, value: Option<&impl serde::Serialize>) -> Result<()> {
-    match value.map(serde_json::to_string) {
-        Some(Ok(json)) => meta_set(tx, key, json),
-        Some(Err(error)) => Err(StoreError::Refused(format!("cannot store the {key}: {error}"))),
-        None => {
-            tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [key]).map(drop).step("write outboxd_meta")
-        }
-    }
-}
-
-/// Replaces the values in `outboxd_meta` whose keys start with `prefix` by those of another database.
-pub(crate) fn meta_take(tx: &Transaction<'_>, from: &Connection, prefix: &'static str) -> Result<()> {
-    let condition = format!("key GLOB '{prefix}*'");
-    tx.execute(&format!("DELETE FROM outboxd_meta WHERE {condition}"), []).step("write outboxd_meta")?;
-    crate::sqlite::transfer::copy_rows(tx, from, "outboxd_meta", &condition)
 }
 
 /// Returns the column names of a table or view in order, or an empty list if it does not exist.
@@ -358,7 +311,6 @@ pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
 
 /// Tests whether writes succeed, by writing about as much as a batch of leases without leaving any data.
 pub fn probe_write(tx: &Transaction<'_>) -> Result<()> {
-    const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value) VALUES ('trial', zeroblob(65536));
-        DELETE FROM outboxd_meta WHERE key = 'trial'";
-    tx.execute_batch(SQL).step("perform a test write")
+    meta::TRIAL.set(tx, &vec![0; 65_536])?;
+    meta::TRIAL.delete(tx)
 }

@@ -8,19 +8,17 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::schema::meta;
 use crate::schema::{self, ddl, versions, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-
-/// The key in `outboxd_meta` which records that the optional Debezium view was added.
-const DEBEZIUM_KEY: &str = "debezium_view";
 
 /// Returns every object that this database should have, in creation order.
 pub(super) fn expected(conn: &Connection) -> Result<Vec<&'static ddl::SchemaObject>> {
     let has_debezium = match schema::stored_sql(conn, ddl::DEBEZIUM_VIEW.name)? {
         // The application may have its own table or view with this name.
         Some((_, sql)) => ddl::is_debezium_view(&sql),
-        None => has_meta(conn)? && schema::meta_get(conn, DEBEZIUM_KEY)?.is_some(),
+        None => has_meta(conn)? && meta::DEBEZIUM_VIEW.exists(conn)?,
     };
     let mut objects: Vec<_> = ddl::objects().chain(webhooks::expected(conn)?).collect();
     if has_debezium {
@@ -36,8 +34,8 @@ fn has_meta(conn: &Connection) -> Result<bool> {
 /// Records that the database has the Debezium view, if it does, so that the view can be restored.
 pub(crate) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
     let exists = schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql));
-    if exists && has_meta(tx)? && schema::meta_get(tx, DEBEZIUM_KEY)?.is_none() {
-        schema::meta_set(tx, DEBEZIUM_KEY, 1)?;
+    if exists && has_meta(tx)? && !meta::DEBEZIUM_VIEW.exists(tx)? {
+        meta::DEBEZIUM_VIEW.set(tx)?;
     }
     Ok(())
 }
@@ -59,7 +57,7 @@ fn find_missing(conn: &Connection) -> Result<Option<Vec<&'static ddl::SchemaObje
     missing.retain(|object| !names.contains(object.name));
     let lacks_table = missing.iter().any(|object| object.kind == "table");
     // The version is absent after a test suite has emptied our tables.
-    if lacks_table || schema::meta_number(conn, "schema_version")?.is_some_and(|version| version != ddl::VERSION) {
+    if lacks_table || meta::SCHEMA_VERSION.get(conn)?.is_some_and(|version| version != ddl::VERSION) {
         return Ok(None);
     }
     Ok(Some(missing))

@@ -8,6 +8,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use rusqlite::{Connection, Transaction};
 
 use crate::schema::ddl::{SchemaObject, index, table};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -16,16 +17,6 @@ pub(crate) mod resumes;
 
 /// The value of `outbox_events.stream` in a row whose status summarizes the webhooks. No stream can have this name.
 pub const SUMMARY_MARKER: &str = "<webhooks>";
-
-/// The key in `outboxd_meta` that is present while the relay has no stream.
-pub(crate) const SUMMARY_KEY: &str = "webhooks_only";
-
-/// The key in `outboxd_meta` which records that the tables were created, so that their loss is noticed.
-const CREATED_KEY: &str = "webhook_tables";
-
-/// Followed by a name, the key in `outboxd_meta` that is present while a webhook is starting: the pending events up to
-/// its value have yet to be queued.
-pub(crate) const START_KEY: &str = "webhook_start:";
 
 /// One row for each webhook that is configured, or was and has not been removed.
 pub const WEBHOOKS: SchemaObject = table(
@@ -84,7 +75,7 @@ pub fn exist(conn: &Connection) -> Result<bool> {
 pub(crate) fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
     let was_created = has_table(conn, WEBHOOKS.name)?
         || has_table(conn, DELIVERIES.name)?
-        || has_table(conn, "outboxd_meta")? && super::meta_get(conn, CREATED_KEY)?.is_some();
+        || has_table(conn, "outboxd_meta")? && meta::WEBHOOK_TABLES.exists(conn)?;
     Ok(if was_created { OBJECTS } else { &[] })
 }
 
@@ -124,7 +115,7 @@ pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
     tx.execute(RETRY, [SUMMARY_MARKER]).step(STEP)?;
     if let Some(position) = start_position(tx)? {
         rewind(tx, position)?;
-        tx.execute(START, [START_KEY]).step(STEP)?;
+        tx.execute(START, [meta::WEBHOOK_START.prefix()]).step(STEP)?;
     }
     Ok(format!(
         "the progress of the webhooks was lost, so they restart with the pending events; if the daemon also publishes \
@@ -179,7 +170,7 @@ pub(crate) fn create(tx: &Transaction<'_>) -> Result<bool> {
             tx.execute_batch(object.sql).step("create the webhook tables")?;
         }
     }
-    super::meta_set(tx, CREATED_KEY, 1)?;
+    meta::WEBHOOK_TABLES.set(tx)?;
     Ok(!existed)
 }
 

@@ -21,6 +21,20 @@ pub struct SqliteError {
     pub cause: Arc<rusqlite::Error>,
 }
 
+/// Stored state that exists but cannot be decoded. It must not be taken for absent, and is never overwritten.
+#[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{record} cannot be decoded ({why}); install the outboxd that wrote it or restore a backup, or give the record up \
+     with: {last_resort}"
+)]
+pub struct UnreadableRecord {
+    /// Which record it is, and where.
+    pub record: String,
+    pub why: String,
+    /// The statement or command that removes or replaces the record.
+    pub last_resort: String,
+}
+
 /// An error from a database operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
@@ -107,6 +121,8 @@ pub enum StoreError {
     #[error("the database is closed for `outboxd maintenance`{}; try again when it has finished", pid_suffix(*pid))]
     Maintenance { pid: Option<i32> },
 
+    #[error(transparent)]
+    Unreadable(#[from] Box<UnreadableRecord>),
     /// The request was rejected. Nothing was written.
     #[error("{0}")]
     Refused(String),

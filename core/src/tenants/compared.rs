@@ -72,7 +72,7 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
         schema::create(&tx, "shop").unwrap();
-        schema::meta_set(&tx, "epoch", epoch).unwrap();
+        schema::meta::EPOCH.set(&tx, epoch).unwrap();
         let insert = "INSERT INTO outbox_events (event_id, event_type, aggregate_type, aggregate_id, aggregate_version,
             schema_version, payload_json, created_at) VALUES (?1, 'order.paid', 'order', ?1, 1, 1, '{}', '2026-01-01')";
         for id in events {

@@ -9,19 +9,16 @@ use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::outbox::audit;
 use crate::outbox::destinations;
+use crate::outbox::origin::may_have_published;
 pub use crate::outbox::origin::source;
-use crate::outbox::origin::{HAS_EVENTS_KEY, SOURCE_KEY, may_have_published};
-use crate::schema::{meta_get, meta_set};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::tenants::types::{FileState, Ownership};
 
-/// The key in `outboxd_meta`.
-const TENANT_KEY: &str = "tenant";
-
 /// Returns the name of the tenant that the file was last assigned to.
 pub fn tenant(conn: &Connection) -> Result<Option<String>> {
-    meta_get(conn, TENANT_KEY)
+    meta::TENANT.get(conn)
 }
 
 /// Returns how the file's source relates to the tenant `name`.
@@ -49,7 +46,7 @@ pub fn ownership(conn: &Connection, name: &str) -> Result<Ownership> {
 pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<String> {
     const STEP: &str = "record the name of the tenant";
     let is_own = expected.ownership == Ownership::Own;
-    let has_first_events = expected.last_seq > 0 && meta_get(conn, HAS_EVENTS_KEY)?.is_none();
+    let has_first_events = expected.last_seq > 0 && !meta::TENANT_HAS_EVENTS.exists(conn)?;
     let behavior =
         if is_own && !has_first_events { TransactionBehavior::Deferred } else { TransactionBehavior::Immediate };
     let tx = conn.transaction_with_behavior(behavior).step(STEP)?;
@@ -64,7 +61,7 @@ pub fn adopt(conn: &mut Connection, name: &str, expected: &FileState) -> Result<
         assign(&tx, name, &source)?;
     }
     if has_first_events {
-        meta_set(&tx, HAS_EVENTS_KEY, 1)?;
+        meta::TENANT_HAS_EVENTS.set(&tx)?;
     }
     tx.commit().step(STEP).map(|()| source)
 }
@@ -74,8 +71,8 @@ pub fn assign(tx: &Transaction<'_>, name: &str, source: &str) -> Result<()> {
     if self::source(tx)? != source {
         destinations::forget(tx)?;
     }
-    meta_set(tx, SOURCE_KEY, source)?;
-    meta_set(tx, TENANT_KEY, name)
+    meta::SOURCE.set(tx, source)?;
+    meta::TENANT.set(tx, name)
 }
 
 /// Gives a file a source of its own, and returns it. This releases a file that is held because it is a copy.

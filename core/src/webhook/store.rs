@@ -10,8 +10,8 @@ use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
-use crate::schema::webhooks::{self, START_KEY, SUMMARY_KEY, SUMMARY_MARKER};
-use crate::schema::{meta_get, meta_set};
+use crate::schema::meta;
+use crate::schema::webhooks::{self, SUMMARY_MARKER};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
@@ -60,19 +60,23 @@ pub fn list(conn: &Connection) -> Result<Vec<StoredWebhook>> {
     if !webhooks::exist(conn)? {
         return Ok(Vec::new());
     }
-    conn.fetch_all(&format!("SELECT {COLUMNS} FROM outboxd_webhooks ORDER BY name"), [START_KEY], read_webhook)
-        .step("read the webhooks")
+    conn.fetch_all(
+        &format!("SELECT {COLUMNS} FROM outboxd_webhooks ORDER BY name"),
+        [meta::WEBHOOK_START.prefix()],
+        read_webhook,
+    )
+    .step("read the webhooks")
 }
 
 /// Returns one webhook. The tables must exist.
 pub fn get(conn: &Connection, name: &str) -> Result<Option<StoredWebhook>> {
     let sql = format!("SELECT {COLUMNS} FROM outboxd_webhooks WHERE name = ?2");
-    conn.fetch_optional(&sql, [START_KEY, name], read_webhook).step("read a webhook")
+    conn.fetch_optional(&sql, [meta::WEBHOOK_START.prefix(), name], read_webhook).step("read a webhook")
 }
 
 /// Returns whether the last leader had no stream, so that `outbox_events.status` summarizes the webhooks.
 pub fn is_summarizing(conn: &Connection) -> Result<bool> {
-    Ok(meta_get(conn, SUMMARY_KEY)?.is_some())
+    meta::WEBHOOKS_ONLY.exists(conn)
 }
 
 /// Records the leader's webhooks, and returns whether a table had to be created.
@@ -117,9 +121,9 @@ fn set_summarizing(tx: &Transaction<'_>, summarizing: bool) -> Result<()> {
         WHERE status = 'failed' AND stream = ?1";
     const STEP: &str = "record that the relay has a stream";
     if summarizing {
-        return meta_set(tx, SUMMARY_KEY, 1);
+        return meta::WEBHOOKS_ONLY.set(tx);
     }
-    if tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [SUMMARY_KEY]).step(STEP)? > 0 {
+    if meta::WEBHOOKS_ONLY.delete_if_exists(tx)? {
         tx.execute(UNBLOCK, [SUMMARY_MARKER]).step(STEP)?;
     }
     Ok(())

@@ -662,7 +662,7 @@ fn backup_is_consistent_during_a_write_and_never_overwrites() {
     assert_eq!((made.events, made.bytes > 0), (1, true));
     let opened = Connection::open(&copy).unwrap();
     schema::require_current(&opened, &copy).unwrap();
-    assert_eq!(schema::meta_get(&opened, "x").unwrap(), None);
+    assert!(!opened.prepare("SELECT 1 FROM outboxd_meta WHERE key = 'x'").unwrap().exists([]).unwrap());
     assert!(backup::backup(&db.path, &copy).unwrap_err().to_string().contains("already exists"));
     let nowhere = db.dir.path().join("no/such/folder/x.db");
     assert!(backup::backup(&db.path, &nowhere).is_err());

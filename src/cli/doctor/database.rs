@@ -170,6 +170,7 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         StoreError::Replaced { .. }
         | StoreError::Constraint(_)
         | StoreError::Sqlite(_)
+        | StoreError::Unreadable(_)
         | StoreError::Refused(_)
         | StoreError::NotFound(_)
         | StoreError::Conflict(_)

@@ -10,6 +10,8 @@ use super::identity;
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
+#[cfg(test)]
+pub(crate) use super::survey::SURVEY;
 pub use super::survey::{SkippedTable, Survey};
 use super::{fallback_key, table};
 use crate::schema;

@@ -11,15 +11,10 @@ use super::declared::Declarations;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 use crate::event::Seq;
 use crate::outbox::{generation, versions};
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use crate::schema::meta::{self, Family, Json};
+use crate::sqlite::error::{Result, StoreError};
 
-const STEP: &str = "record which columns were excluded";
-
-/// The prefix of the key in `outboxd_meta` that holds the latest [`Exclusion`] of an aggregate type. The type follows
-/// the prefix.
-const KEY: &str = "exclusion ";
+pub(crate) const EXCLUSIONS: Family<Json<Exclusion>> = meta::EXCLUSION.typed();
 
 /// The removal of columns from the earlier events of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,22 +38,31 @@ pub struct Exclusion {
 
 impl Exclusion {
     pub fn read(conn: &Connection, aggregate_type: &str) -> Result<Option<Self>> {
-        Ok(schema::meta_get(conn, &format!("{KEY}{aggregate_type}"))?.and_then(|json| serde_json::from_str(&json).ok()))
+        EXCLUSIONS.of(aggregate_type).get(conn)
     }
 
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        schema::meta_set_json(tx, &format!("{KEY}{}", self.aggregate_type), Some(self))
+        EXCLUSIONS.of(&self.aggregate_type).set(tx, self)
     }
 
-    /// Returns an exclusion that still has events to examine.
+    /// Returns an exclusion that still has events to examine. An unreadable record does not hold up the others.
     pub fn unfinished(conn: &Connection) -> Result<Option<Self>> {
-        Ok(Self::read_all(conn)?.into_iter().find(|exclusion| exclusion.remaining.is_some()))
+        for aggregate_type in EXCLUSIONS.list(conn)? {
+            match Self::read(conn, &aggregate_type) {
+                Ok(Some(exclusion)) if exclusion.remaining.is_some() => return Ok(Some(exclusion)),
+                Ok(_) | Err(StoreError::Unreadable(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) fn read_all(conn: &Connection) -> Result<Vec<Self>> {
-        const SQL: &str = "SELECT value FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || char(1114111)";
-        let all: Vec<String> = conn.fetch_all(SQL, [KEY], |row| row.get(0)).step(STEP)?;
-        Ok(all.iter().filter_map(|json| serde_json::from_str(json).ok()).collect())
+        EXCLUSIONS
+            .list(conn)?
+            .iter()
+            .filter_map(|aggregate_type| Self::read(conn, aggregate_type).transpose())
+            .collect()
     }
 }
 

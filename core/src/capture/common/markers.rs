@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
-use crate::outbox::reconcile::RESYNC_DUE_KEY;
 use crate::outbox::stream_gaps;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
@@ -52,8 +52,7 @@ impl Scan {
 
     /// Writes the second marker.
     pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-        const CLEAR_RESYNC_DUE: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2";
-        tx.execute_cached(CLEAR_RESYNC_DUE, [RESYNC_DUE_KEY, aggregate_type]).step(STEP)?;
+        meta::RESYNC_DUE.of(aggregate_type).delete(tx)?;
         stream_gaps::clear(tx, aggregate_type)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
     }

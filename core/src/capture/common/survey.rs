@@ -12,12 +12,11 @@ use super::identity::Hold;
 use super::secrets::SecretRules;
 use super::spec::contains;
 use super::table;
-use crate::schema;
+use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::Result;
 use crate::sqlite::sql_text::quote;
 
-/// The key in `outboxd_meta` of the [`Survey`].
-const SURVEY_KEY: &str = "declared";
+pub(crate) const SURVEY: Key<Json<Survey>> = meta::SURVEY.typed();
 
 /// The limits of a table that gets a [`checksum`]. The table is read in one snapshot, which must be short.
 const CHECKSUM_ROWS: usize = 1_000;
@@ -57,7 +56,7 @@ impl SkippedTable {
 }
 
 /// The result of the last time that the daemon applied the declarations: which tables existed, and which declared
-/// tables were skipped. The survey is stored in `outboxd_meta`.
+/// tables were skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The application's tables at the time of the survey. A table that is not listed here counts as new.
@@ -83,13 +82,16 @@ pub struct Survey {
 impl Survey {
     /// Returns `None` if no declarations have been applied.
     pub fn read(conn: &Connection) -> Result<Option<Self>> {
-        Ok(schema::meta_get(conn, SURVEY_KEY)?.and_then(|text| serde_json::from_str(&text).ok()))
+        SURVEY.get(conn)
     }
 
     /// Stores a survey, or deletes the stored survey if `survey` is `None`. After `Survey::default()` has been stored,
     /// every table counts as new.
     pub fn write(tx: &Transaction<'_>, survey: Option<&Self>) -> Result<()> {
-        schema::meta_set_json(tx, SURVEY_KEY, survey)
+        match survey {
+            Some(survey) => SURVEY.set(tx, survey),
+            None => SURVEY.delete(tx),
+        }
     }
 
     /// Returns whether a table has appeared after this survey, so that its existing rows need events.

@@ -7,6 +7,7 @@ use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{fallback_key, index_sql, sqlite_limits};
+use crate::schema::meta;
 use crate::schema::{self, ddl, dependents};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::definition::TableDefinition;
@@ -209,10 +210,7 @@ fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
     if lower.starts_with("sqlite_") {
         return refused(format!("{name} is a table of SQLite, which can have no triggers"));
     }
-    if lower == ddl::ASSETS.name
-        && schema::stored_sql(conn, "outboxd_meta")?.is_some()
-        && schema::meta_get(conn, "assets")?.is_some()
-    {
+    if lower == ddl::ASSETS.name && schema::stored_sql(conn, "outboxd_meta")?.is_some() && meta::ASSETS.exists(conn)? {
         return refused(format!("{name} is the example table of outboxd, whose commands write their own events"));
     }
     if let Some(owner) = unknown_owner(conn, &lower)? {

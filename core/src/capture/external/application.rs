@@ -6,16 +6,13 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction};
 
 use super::store::CapturedFile;
-use crate::schema;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::gate::{self, Refusal, Request};
 use crate::sqlite::guest::writer::{GuestWriter, Urgency};
 use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
 use crate::sqlite::journal;
 use crate::suggestion::shell;
-
-/// The key in `outboxd_meta` that exists once a lock directory has been seen beside the application's file.
-const LOCK_DIRECTORY_KEY: &str = "capture lock directory";
 
 pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
@@ -65,11 +62,11 @@ pub(super) fn open_writer(path: &Path, uses_lock_directory: bool) -> Result<Gues
 /// Returns whether the application is known to lock its file by creating a directory. The directory exists only during
 /// a transaction, so outboxd's file remembers having seen it until the next maintenance session.
 pub(crate) fn uses_lock_directory(own: &Connection) -> Result<bool> {
-    Ok(schema::meta_get(own, LOCK_DIRECTORY_KEY)?.is_some())
+    meta::CAPTURE_LOCK_DIRECTORY.exists(own)
 }
 
 pub(crate) fn remember_lock_directory(tx: &Transaction<'_>) -> Result<()> {
-    schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, Some(&true))
+    meta::CAPTURE_LOCK_DIRECTORY.typed().set(tx, &true)
 }
 
 /// Lets the daemon write to the application's file again, unless the lock directory shows that the application is still
@@ -82,7 +79,7 @@ pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     if matches!(gate::check(&file.path, Request::explicit(true)), Ok(Some(Refusal::LockDirectory))) {
         return Ok(());
     }
-    schema::meta_set_json(tx, LOCK_DIRECTORY_KEY, None::<&bool>)
+    meta::CAPTURE_LOCK_DIRECTORY.delete(tx)
 }
 
 /// Rewords an error for the application's file. The usual advice of these errors applies only to outboxd's own file.

@@ -26,6 +26,7 @@ use crate::capture::common::table;
 use crate::capture::inline::record::{find, not_captured};
 use crate::event::headers::AFTER_GAP;
 use crate::outbox::audit;
+use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
@@ -96,8 +97,8 @@ pub fn write_chunk(
 pub fn finished(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT table_name FROM outboxd_captures
         WHERE '[]' IN (SELECT value FROM outboxd_meta
-            WHERE key IN ('backfill ' || table_name, 'backfill-updated ' || table_name))";
-    conn.fetch_all(SQL, [], |r| r.get(0)).step(STEP)
+            WHERE key IN (?1 || table_name, ?2 || table_name))";
+    conn.fetch_all(SQL, [meta::BACKFILL.prefix(), meta::BACKFILL_UPDATED.prefix()], |r| r.get(0)).step(STEP)
 }
 
 /// Returns the names of all captured tables in order, including those that were dropped.
@@ -124,30 +125,26 @@ pub fn data_version(conn: &Connection) -> Result<i64> {
 
 /// Deletes the cursors of a table. Called when its triggers are recreated or dropped.
 pub(crate) fn clear_cursor(tx: &Transaction<'_>, table: &str) -> Result<()> {
-    const SQL: &str = "DELETE FROM outboxd_meta
-        WHERE key COLLATE NOCASE IN ('backfill ' || ?1, 'backfill-updated ' || ?1, 'backfill-resync ' || ?1)";
-    tx.execute(SQL, [table]).step(STEP).map(drop)
+    const SQL: &str = "DELETE FROM outboxd_meta WHERE key COLLATE NOCASE IN (?2 || ?1, ?3 || ?1, ?4 || ?1)";
+    let values = [table, meta::BACKFILL.prefix(), meta::BACKFILL_UPDATED.prefix(), meta::RESYNC.prefix()];
+    tx.execute(SQL, values).step(STEP).map(drop)
 }
 
-/// Returns the key of the cursor in `outboxd_meta`. Each kind of backfill has its own cursor.
-fn cursor_key(table: &str, kind: BackfillKind) -> String {
+/// Each kind of backfill has its own cursor.
+pub(crate) fn cursor_key(table: &str, kind: BackfillKind) -> Key<Cache<Vec<OwnedValue>>> {
     match kind {
-        BackfillKind::Snapshot => format!("backfill {table}"),
-        BackfillKind::Updated => format!("backfill-updated {table}"),
+        BackfillKind::Snapshot => meta::BACKFILL.typed().of(table),
+        BackfillKind::Updated => meta::BACKFILL_UPDATED.typed().of(table),
     }
 }
 
 /// Loads the cursor: the key of the last row written. Empty if no backfill is in progress.
 fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<OwnedValue>> {
-    let text = schema::meta_get(conn, &cursor_key(table, kind))?;
-    // An unreadable cursor restarts the backfill. That may repeat rows but never skips any.
-    Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
+    Ok(cursor_key(table, kind).get(conn)?.unwrap_or_default())
 }
 
 fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[OwnedValue]) -> Result<()> {
-    let text = serde_json::to_string(cursor)
-        .map_err(|e| StoreError::Refused(format!("cannot save the backfill cursor: {e}")))?;
-    schema::meta_set(tx, &cursor_key(table, kind), text)
+    cursor_key(table, kind).set(tx, &cursor.to_vec())
 }
 
 /// Returns the plan of a capture, provided that its triggers match its table. With outdated triggers, a row could

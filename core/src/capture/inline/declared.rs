@@ -20,15 +20,11 @@ use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record};
 use crate::outbox::audit;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use crate::{capture, schema};
 
 const STEP: &str = "apply the declared captures";
-
-/// The prefix of the key in `outboxd_meta` that marks a table as needing a backfill. The table's name follows the
-/// prefix.
-const OWED: &str = "owed backfill ";
 
 /// How a database differs from the declarations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -211,7 +207,7 @@ pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, nam
     let sends_existing_rows = declarations.backfill || Survey::is_new(survey.as_ref(), name);
     let reveals_values = existing.as_ref().is_some_and(|drift| rows::reveals_values(&drift.spec, &spec));
     if has_missed || reveals_values || (existing.is_none() && sends_existing_rows) {
-        schema::meta_set(tx, &format!("{OWED}{}", plan.table), 1)?;
+        meta::OWED_BACKFILL.of(&plan.table).set(tx)?;
     } else if existing.is_none() && Survey::has_missed_rows(survey.as_ref(), tx, name)? {
         backfill::missed::mark(tx, &plan.table, None)?;
     }
@@ -230,13 +226,11 @@ fn prepare_if_exists(conn: &Connection, declarations: &Declarations, name: &str)
 
 /// Returns a table whose existing rows have yet to get events.
 pub fn owed_backfill(conn: &Connection) -> Result<Option<String>> {
-    const SQL: &str =
-        "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key GLOB ?1 || '*' LIMIT 1";
-    conn.fetch_optional(SQL, [OWED], |row| row.get(0)).step(STEP)
+    Ok(meta::OWED_BACKFILL.list_first(conn, 1)?.pop())
 }
 
 pub(crate) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
-    Ok(schema::meta_get(conn, &format!("{OWED}{table}"))?.is_some())
+    meta::OWED_BACKFILL.of(table).exists(conn)
 }
 
 /// Writes the next events of an [`owed_backfill`]. If the backfill cannot continue, the table is marked as having
@@ -249,5 +243,5 @@ pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget:
         Err(Refused(_) | NotFound(_)) => backfill::missed::mark(tx, table, None)?,
         Err(error) => return Err(error),
     }
-    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [OWED, table]).step(STEP).map(drop)
+    meta::OWED_BACKFILL.of(table).delete(tx)
 }

@@ -3,11 +3,12 @@
 
 use rusqlite::Connection;
 
-use super::triggers::{self, INBOX_APPLIES, KINDS, PREFIX, TRACKER};
+use super::triggers::{self, KINDS, PREFIX, TRACKER};
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::trigger_sql::tracked_columns;
 use crate::schema;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, normalize, tokens, unquoted};
 use crate::sqlite::statements::CachedStatements;
@@ -162,7 +163,7 @@ fn spec_of_released_trigger(sql: &str, columns: &[String]) -> Option<CaptureSpec
         key,
         image,
         exclude: if image == Image::Key { Vec::new() } else { omitted },
-        inbound: !sql.contains(&format!("key = '{INBOX_APPLIES}'")),
+        inbound: !sql.contains(&format!("key = '{}'", meta::INBOX_APPLIES.name())),
         columns: columns.to_vec(),
         labels: members
             .into_iter()

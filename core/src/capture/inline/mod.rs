@@ -29,7 +29,7 @@ mod installed;
 pub(crate) mod reconcile;
 pub(super) mod record;
 mod recover;
-mod redefined;
+pub(crate) mod redefined;
 #[cfg(feature = "daemon")]
 pub mod screen;
 pub mod sidecar;
@@ -48,6 +48,7 @@ use super::common::table::{self, split_rejection};
 use super::common::warnings::{self, ColumnWarning};
 use crate::capture::common::plan::TriggerPlan;
 use crate::outbox::{audit, versions};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -56,7 +57,7 @@ use drift::{Drift, Initiator};
 use record::{Record, find, not_captured, recorded};
 pub use recover::{has_unregistered, register};
 pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
-use triggers::{INBOX_APPLIES, KINDS};
+use triggers::KINDS;
 
 /// A captured table whose changes may produce no events, because its capture triggers are missing or other triggers run
 /// before them.
@@ -392,14 +393,13 @@ pub(super) fn warnings(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> R
 pub fn suppressed<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
     const BEGIN: &str = "INSERT INTO outboxd_meta (key, value)
         SELECT ?1, 1 WHERE EXISTS (SELECT 1 FROM outboxd_captures) ON CONFLICT (key) DO NOTHING";
-    const END: &str = "DELETE FROM outboxd_meta WHERE key = ?1";
     // The suppressed changes may have made the saved rows stale.
     const CLEAR_SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows";
     const STEP: &str = "suppress capture while the inbox applies events";
-    let inserted = tx.execute_cached(BEGIN, [INBOX_APPLIES]).step(STEP)?;
+    let inserted = tx.execute_cached(BEGIN, [meta::INBOX_APPLIES.name()]).step(STEP)?;
     let result = work()?;
     if inserted > 0 {
-        tx.execute_cached(END, [INBOX_APPLIES]).step(STEP)?;
+        meta::INBOX_APPLIES.delete(tx)?;
         tx.execute_cached(CLEAR_SAVED_ROWS, []).step(STEP)?;
     }
     Ok(result)

@@ -9,6 +9,7 @@ use super::installed::InstalledTriggers;
 use super::triggers;
 use crate::capture::common::fault::CaptureFault;
 use crate::capture::common::spec::CaptureSpec;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;
@@ -115,5 +116,5 @@ pub(crate) fn statement(table: &str, spec: &CaptureSpec) -> String {
 /// a tenant are compared with the captures of the other tenants.
 pub(crate) fn delete(tx: &Transaction<'_>, table: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_captures WHERE table_name = ?1", [table]).step(WRITE)?;
-    schema::meta_set(tx, &format!("uncaptured {}", table.to_ascii_lowercase()), 1)
+    meta::UNCAPTURED.of(table.to_ascii_lowercase()).set(tx)
 }

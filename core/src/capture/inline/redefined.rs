@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -16,9 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 /// table no longer has.
 type Definitions = BTreeMap<String, Option<String>>;
 
-fn key(aggregate_type: &str) -> String {
-    format!("columns {aggregate_type}")
-}
+pub(crate) const DEFINITIONS: Family<Cache<Definitions>> = meta::COLUMNS.typed();
 
 fn current(conn: &Connection, table: &str) -> Result<Definitions> {
     const SQL: &str = "SELECT lower(name), upper(type) || ' ' || coalesce(dflt_value, '') FROM pragma_table_xinfo(?1)";
@@ -28,19 +26,18 @@ fn current(conn: &Connection, table: &str) -> Result<Definitions> {
 /// Returns the stored definitions. Errors are ignored: a migration tool may have dropped `outboxd_meta`, which another
 /// check reports.
 fn remembered(conn: &Connection, aggregate_type: &str) -> Definitions {
-    let json = schema::meta_get(conn, &key(aggregate_type)).ok().flatten();
-    json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default()
+    DEFINITIONS.of(aggregate_type).get(conn).unwrap_or_default().unwrap_or_default()
 }
 
 /// Records the columns of a table whose triggers have just been created.
 pub(crate) fn remember(tx: &Transaction<'_>, table: &str, aggregate_type: &str) -> Result<()> {
     let mut definitions: Definitions = remembered(tx, aggregate_type).into_keys().map(|name| (name, None)).collect();
     definitions.extend(current(tx, table)?);
-    schema::meta_set_json(tx, &key(aggregate_type), Some(&definitions))
+    DEFINITIONS.of(aggregate_type).set(tx, &definitions)
 }
 
 pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-    schema::meta_set_json(tx, &key(aggregate_type), None::<&Definitions>)
+    DEFINITIONS.of(aggregate_type).delete(tx)
 }
 
 /// Returns the `columns` that were dropped and added again. `before` has the last names of the columns that the

@@ -21,6 +21,7 @@ use crate::capture::common::metadata::row_types;
 use crate::capture::common::plan::{Image, TriggerPlan, column};
 use crate::capture::common::row_json::OBJECT_END;
 use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
+use crate::schema::meta;
 use crate::sqlite::sql_text::{literal, quote};
 
 /// The kinds of triggers that write events. No kind starts with another kind followed by an underscore, so trigger
@@ -34,9 +35,6 @@ pub(crate) const TRACKER: &str = "columns";
 
 pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
 
-/// The row of `outboxd_meta` that exists, uncommitted, while the inbox applies events.
-pub(crate) const INBOX_APPLIES: &str = "inbox_applies";
-
 /// How many saved rows are kept for unfinished statements. The number is more than any nesting of triggers needs.
 const SAVED_ROWS: u32 = 16;
 
@@ -47,7 +45,7 @@ pub(crate) fn name(kind: &str, table: &str) -> String {
 
 /// Returns whether a trigger of a capture writes events for the changes that the inbox makes.
 pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
-    !trigger.starts_with(&name(TRACKER, "")) && !sql.contains(&format!("key = '{INBOX_APPLIES}'"))
+    !trigger.starts_with(&name(TRACKER, "")) && !sql.contains(&format!("key = '{}'", meta::INBOX_APPLIES.name()))
 }
 
 impl TriggerPlan {
@@ -62,8 +60,8 @@ impl TriggerPlan {
             ("BEFORE DELETE", None, self.before_delete()),
             ("AFTER DELETE", None, self.after_delete()),
         ];
-        let outside_inbox =
-            (!self.inbound).then(|| format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = '{INBOX_APPLIES}')"));
+        let outside_inbox = (!self.inbound)
+            .then(|| format!("NOT EXISTS (SELECT 1 FROM outboxd_meta WHERE key = '{}')", meta::INBOX_APPLIES.name()));
         let writers = KINDS.into_iter().zip(parts).map(|(kind, (event, condition, body))| {
             let conditions: Vec<String> = outside_inbox.iter().cloned().chain(condition).collect();
             self.trigger(kind, event, &conditions, &body)

@@ -42,7 +42,7 @@ mod change;
 mod columns;
 mod copier;
 mod displaced;
-mod divergence;
+pub(crate) mod divergence;
 mod plan;
 pub(crate) mod registry;
 mod relay;
@@ -53,7 +53,7 @@ mod session;
 pub mod sources;
 mod state;
 pub mod status;
-mod sweep;
+pub(crate) mod sweep;
 mod target;
 mod versions;
 

@@ -7,16 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::divergence::Divergence;
 use crate::capture::markers::End;
 use crate::event::{Millis, Seq};
+use crate::schema::meta::{self, Json, Key};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 pub(super) const READ: &str = "read the state of a copy";
 pub(super) const WRITE: &str = "record the state of a copy";
-
-/// The key in `outboxd_meta` that is present from a loss of events until every table has been resynced. The lost events
-/// may be those of a table that has had no other yet.
-const MISSED_KEY: &str = "copy missed";
 
 /// The aggregate type of the entry which records that this database publishes its own changes to a copied table.
 pub(super) const OWN_CHANGES: &str = "";
@@ -243,7 +240,7 @@ impl CopiedTable {
         const ALL_SETTLED: &str = "DELETE FROM outboxd_meta WHERE key = ?1
             AND NOT EXISTS (SELECT 1 FROM outboxd_copy_tables WHERE has_events AND divergence = outboxd_meta.value)";
         tx.execute_cached(SQL, (self.id, confirmed_at)).step(WRITE)?;
-        tx.execute_cached(ALL_SETTLED, [MISSED_KEY]).step(WRITE).map(drop)
+        tx.execute_cached(ALL_SETTLED, [meta::COPY_MISSED.name()]).step(WRITE).map(drop)
     }
 
     /// Forgets the versions of its rows, which a running resync relies on.
@@ -291,7 +288,7 @@ pub(crate) fn record_loss(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_copy_tables SET divergence = ?1, is_recent = 1 WHERE aggregate_type <> ?2";
     let divergence = to_json(&Divergence::MissedEvents);
     create_tables(tx)?;
-    schema::meta_set(tx, MISSED_KEY, &divergence)?;
+    meta::COPY_MISSED.typed().set(tx, &Divergence::MissedEvents)?;
     tx.execute_cached(SQL, [&divergence, OWN_CHANGES]).step(WRITE).map(drop)
 }
 
@@ -318,14 +315,13 @@ pub(crate) fn record_discard(tx: &Transaction<'_>, source: Option<&str>, aggrega
         && exists(tx)?
         && tx.execute_cached(SQL, (source, aggregate_type, &divergence)).step(WRITE)? == 0
     {
-        schema::meta_set(tx, &discard_key(source, aggregate_type), &divergence)?;
+        discard_key(source, aggregate_type).set(tx, &Divergence::DiscardedEvents)?;
     }
     Ok(())
 }
 
-/// Returns the key in `outboxd_meta` that is present from the discard of an event until the copy gets its table.
-fn discard_key(source: &str, aggregate_type: &str) -> String {
-    format!("copy discarded {source}\n{aggregate_type}")
+fn discard_key(source: &str, aggregate_type: &str) -> Key<Json<Divergence>> {
+    meta::COPY_DISCARDED.typed().of(format_args!("{source}\n{aggregate_type}"))
 }
 
 /// Gives a table that has had no event yet the losses that were recorded before the copy knew of it.
@@ -335,6 +331,6 @@ pub(super) fn inherit_loss(tx: &Transaction<'_>, origin: Origin<'_>) -> Result<(
         WHERE table_name = ?1 AND label = ?2 AND source = ?3 AND aggregate_type = ?4 AND divergence IS NULL";
     let [table, label, source, aggregate_type] = origin.params();
     let key = discard_key(source, aggregate_type);
-    tx.execute_cached(SQL, [table, label, source, aggregate_type, MISSED_KEY, &key]).step(WRITE)?;
-    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [key]).step(WRITE).map(drop)
+    tx.execute_cached(SQL, [table, label, source, aggregate_type, meta::COPY_MISSED.name(), key.name()]).step(WRITE)?;
+    key.delete(tx)
 }

@@ -13,7 +13,7 @@ use super::divergence::Divergence;
 use super::relay::Path;
 use super::scan::KeyScan;
 use super::session::{CopySession, Effect};
-use super::state::{CopiedTable, OWN_CHANGES, Phase, READ, Resync, WRITE, parse};
+use super::state::{CopiedTable, OWN_CHANGES, Phase, Resync, WRITE};
 use super::versions::RowKey;
 use crate::capture::markers::End;
 use crate::event::Millis;
@@ -22,14 +22,17 @@ use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::inboxes::Inbox;
 use crate::inbox::types::TableTarget;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::pacer::TIME_BUDGET;
-use crate::{schema, text};
+use crate::text;
+
+pub(crate) const SWEEPS: Family<Cache<Progress>> = meta::COPY_SWEEP.typed();
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Progress {
+pub(crate) struct Progress {
     inbox: String,
     copy: i64,
     cursor: Vec<OwnedValue>,
@@ -37,19 +40,19 @@ struct Progress {
 }
 
 impl Progress {
-    fn key(&self) -> String {
-        format!("copy sweep {}", self.copy)
-    }
-
     fn next(conn: &Connection, inbox: &str) -> Result<Option<Self>> {
-        const SQL: &str = "SELECT value FROM outboxd_meta WHERE key GLOB 'copy sweep *' AND value ->> 'inbox' = ?1";
-        conn.fetch_optional(SQL, [inbox], |row| Ok(parse(row, 0))).map(Option::flatten).step(READ)
+        for copy in SWEEPS.list(conn)? {
+            if let Some(progress) = SWEEPS.of(copy).get(conn)?.filter(|progress| progress.inbox == inbox) {
+                return Ok(Some(progress));
+            }
+        }
+        Ok(None)
     }
 }
 
 pub(super) fn schedule(tx: &Transaction<'_>, inbox: &str, copy: &CopiedTable) -> Result<()> {
     let progress = Progress { inbox: inbox.into(), copy: copy.id, ..Progress::default() };
-    schema::meta_set_json(tx, &progress.key(), Some(&progress))
+    SWEEPS.of(progress.copy).set(tx, &progress)
 }
 
 /// Returns whether an inbox has a table to sweep.
@@ -105,11 +108,11 @@ impl Sweeper<'_> {
                 };
                 let Some(outcome) = outcome else {
                     sweep.copy.set_resync(tx, sweep.resync, self.now)?;
-                    return schema::meta_set_json(tx, &progress.key(), Some(&progress));
+                    return SWEEPS.of(progress.copy).set(tx, &progress);
                 };
                 self.end(sweep, outcome, progress.removed)?;
             }
-            schema::meta_set_json(tx, &progress.key(), None::<&Progress>)?;
+            SWEEPS.of(progress.copy).delete(tx)?;
             if failure.is_some() || Instant::now() >= deadline {
                 break;
             }

@@ -11,8 +11,7 @@ use rusqlite::Connection;
 use crate::event::Seq;
 use crate::maintenance::direct;
 use crate::outbox::generation;
-use crate::outbox::reconcile::{RESYNC_DUE_KEY, STREAM_KEY};
-use crate::schema;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::store;
@@ -28,14 +27,14 @@ pub(super) fn prepare(file: &Path, replaced: &Connection) -> Result<bool> {
         let own = version_sums(tx, highest)?;
         let ahead = Vec::from_iter(later.iter().filter(|(kind, sum)| **sum > own.get(*kind).copied().unwrap_or(0.0)));
         for (kind, _) in &ahead {
-            schema::meta_set(tx, &format!("{RESYNC_DUE_KEY}{kind}"), 1)?;
+            meta::RESYNC_DUE.of(kind).set(tx)?;
         }
         Ok(!ahead.is_empty())
     })
 }
 
 fn published_versions(conn: &Connection, after: Seq) -> Result<HashMap<String, f64>> {
-    let has_stream = schema::meta_get(conn, STREAM_KEY)?.is_some() && !store::is_summarizing(conn)?;
+    let has_stream = meta::STREAM.exists(conn)? && !store::is_summarizing(conn)?;
     if has_stream { version_sums(conn, after) } else { Ok(HashMap::new()) }
 }
 

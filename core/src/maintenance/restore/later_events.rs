@@ -10,7 +10,8 @@ use crate::capture;
 use crate::capture::external::restore::succession::Kinship;
 use crate::maintenance::direct;
 use crate::outbox::generation;
-use crate::schema::{self, ddl};
+use crate::schema::ddl;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, StoreError};
 use crate::text::{count, count_with};
 
@@ -48,7 +49,7 @@ impl LaterEvents {
         }
         let Some(replaced) = replaced else { return Ok(Self::Unknown) };
         // The schema is newer than ours during a downgrade.
-        let Ok(Some(ddl::VERSION)) = schema::meta_number(replaced, "schema_version") else { return Ok(Self::Unknown) };
+        let Ok(Some(ddl::VERSION)) = meta::SCHEMA_VERSION.get(replaced) else { return Ok(Self::Unknown) };
         let Ok(Some(kinship)) = Kinship::read(&backup, replaced) else { return Ok(Self::Unknown) };
         if kinship == Kinship::SameOutbox
             && let Some(merged) = unless_unusable(merge::run(file, replaced))?

@@ -22,7 +22,8 @@ use crate::event::{AggregateKey, Seq};
 use crate::limits;
 use crate::outbox::insert::with_savepoint;
 use crate::outbox::{generation, reconcile, rows, versions};
-use crate::schema::{self, webhooks};
+use crate::schema::meta;
+use crate::schema::webhooks;
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
@@ -198,7 +199,7 @@ fn take_webhook_progress(tx: &Transaction<'_>, replaced: &Connection, revived: &
     webhooks::create(tx)?;
     transfer::replace_table(tx, replaced, webhooks::WEBHOOKS.name)?;
     transfer::replace_table(tx, replaced, webhooks::DELIVERIES.name)?;
-    schema::meta_take(tx, replaced, "webhook")?;
+    meta::take(tx, replaced, meta::WEBHOOK_PREFIX)?;
     let shortened: Vec<(String, AggregateKey)> =
         tx.fetch_all(DROP_UNREADABLE, [], |row| Ok((row.get(0)?, rows::key(row, 1)?))).step(STEP)?;
     for (webhook, key) in &shortened {

@@ -11,11 +11,8 @@ use super::clock::ProcessTime;
 use super::{DAY, RetentionClass, add_start, read_starts, record_start};
 use crate::event::Millis;
 use crate::outbox::rows::timestamp;
-use crate::schema::{meta_number, meta_set};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
-
-/// The key in `outboxd_meta` for the trusted time of the last round that left expired rows behind.
-const LEFTOVERS_KEY: &str = "pruned_at_ms";
 
 /// An expired row waits for a quarter of its retention period, but no longer than this.
 const MAX_DELAY: Millis = 3_600_000;
@@ -49,7 +46,7 @@ fn due_time(conn: &Connection, expiry: Millis, delay: Millis, is_open: bool, tim
     let stored = read_starts(conn)?;
     let starts = add_start(stored, time.wall);
     let trusted = trusted_time(starts.0, time);
-    let (due_if_open, due) = match meta_number(conn, LEFTOVERS_KEY)? {
+    let (due_if_open, due) = match meta::LEFTOVERS_AT.get(conn)? {
         Some(round) if expiry < round && round <= trusted => {
             let retry = round + delay.max(MIN_RETRY_DELAY);
             (retry, retry)
@@ -81,7 +78,7 @@ pub fn begin_round(tx: &Transaction<'_>, time: ProcessTime) -> Result<Millis> {
 
 /// Records that the round which began at `trusted` has finished, although the file still seems to have expired rows.
 pub fn record_leftovers(tx: &Transaction<'_>, trusted: Millis) -> Result<()> {
-    meta_set(tx, LEFTOVERS_KEY, trusted)
+    meta::LEFTOVERS_AT.set(tx, trusted)
 }
 
 /// Returns the time from which the age of the oldest deletable row counts. If the first rows all have to be kept, it

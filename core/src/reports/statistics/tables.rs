@@ -6,7 +6,8 @@ use rusqlite::Connection;
 
 use crate::capture;
 use crate::event::{Millis, time};
-use crate::schema::{self, dependents};
+use crate::schema::dependents;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -37,7 +38,7 @@ impl CaptureCoverage {
         const UNCAPTURED: &str = "SELECT lower(name) FROM sqlite_master
             WHERE type = 'table' AND lower(name) NOT GLOB 'sqlite_*'
             EXCEPT SELECT lower(table_name) FROM outboxd_captures
-            EXCEPT SELECT substr(key, 12) FROM outboxd_meta WHERE key GLOB 'uncaptured *'
+            EXCEPT SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'
             EXCEPT SELECT lower(target) FROM (SELECT verb, target FROM outboxd_audit ORDER BY id DESC LIMIT 1000)
                 WHERE verb = 'capture remove'
             ORDER BY 1";
@@ -47,9 +48,10 @@ impl CaptureCoverage {
         let options =
             captures.iter().map(|(table, _, spec)| (table.to_ascii_lowercase(), capture::flags_of_record(table, spec)));
         let options = options.filter(|(_, flags)| !flags.is_empty()).collect();
-        let mut uncaptured: Vec<String> = conn.fetch_all(UNCAPTURED, [], |row| row.get(0)).step(STEP)?;
+        let mut uncaptured: Vec<String> =
+            conn.fetch_all(UNCAPTURED, [meta::UNCAPTURED.prefix()], |row| row.get(0)).step(STEP)?;
         uncaptured.retain(|table| !dependents::is_ours(table));
-        let initialized_at = schema::meta_get(conn, "created_at")?.as_deref().and_then(time::parse);
+        let initialized_at = meta::CREATED_AT.get(conn)?.as_deref().and_then(time::parse);
         Ok(Self { tables: TableSets { captured, uncaptured, options }, initialized_at, captured_at })
     }
 }

@@ -6,21 +6,17 @@
 use rusqlite::{Connection, Transaction};
 
 use super::{bump_revision, exist};
-use crate::schema::{meta_number, meta_set};
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-fn key(webhook: &str) -> String {
-    format!("webhook_resumes:{webhook}")
-}
-
 pub(crate) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
-    Ok(meta_number(conn, &key(webhook))?.unwrap_or(0))
+    Ok(meta::WEBHOOK_RESUMES.of(webhook).get(conn)?.unwrap_or(0))
 }
 
 /// Records a `resume` of one webhook.
 pub(crate) fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    meta_set(tx, &key(webhook), count(tx, webhook)?.wrapping_add(1))?;
+    meta::WEBHOOK_RESUMES.of(webhook).add(tx, 1)?;
     bump_revision(tx, Some(webhook))
 }
 
@@ -36,5 +32,5 @@ pub(crate) fn record_all(tx: &Transaction<'_>) -> Result<()> {
 
 /// Deletes the counter of a webhook that is being removed.
 pub(crate) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [key(webhook)]).map(drop).step("remove a webhook")
+    meta::WEBHOOK_RESUMES.of(webhook).delete(tx)
 }

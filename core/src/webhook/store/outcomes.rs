@@ -11,21 +11,22 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use super::pages::Pages;
 use crate::event::{Millis, Seq};
+use crate::schema::meta::{self, Cache, Key};
 use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 /// A page with a run for each event still needs no overflow page.
 const PAGE_EVENTS: usize = 128;
-const OUTCOMES: Pages = Pages { name: "webhook_outcomes", events: PAGE_EVENTS as Seq };
+const OUTCOMES: Pages = Pages { keys: meta::WEBHOOK_OUTCOMES, events: PAGE_EVENTS as Seq };
 const RUN_BYTES: usize = 7;
 
 /// What earlier releases recorded: a bit for each event that was filtered.
-const SKIPPED: Pages = Pages { name: "webhook_skipped", events: 4_096 };
+const SKIPPED: Pages = Pages { keys: meta::WEBHOOK_SKIPPED, events: 4_096 };
 
 const STEP: &str = "record what has become of events at a webhook";
 
@@ -181,11 +182,22 @@ impl Changes {
     }
 }
 
-/// Records that a webhook is added now. It is owed none of the events up to `position` unless they are pending.
+/// When a webhook was added. It is owed none of the events up to `position` unless they were pending.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Added {
+    position: Seq,
+    at: Millis,
+}
+
+pub(crate) fn added_key(webhook: &str) -> Key<Cache<Added>> {
+    meta::WEBHOOK_ADDED.typed().of(format_args!("{webhook}:"))
+}
+
+/// Records that a webhook is added now.
 pub(super) fn record_start(tx: &Transaction<'_>, webhook: &str, position: Seq) -> Result<()> {
     const SQL: &str = "REPLACE INTO outboxd_meta (key, value)
         VALUES (?1, json_object('position', ?2, 'at', CAST(unixepoch('subsec') * 1000 AS INTEGER)))";
-    tx.execute(SQL, (OUTCOMES.prefix(webhook), position)).map(drop).step(STEP)
+    tx.execute(SQL, (added_key(webhook).name(), position)).map(drop).step(STEP)
 }
 
 /// Deletes the pages that are unused after the events from `first` to `last` were deleted, or those right before them.
@@ -213,16 +225,13 @@ pub(super) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
 #[derive(Debug)]
 pub struct Outcomes {
     webhook: String,
-    /// The position at which the webhook was added, and the time.
-    start: Option<(Seq, Millis)>,
+    added: Option<Added>,
     page: Option<Page>,
 }
 
 impl Outcomes {
     pub fn read(conn: &Connection, webhook: &str) -> Result<Self> {
-        const SQL: &str = "SELECT value ->> 'position', value ->> 'at' FROM outboxd_meta WHERE key = ?1";
-        let start = conn.fetch_optional(SQL, [OUTCOMES.prefix(webhook)], |row| row.try_into());
-        Ok(Self { webhook: webhook.into(), start: start.step("read the start of a webhook")?, page: None })
+        Ok(Self { webhook: webhook.into(), added: added_key(webhook).get(conn)?, page: None })
     }
 
     /// Returns what is recorded about an event that the webhook has finished.
@@ -234,7 +243,7 @@ impl Outcomes {
         if let Some(finish) = page.entries[(seq - page.first) as usize].finish() {
             return Ok(Some(finish));
         }
-        if let Some((_, at)) = self.start.filter(|(position, _)| seq <= *position) {
+        if let Some(Added { at, .. }) = self.added.filter(|added| seq <= added.position) {
             return Ok(Some(Finish { outcome: DeliveryOutcome::NeverOwed, at: Some(at) }));
         }
         let bit = (seq - SKIPPED.start(seq)) as usize;

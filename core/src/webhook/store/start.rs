@@ -11,8 +11,8 @@ use super::{StoredWebhook, outcomes};
 use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
 use crate::outbox::rows;
-use crate::schema::webhooks::{START_KEY, start_position};
-use crate::schema::{meta_number, meta_set};
+use crate::schema::meta;
+use crate::schema::webhooks::start_position;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
@@ -23,10 +23,6 @@ use crate::webhook::settings::matches_event_type;
 const EVENTS_PER_STEP: u32 = 500;
 
 const STEP: &str = "start a new webhook";
-
-fn key(webhook: &str) -> String {
-    format!("{START_KEY}{webhook}")
-}
 
 /// Adds the row of a webhook that is starting.
 pub(super) fn insert(tx: &Transaction<'_>, webhook: &str, event_types: &str) -> Result<()> {
@@ -39,7 +35,7 @@ pub(super) fn insert(tx: &Transaction<'_>, webhook: &str, event_types: &str) -> 
     tx.execute(INSERT, (webhook, position, event_types)).step(STEP)?;
     tx.execute(OUTDATED, (webhook, position)).step(STEP)?;
     outcomes::record_start(tx, webhook, position)?;
-    meta_set(tx, &key(webhook), position)
+    meta::WEBHOOK_START.of(webhook).set(tx, position)
 }
 
 /// Queues the next pending events for a webhook that is starting.
@@ -48,7 +44,7 @@ pub(super) fn step(tx: &Transaction<'_>, webhook: &StoredWebhook) -> Result<()> 
         INDEXED BY idx_outbox_delivery WHERE status = 'pending' AND seq <= ?1 ORDER BY seq DESC LIMIT ?2";
     let name = webhook.name.as_str();
     // The position is lower if the outbox was reset.
-    let last = meta_number(tx, &key(name))?.unwrap_or(0).min(webhook.position);
+    let last = meta::WEBHOOK_START.of(name).get(tx)?.unwrap_or(0).min(webhook.position);
     let read = |row: &Row<'_>| {
         let is_owed = matches_event_type(&webhook.event_types, &text(row, 3)?);
         Ok((row.get::<_, Seq>(0)?, rows::key(row, 1)?, is_owed))
@@ -59,12 +55,12 @@ pub(super) fn step(tx: &Transaction<'_>, webhook: &StoredWebhook) -> Result<()> 
         deliveries::requeue(tx, Queue { webhook: name, key }, *seq, None)?;
     }
     match events.get(EVENTS_PER_STEP as usize - 1) {
-        Some((oldest, ..)) => meta_set(tx, &key(name), oldest - 1),
+        Some((oldest, ..)) => meta::WEBHOOK_START.of(name).set(tx, oldest - 1),
         None => end(tx, name),
     }
 }
 
 /// Records that a webhook is no longer starting.
 pub(super) fn end(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1", [key(webhook)]).map(drop).step(STEP)
+    meta::WEBHOOK_START.of(webhook).delete(tx)
 }

@@ -6,7 +6,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::log::emit_table::{EmitRow, Mark};
 use crate::event::Millis;
-use crate::outbox::commit_times::commit_key;
+use crate::schema::meta;
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -84,7 +84,7 @@ pub(super) fn remove_entries(tx: &Transaction<'_>, numbers: RangeInclusive<i64>,
     const FORGET_COMMITS: &str = "DELETE FROM outboxd_meta
         WHERE key IN (SELECT ?3 || event_id FROM outboxd_emit_rows WHERE number BETWEEN ?1 AND ?2)";
     let (first, last) = numbers.into_inner();
-    tx.execute_cached(FORGET_COMMITS, (first, last, commit_key!())).step(WRITE)?;
+    tx.execute_cached(FORGET_COMMITS, (first, last, meta::COMMITTED_AT.prefix())).step(WRITE)?;
     tx.execute_cached(RELEASE, (first, last, now)).step(WRITE)?;
     tx.execute_cached(DELETE, (first, last)).step(WRITE).map(drop)
 }

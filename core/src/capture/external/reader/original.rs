@@ -13,8 +13,8 @@ use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::CapturedFile;
-use crate::outbox::origin::{self, SOURCE_KEY};
-use crate::schema;
+use crate::outbox::origin;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::guest::Locking;
 use crate::sqlite::lock_file;
@@ -83,6 +83,6 @@ impl Original {
         }
         // The original's receivers are not this copy's.
         restored::settle_all(tx)?;
-        schema::meta_set(tx, SOURCE_KEY, source)
+        meta::SOURCE.set(tx, source)
     }
 }

@@ -16,6 +16,7 @@ use crate::capture::external::log::row;
 use crate::capture::external::store::comparison::{Purpose, Repair};
 use crate::capture::external::store::{self, CapturedFile, READ, Record, State, WRITE};
 use crate::event::AggregateKey;
+use crate::schema::meta;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -26,16 +27,8 @@ use crate::sqlite::values;
 /// comparison sends the row's state or its deletion.
 pub(crate) const DOUBTED: i64 = 0;
 
-/// The prefix of the key in `outboxd_meta` that marks a table as unsettled: webhooks may have later events of the table
-/// than this outbox knows. The aggregate type follows the prefix.
-const AHEAD_KEY: &str = "receivers ahead ";
-
-/// Stands for all custom events after [`AHEAD_KEY`]. No aggregate type is empty.
+/// Stands for all custom events in [`meta::RECEIVERS_AHEAD`]. No aggregate type is empty.
 const CUSTOM_EVENTS: &str = "";
-
-/// The key in `outboxd_meta` that a backup has until the first complete plan after its restore. That plan must look for
-/// tables whose capture began after the backup.
-const UNPLANNED_KEY: &str = "capture restored";
 
 /// Marks all tables and the custom events of a backup as unsettled, because the receivers of webhooks will be ahead of
 /// the backup. Also makes the backup require a new plan.
@@ -45,18 +38,18 @@ pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     const REQUIRE_PLAN: &str =
         "UPDATE outboxd_meta SET value = json_set(value, '$.schema', NULL) WHERE key = ?1 AND json_valid(value)";
     if schema::stored_sql(conn, ddl::LOG_TABLES[2].name)?.is_some() {
-        conn.execute(SQL, [AHEAD_KEY]).step(WRITE)?;
+        conn.execute(SQL, [meta::RECEIVERS_AHEAD.prefix()]).step(WRITE)?;
         // The application may create its emit table after the backup.
         unsettle_custom_events(conn)?;
-        conn.execute("REPLACE INTO outboxd_meta (key, value) VALUES (?1, 1)", [UNPLANNED_KEY]).step(WRITE)?;
-        conn.execute(REQUIRE_PLAN, [store::CURSOR_KEY]).step(WRITE)?;
+        meta::CAPTURE_RESTORED.set(conn)?;
+        conn.execute(REQUIRE_PLAN, [meta::CAPTURE_CURSOR.name()]).step(WRITE)?;
     }
     Ok(())
 }
 
 /// Returns whether the outbox is a restored backup whose captures have not been planned since.
 pub(crate) fn is_unplanned(conn: &Connection) -> Result<bool> {
-    Ok(schema::meta_get(conn, UNPLANNED_KEY)?.is_some())
+    meta::CAPTURE_RESTORED.exists(conn)
 }
 
 /// Records a complete plan. The first plan after a restore settles the custom events if neither file shows any.
@@ -67,7 +60,7 @@ pub(crate) fn record_plan(tx: &Transaction<'_>, file: &CapturedFile) -> Result<(
     if !file.has_emit_table && !emit::store::exists(tx)? {
         settle_custom_events(tx)?;
     }
-    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [UNPLANNED_KEY]).step(WRITE).map(drop)
+    meta::CAPTURE_RESTORED.delete(tx)
 }
 
 /// Continues a capture that began after the backup. Every row of the table is sent. Every other id that has a version
@@ -85,29 +78,28 @@ pub(crate) fn resume_capture(tx: &Transaction<'_>, capture: i64, record: &Record
             add_invalid_hash(tx, capture, id.as_bytes(), record.layout, &row::encode_key(&key))?;
         }
     }
-    schema::meta_set(tx, &format!("{AHEAD_KEY}{aggregate_type}"), 1)?;
+    meta::RECEIVERS_AHEAD.of(aggregate_type).set(tx)?;
     store::begin_comparison(tx, capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))
 }
 
 /// Marks all tables as settled, which undoes the marks of [`mark_backup`].
 pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
-    tx.execute("DELETE FROM outboxd_meta WHERE key GLOB ?1 || '*'", [AHEAD_KEY]).step(WRITE).map(drop)
+    meta::delete_prefix(tx, meta::RECEIVERS_AHEAD.prefix())
 }
 
 /// Takes the list of unsettled tables from the `replaced` database, all of whose events were carried over.
 pub(crate) fn take_unsettled(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
-    schema::meta_take(tx, replaced, AHEAD_KEY)
+    meta::take(tx, replaced, meta::RECEIVERS_AHEAD.prefix())
 }
 
 /// Marks one table as settled, after all its rows have been sent again.
 pub(crate) fn settle(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-    tx.execute("DELETE FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, aggregate_type]).step(WRITE).map(drop)
+    meta::RECEIVERS_AHEAD.of(aggregate_type).delete(tx)
 }
 
 /// Records that webhooks may have custom events with higher versions than this outbox has assigned.
 pub(crate) fn unsettle_custom_events(conn: &Connection) -> Result<()> {
-    const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value) VALUES (?1 || ?2, 1)";
-    conn.execute(SQL, [AHEAD_KEY, CUSTOM_EVENTS]).step(WRITE).map(drop)
+    meta::RECEIVERS_AHEAD.of(CUSTOM_EVENTS).set(conn)
 }
 
 pub(crate) fn settle_custom_events(tx: &Transaction<'_>) -> Result<()> {
@@ -115,16 +107,12 @@ pub(crate) fn settle_custom_events(tx: &Transaction<'_>) -> Result<()> {
 }
 
 pub(crate) fn has_unsettled_custom_events(conn: &Connection) -> Result<bool> {
-    conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1 || ?2", [AHEAD_KEY, CUSTOM_EVENTS]).step(READ)
+    meta::RECEIVERS_AHEAD.of(CUSTOM_EVENTS).exists(conn)
 }
 
 /// Returns the names of the unsettled tables among the `captured` records.
 pub(crate) fn unsettled<'a>(conn: &Connection, captured: impl Iterator<Item = &'a Record>) -> Result<Vec<String>> {
-    const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
-    let types: Vec<String> = conn.fetch_all(SQL, [AHEAD_KEY], |row| row.get(0)).step(READ)?;
-    if types.is_empty() {
-        return Ok(Vec::new());
-    }
+    let types = meta::RECEIVERS_AHEAD.list(conn)?;
     let marked = captured.filter(|record| types.contains(&record.spec.aggregate_type));
     Ok(marked.map(|record| record.table.clone()).collect())
 }

@@ -13,27 +13,19 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::store::{self, CapturedFile, READ, WRITE};
+use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::AggregateKey;
-use crate::schema;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use tombstone::{RowStatus, Tombstone};
-
-/// The prefix of the key in `outboxd_meta` that reports a returned row. The aggregate's [`name`] follows the prefix.
-/// The key is removed when the aggregate is erased again.
-const KEY: &str = "erased row returned ";
 
 /// The most rows that are listed.
 const LISTED: i64 = 100;
 
 /// Spells an aggregate as the audit log and `erase` do.
-fn name(aggregate_type: &str, id: &str) -> String {
-    format!("{}/{id}", aggregate_type.replace('%', "%25").replace('/', "%2F"))
-}
-
-fn meta_key(prefix: &str, aggregate: &AggregateKey) -> String {
-    format!("{prefix}{}", name(&aggregate.kind, &aggregate.id))
+fn name(AggregateKey { kind, id, .. }: &AggregateKey) -> String {
+    format!("{}/{id}", kind.replace('%', "%25").replace('/', "%2F"))
 }
 
 /// Reports each of the `ids` that the audit log shows as erased. The `ids` belong to rows that a comparison has found
@@ -44,8 +36,9 @@ pub(crate) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String])
     }
     let erased = tx.fetch_all("SELECT target FROM outboxd_audit WHERE verb = 'erase'", [], |row| row.get(0));
     let erased: HashSet<String> = erased.step(READ)?.into_iter().collect();
-    for id in ids.iter().filter(|id| erased.contains(&name(aggregate_type, id))) {
-        report_by_id(tx, &AggregateKey::new(aggregate_type, id))?;
+    let aggregates = ids.iter().map(|id| AggregateKey::new(aggregate_type, id));
+    for aggregate in aggregates.filter(|aggregate| erased.contains(&name(aggregate))) {
+        report_by_id(tx, &aggregate)?;
     }
     Ok(())
 }
@@ -66,19 +59,17 @@ pub(crate) fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Re
 }
 
 pub(crate) fn report(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-    schema::meta_set(tx, &meta_key(KEY, aggregate), 1)
+    meta::ERASED_ROW_RETURNED.of(name(aggregate)).set(tx)
 }
 
 pub(crate) fn is_reported(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
-    Ok(schema::meta_get(conn, &meta_key(KEY, aggregate))?.is_some())
+    meta::ERASED_ROW_RETURNED.of(name(aggregate)).exists(conn)
 }
 
 pub(crate) fn forget(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-    tx.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [meta_key(KEY, aggregate)]).step(WRITE).map(drop)
+    meta::ERASED_ROW_RETURNED.of(name(aggregate)).delete(tx)
 }
 
 pub(crate) fn list(conn: &Connection) -> Result<Vec<String>> {
-    const SQL: &str =
-        "SELECT substr(key, length(?1) + 1) FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' LIMIT ?2";
-    conn.fetch_all(SQL, (KEY, LISTED), |row| row.get(0)).step(READ)
+    meta::ERASED_ROW_RETURNED.list_first(conn, LISTED)
 }

@@ -9,13 +9,11 @@ use crate::capture::external::store::comparison::{Purpose, Repair};
 use crate::capture::external::store::{self, CapturedFile, Cursor, READ, State, read_sets};
 use crate::event::AggregateKey;
 use crate::outbox::rows;
-use crate::schema::{self, ddl};
+use crate::schema::ddl;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
-
-/// The prefixes of the keys in `outboxd_meta` that must be taken over together with the row hashes.
-const STATE_KEYS: [&str; 3] = ["capture ", "declared", "erased row returned "];
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +54,8 @@ pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<
         transfer::replace_table(tx, replaced, table.name)?;
     }
     read_sets::take_state(tx, replaced)?;
-    for prefix in STATE_KEYS {
-        schema::meta_take(tx, replaced, prefix)?;
+    for prefix in [meta::CAPTURE_PREFIX, meta::SURVEY.name(), meta::ERASED_ROW_RETURNED.prefix()] {
+        meta::take(tx, replaced, prefix)?;
     }
     let State { mut cursor, records, layouts, .. } = State::read(tx, None)?.ok_or_else(incomplete)?;
     let has_all_layouts = records.values().all(|record| layouts.contains_key(&record.layout));

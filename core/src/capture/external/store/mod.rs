@@ -31,6 +31,7 @@ use crate::capture::common::declared::{Declarations, Survey};
 use crate::capture::common::exclusion;
 use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::spec::CaptureSpec;
+use crate::schema::meta::{self, Json, Key};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::guest::Locking;
@@ -41,9 +42,8 @@ use comparison::{Comparison, Purpose};
 pub(super) const READ: &str = "read the state of the captures";
 pub(super) const WRITE: &str = "record the state of the captures";
 
-/// The keys in `outboxd_meta`.
-const FILE_KEY: &str = "capture source";
-pub(super) const CURSOR_KEY: &str = "capture cursor";
+pub(crate) const FILE: Key<Json<CapturedFile>> = meta::CAPTURE_SOURCE.typed();
+pub(crate) const CURSOR: Key<Json<Cursor>> = meta::CAPTURE_CURSOR.typed();
 
 /// The version of the rules for keys, hashes and secrets.
 ///
@@ -202,11 +202,11 @@ impl CapturedFile {
 
     /// Returns `None` unless the database has an external capture.
     pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
-        schema::meta_get(conn, FILE_KEY)?.as_deref().map(parse).transpose()
+        FILE.get(conn)
     }
 
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        schema::meta_set_json(tx, FILE_KEY, Some(self))
+        FILE.set(tx, self)
     }
 }
 
@@ -218,11 +218,11 @@ impl Cursor {
     }
 
     pub(crate) fn read(conn: &Connection) -> Result<Self> {
-        schema::meta_get(conn, CURSOR_KEY)?.as_deref().map_or(Ok(Self::default()), parse)
+        Ok(CURSOR.get(conn)?.unwrap_or_default())
     }
 
     pub(super) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
-        schema::meta_set_json(tx, CURSOR_KEY, Some(self))
+        CURSOR.set(tx, self)
     }
 
     /// Records that this transaction changes the [`CapturedFile`], a record or a layout, so that cached copies are read

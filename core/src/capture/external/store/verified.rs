@@ -4,11 +4,10 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
-use crate::schema;
+use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::Result;
 
-/// The prefix of the key in `outboxd_meta` that holds a [`Verified`]. The id of the capture follows the prefix.
-const KEY: &str = "capture verified ";
+pub(crate) const VERIFIED: Family<Cache<Verified>> = meta::CAPTURE_VERIFIED.typed();
 
 /// What the comparisons of one table have found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,15 +23,14 @@ pub(crate) struct Verified {
 
 impl Verified {
     pub(crate) fn read(conn: &Connection, capture: i64) -> Result<Self> {
-        let json = schema::meta_get(conn, &format!("{KEY}{capture}"))?;
-        Ok(json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+        Ok(VERIFIED.of(capture).get(conn)?.unwrap_or_default())
     }
 
     pub(crate) fn write(&self, tx: &Transaction<'_>, capture: i64) -> Result<()> {
-        schema::meta_set_json(tx, &format!("{KEY}{capture}"), Some(self))
+        VERIFIED.of(capture).set(tx, self)
     }
 }
 
 pub(crate) fn forget(tx: &Transaction<'_>, capture: i64) -> Result<()> {
-    schema::meta_set_json(tx, &format!("{KEY}{capture}"), None::<&Verified>)
+    VERIFIED.of(capture).delete(tx)
 }

@@ -82,7 +82,7 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    pub(super) fn new(tx: &'a Transaction<'a>, hidden: &'a HiddenColumns) -> rusqlite::Result<Self> {
+    pub(super) fn new(tx: &'a Transaction<'a>, hidden: &'a HiddenColumns) -> Result<Self> {
         const SAVE: &str = "INSERT INTO outboxd_log_rows (capture, id, hash, layout, key) VALUES (?1, ?2, ?3, ?4, ?5)
             ON CONFLICT DO UPDATE SET hash = excluded.hash, layout = excluded.layout, key = excluded.key";
         Ok(Self {

@@ -8,7 +8,7 @@ use crate::capture::external::changes::compare::Chunk;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::Row;
 use crate::capture::external::restore::restored::DOUBTED;
-use crate::capture::external::restore::returned::tombstone::{RowStatus, Tombstone};
+use crate::capture::external::restore::returned::tombstone::{RowStatus, TOMBSTONES, Tombstone};
 use crate::capture::external::restore::returned::{is_reported, report, report_by_id};
 use crate::capture::external::store;
 use crate::capture::external::store::comparison::Comparison;
@@ -33,8 +33,8 @@ pub(super) struct ErasureGuard<'a> {
 }
 
 impl<'a> ErasureGuard<'a> {
-    pub(super) fn new(tx: &'a Transaction<'a>) -> rusqlite::Result<Self> {
-        Ok(Self { tx, has_tombstones: Tombstone::exist(tx)? })
+    pub(super) fn new(tx: &'a Transaction<'a>) -> Result<Self> {
+        Ok(Self { tx, has_tombstones: !TOMBSTONES.is_empty(tx)? })
     }
 
     fn find(&self, layout: &Layout, row: &Row) -> Result<Option<(AggregateKey, Tombstone)>> {

@@ -12,11 +12,10 @@ use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row, digest, is_absent, push_hex, text};
 use crate::capture::external::store::event_kind::EventKind;
 use crate::event::{Millis, time};
-use crate::outbox::reconcile::RECONCILED_KEY;
 use crate::outbox::versions::Allocator;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
 
 /// The largest integer that every JSON parser reads exactly.
 const MAX_EXACT: i64 = (1 << 53) - 1;
@@ -51,9 +50,8 @@ pub(super) struct EventWriter<'a> {
 }
 
 impl<'a> EventWriter<'a> {
-    pub(super) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
-        const RECONCILED: &str = "SELECT value FROM outboxd_meta WHERE key = ?1";
-        let reconciled: Option<String> = tx.fetch_optional(RECONCILED, [RECONCILED_KEY], |row| row.get(0))?;
+    pub(super) fn new(tx: &'a Transaction<'_>) -> Result<Self> {
+        let reconciled = meta::RECONCILED_UP_TO.get(tx)?;
         Ok(Self {
             salt: reconciled.map_or(0, |position| digest(0, position.as_bytes())),
             versions: Allocator::new(tx)?,

@@ -13,16 +13,15 @@ use crate::capture::external::notice::Notice;
 use crate::capture::external::plan::PlannedState;
 use crate::capture::external::store::comparison::{Comparison, Findings, Purpose, Repair};
 use crate::capture::external::store::verified::Verified;
-use crate::capture::external::store::{self, CapturedFile, Cursor, HiddenColumns, WRITE};
+use crate::capture::external::store::{self, CapturedFile, Cursor, HiddenColumns};
 use crate::event::Millis;
 use crate::outbox::versions::VersionCounters;
 use crate::outbox::{reconcile, stored_ids};
-use crate::schema;
-use crate::sqlite::error::{Result, Step, StoreError};
+use crate::schema::meta::{self, Cache, Key};
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::stamp::FileStamp;
 
-/// The key in `outboxd_meta` that holds the [`verified_stamp`].
-const STAMP_KEY: &str = "capture stamp";
+pub(crate) const STAMP: Key<Cache<FileStamp>> = meta::CAPTURE_STAMP.typed();
 
 /// One transaction of the reader. A job can be run again after a rollback.
 #[derive(Debug)]
@@ -131,7 +130,10 @@ impl Job {
                 for capture in captures {
                     store::begin_comparison(tx, *capture, Purpose::Verification)?;
                 }
-                schema::meta_set_json(tx, STAMP_KEY, stamp.as_ref())?;
+                match stamp {
+                    Some(stamp) => STAMP.set(tx, stamp)?,
+                    None => STAMP.delete(tx)?,
+                }
                 cursor.rescan_emit_table();
             }
             Work::SetAside(capture, why) => {
@@ -163,7 +165,7 @@ fn write_batch(
     cursor: &mut Cursor,
 ) -> Result<Vec<Notice>> {
     let mut notices = keyless::record_changes(tx, changes, cursor)?;
-    let mut batch = Batch::new(tx, &changes.hidden).step(WRITE)?;
+    let mut batch = Batch::new(tx, &changes.hidden)?;
     notices.extend(batch.apply_all(changes, cursor, now)?);
     for documents in &changes.documents {
         batch.write_documents(documents, now, cursor)?;
@@ -193,7 +195,7 @@ fn write_differences(tx: &Transaction<'_>, chunk: &Chunk, at: Millis, cursor: &m
         return Ok(Vec::new());
     }
     let hidden = HiddenColumns::new();
-    let mut batch = Batch::new(tx, &hidden).step(WRITE)?;
+    let mut batch = Batch::new(tx, &hidden)?;
     batch.write_differences(chunk, &mut Comparison::begin(Purpose::Verification, None), at, cursor)?;
     batch.finish(cursor)
 }
@@ -231,5 +233,5 @@ fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor
 
 /// Returns the stamp that the last [`Work::Verify`] has recorded.
 pub(crate) fn verified_stamp(own: &Connection) -> Result<Option<FileStamp>> {
-    Ok(schema::meta_get(own, STAMP_KEY)?.and_then(|json| serde_json::from_str(&json).ok()))
+    STAMP.get(own)
 }

@@ -4,15 +4,13 @@
 //! Each such *gap* is a row of `outboxd_meta`. The row's key holds the aggregate type, which survives a rename of the
 //! table. A backfill deletes the row in the transaction that writes the backfill's last event.
 
-use rusqlite::{Connection, Transaction};
+use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::Millis;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
-
-/// The SQL for the key of the gap in `outboxd_meta`, given the row `c` of `outboxd_captures`.
-const KEY: &str = "'missed ' || (c.spec ->> 'type')";
 
 /// A table that missed changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,14 +26,12 @@ pub struct MissedChanges {
 /// start. An interrupted backfill of the table starts over, because rows before its cursor may have changed. Does
 /// nothing if the table is not captured.
 pub fn mark(tx: &Transaction<'_>, table: &str, from: Option<Millis>) -> Result<()> {
-    const STEP: &str = "record the missed changes of a captured table";
-    let sql = format!(
-        "INSERT INTO outboxd_meta (key, value)
-        SELECT {KEY}, json_object('from', ?2, 'to', CAST(unixepoch('subsec') * 1000 AS INTEGER))
-        FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1)
-        ON CONFLICT (key) DO UPDATE SET value = json_set(value, '$.to', excluded.value ->> 'to')"
-    );
-    tx.execute_cached(&sql, (table, from)).step(STEP)?;
+    const SQL: &str = "INSERT INTO outboxd_meta (key, value)
+        SELECT ?3 || (spec ->> 'type'), json_object('from', ?2, 'to', CAST(unixepoch('subsec') * 1000 AS INTEGER))
+        FROM outboxd_captures WHERE lower(table_name) = lower(?1)
+        ON CONFLICT (key) DO UPDATE SET value = json_set(value, '$.to', excluded.value ->> 'to')";
+    tx.execute_cached(SQL, (table, from, meta::MISSED.prefix()))
+        .step("record the missed changes of a captured table")?;
     super::clear_cursor(tx, table)
 }
 
@@ -47,9 +43,10 @@ pub(crate) fn mark_for_next_capture(
     earlier: Option<&MissedChanges>,
 ) -> Result<()> {
     const SQL: &str = "INSERT OR REPLACE INTO outboxd_meta (key, value)
-        SELECT 'missed ' || ?1, json_object('from', iif(?2, ?3, now), 'to', now)
+        SELECT ?1, json_object('from', iif(?2, ?3, now), 'to', now)
         FROM (SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now)";
-    let values = (aggregate_type, earlier.is_some(), earlier.and_then(|gap| gap.from));
+    let key = meta::MISSED.of(aggregate_type);
+    let values = (key.name(), earlier.is_some(), earlier.and_then(|gap| gap.from));
     tx.execute_cached(SQL, values).map(drop).step("record the end of a capture")
 }
 
@@ -62,7 +59,7 @@ pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
          SELECT {}, json_object('from', NULL, 'to', strftime('%s', 'now') * 1000)\n\
          FROM outboxd_captures WHERE table_name = {} AND EXISTS (SELECT 1 FROM {})\n\
          ON CONFLICT (key) DO NOTHING",
-        literal(&format!("missed {aggregate_type}")),
+        literal(meta::MISSED.of(aggregate_type).name()),
         literal(table),
         quote(table)
     )
@@ -70,23 +67,21 @@ pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
 
 /// Removes the gap of `table`, if there is a gap. The table must still be captured.
 pub(crate) fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
-    let sql = format!(
-        "DELETE FROM outboxd_meta
-        WHERE key IN (SELECT {KEY} FROM outboxd_captures AS c WHERE lower(c.table_name) = lower(?1))"
-    );
-    tx.execute_cached(&sql, [table]).map(drop).step("clear the missed changes of a captured table")
+    const SQL: &str = "DELETE FROM outboxd_meta
+        WHERE key IN (SELECT ?2 || (spec ->> 'type') FROM outboxd_captures WHERE lower(table_name) = lower(?1))";
+    tx.execute_cached(SQL, [table, meta::MISSED.prefix()])
+        .map(drop)
+        .step("clear the missed changes of a captured table")
 }
 
 /// The captured tables that missed changes, ordered by name.
 pub fn list(conn: &Connection) -> Result<Vec<MissedChanges>> {
-    const STEP: &str = "read the missed changes of captured tables";
+    const SQL: &str = "SELECT c.table_name, m.value ->> 'from', m.value ->> 'to'
+        FROM outboxd_captures AS c JOIN outboxd_meta AS m ON m.key = ?1 || (c.spec ->> 'type') ORDER BY c.table_name";
     // The daemon calls this once a second, and there is rarely a gap, so a cheap query comes first.
-    if !conn.exists("SELECT 1 FROM outboxd_meta WHERE key GLOB 'missed *'", []).step(STEP)? {
+    if meta::MISSED.is_empty(conn)? {
         return Ok(Vec::new());
     }
-    let sql = format!(
-        "SELECT c.table_name, m.value ->> 'from', m.value ->> 'to'
-        FROM outboxd_captures AS c JOIN outboxd_meta AS m ON m.key = {KEY} ORDER BY c.table_name"
-    );
-    conn.fetch_all(&sql, [], |r| Ok(MissedChanges { table: r.get(0)?, from: r.get(1)?, to: r.get(2)? })).step(STEP)
+    let read = |row: &Row<'_>| Ok(MissedChanges { table: row.get(0)?, from: row.get(1)?, to: row.get(2)? });
+    conn.fetch_all(SQL, [meta::MISSED.prefix()], read).step("read the missed changes of captured tables")
 }

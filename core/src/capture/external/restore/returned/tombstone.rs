@@ -7,18 +7,17 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::history::History;
-use super::meta_key;
+use super::name;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::{AggregateKey, Millis};
-use crate::schema;
+use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-/// The prefix of a tombstone's key in `outboxd_meta`. The aggregate's name follows the prefix.
-const KEY: &str = "tombstone ";
+pub(crate) const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
 
 /// Whether a row existed at its erasure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,18 +54,12 @@ fn checksum(hash: i64) -> u32 {
 }
 
 impl Tombstone {
-    /// Returns whether the database has any tombstone.
-    pub(crate) fn exist(conn: &Connection) -> rusqlite::Result<bool> {
-        conn.exists("SELECT 1 FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'", [KEY])
-    }
-
     pub(crate) fn read(conn: &Connection, aggregate: &AggregateKey) -> Result<Option<Self>> {
-        let json = schema::meta_get(conn, &meta_key(KEY, aggregate))?;
-        Ok(json.and_then(|json| serde_json::from_str(&json).ok()))
+        TOMBSTONES.of(name(aggregate)).get(conn)
     }
 
     fn write(&self, tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
-        schema::meta_set_json(tx, &meta_key(KEY, aggregate), Some(self))
+        TOMBSTONES.of(name(aggregate)).set(tx, self)
     }
 
     /// Adds the row's current state to the erased states, so that no later event carries this state.
@@ -123,7 +116,7 @@ impl Tombstone {
 
     /// Returns whether the row is known to differ from the state in which it stayed in its table after the erasure.
     pub(crate) fn differs_from_kept_state(&self, layout: &Layout, row: &Row) -> bool {
-        let has_column = |name: &String| (0..layout.width()).any(|index| layout.label(index) == name);
+        let has_column = |column: &String| (0..layout.width()).any(|index| layout.label(index) == column);
         let hash = layout.hash(self.earlier_values(layout, row));
         self.columns.iter().all(has_column) && self.kept_hash().is_some_and(|kept| kept != hash)
     }
