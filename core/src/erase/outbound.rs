@@ -12,6 +12,7 @@ use crate::jetstream::subject::SubjectTemplate;
 use crate::limits;
 use crate::outbox::replay::is_erased;
 use crate::outbox::rows::{self, StoredText};
+use crate::outbox::status;
 use crate::outbox::submit::SubjectRule;
 use crate::outbox::{destinations, operations, origin, stream_history, subjects};
 use crate::schema::meta;
@@ -113,8 +114,6 @@ pub(super) fn find_events(conn: &Connection, aggregates: &Aggregates, inventory:
 pub(super) fn erase_event(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
     const EMPTY: &str =
         "UPDATE outbox_events SET payload_json = ?2, headers_json = NULL, last_error = NULL WHERE seq = ?1";
-    const FINISH: &str = "UPDATE outbox_events SET status = 'published', published_at = datetime('now', 'subsec')
-        WHERE seq = ?1 AND status <> 'published'";
     let Eraser { tx, force, webhooks, .. } = eraser;
     let sql = format!("SELECT {COLUMNS} FROM outbox_events WHERE seq = ?1");
     let Some(event) = tx.fetch_optional(&sql, [seq], OutboxRow::read).step(ERASE)? else { return Ok(true) };
@@ -132,7 +131,7 @@ pub(super) fn erase_event(eraser: &Eraser<'_>, seq: Seq) -> Result<bool> {
             return operations::delete_event(tx, seq).map(|()| true);
         }
         // A row that has to stay must not be published. Webhooks skip an emptied one by themselves.
-        tx.execute_cached(FINISH, [seq]).step(ERASE)?;
+        status::finish_erased(tx, seq)?;
         tx.execute_cached("DELETE FROM outboxd_suspects WHERE seq = ?1", [seq]).step(ERASE)?;
     }
     tx.execute_cached(EMPTY, (seq, ERASED_PAYLOAD)).step(ERASE)?;

@@ -10,7 +10,9 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::outbox::status;
 use crate::outbox::{audit, reconcile};
+use crate::schema::meta;
 use crate::schema::{self, ddl, portable, repair, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
@@ -46,7 +48,7 @@ pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
 /// Repairs all objects that are missing or differ, and the records of the captures. Returns a message for each change.
 pub(crate) fn repair(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let missing = missing_tables(tx)?;
-    let mut changes = [schema::repair_all(tx)?, capture::inline::recover_captures(tx, actor)?].concat();
+    let mut changes = [repair_schema(tx)?, capture::inline::recover_captures(tx, actor)?].concat();
     if missing.contains(&"outboxd_captures") {
         capture::inline::upgrade_triggers(tx)?;
         changes.extend(capture::inline::restore_lost(tx, actor)?);
@@ -65,6 +67,34 @@ fn drop_earlier_views(tx: &Transaction<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Repairs our objects, and restarts the webhooks if their tables were lost. Returns a message for each change.
+pub(super) fn repair_schema(tx: &Transaction<'_>) -> Result<Vec<String>> {
+    let has_lost_deliveries = !webhooks::expected(tx)?.is_empty() && !webhooks::exist(tx)?;
+    let mut changes = schema::repair_all(tx)?;
+    if has_lost_deliveries {
+        changes.push(restart_webhooks(tx)?);
+    }
+    Ok(changes)
+}
+
+/// Makes every webhook start again with the pending events, after a dropped table was recreated. Returns a message for
+/// the operator.
+///
+/// Without a stream, the status of the events is all that is left of the deliveries, so failed events are tried again.
+fn restart_webhooks(tx: &Transaction<'_>) -> Result<String> {
+    const START: &str = "REPLACE INTO outboxd_meta (key, value) SELECT ?1 || name, position FROM outboxd_webhooks";
+    status::retry_summaries(tx)?;
+    if let Some(position) = webhooks::start_position(tx)? {
+        webhooks::rewind(tx, position)?;
+        tx.execute(START, [meta::WEBHOOK_START.prefix()]).step("restart the webhooks")?;
+    }
+    Ok(format!(
+        "the progress of the webhooks was lost, so they restart with the pending events; if the daemon also publishes \
+         to a stream, a webhook may have missed published events; send them with `{}`",
+        suggest!(EventsReplay, "--webhook", "NAME", "--from", "1h")
+    ))
+}
+
 /// Recreates the outbox and its related objects, or the initial rows of `outboxd_meta` after a schema-only dump. The
 /// result is treated like a restored backup of an empty outbox: see [`reconcile::mark_as_backup`].
 pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) -> Result<Vec<String>> {
@@ -72,7 +102,7 @@ pub(crate) fn restore_outbox(tx: &Transaction<'_>, path: &Path, source: &str) ->
     let known = lock_file::last_source(path).unwrap_or_default();
     let source = if source.is_empty() { &known } else { source };
     let is_dropped = schema::stored_sql(tx, ddl::OUTBOX.name)?.is_none();
-    let mut changes = schema::repair_all(tx)?;
+    let mut changes = repair_schema(tx)?;
     // If the outbox was dropped, the schema version is either known or was lost with the tables.
     let different = if is_dropped { Vec::new() } else { schema::differences(tx)? };
     if !different.is_empty() {

@@ -77,7 +77,7 @@ pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Resu
     let Some(version) = outdated(&tx, path)? else { return Ok(Vec::new()) };
     let mut messages = vec![format!("schema version {version} was upgraded to {}", ddl::VERSION)];
     let has_lost_tables = has_lost_tables(&tx, version)?;
-    schema::repair_all(&tx)?;
+    super::dropped_tables::repair_schema(&tx)?;
     if has_lost_tables {
         messages.extend(capture::inline::recover_captures(&tx, "upgrade")?);
     }

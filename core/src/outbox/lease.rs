@@ -23,6 +23,7 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
 use crate::event::time;
 use crate::event::{Millis, Seq};
+use crate::outbox::status;
 use crate::outbox::{pause, rows};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -327,32 +328,15 @@ fn check_ignored_updates(tx: &Transaction<'_>, request: &RecordRequest) -> Resul
     Ok(())
 }
 
-/// Marks the rows that were published without a note, using one statement for each span of nearby rows.
-///
-/// A statement that can fire a trigger journals the pages that it changes, so one UPDATE per row would copy the same
-/// pages repeatedly. The rows of a span are adjacent, so it scans the table instead of the index. The CASE and `?6`
-/// each save a function call for nearly every row.
+/// Marks the rows that were published without a note.
 fn mark_published(tx: &Transaction<'_>, request: &RecordRequest, now: &str) -> Result<usize> {
-    const SQL: &str = "UPDATE outbox_events NOT INDEXED
-        SET status = 'published', published_at = ?2,
-            attempt_count = CASE attempt_count WHEN 0 THEN 1 ELSE min(attempt_count, 9223372036854775806) + 1 END,
-            last_error = NULL, stream = ?3, stream_seq = outboxd_place(?1, seq), failing_since = NULL
-        WHERE status = 'pending' AND seq BETWEEN ?4 AND ?5 AND (?6 OR outboxd_place(?1, seq) IS NOT NULL)";
-    const STEP: &str = "record publish results";
     let plain = request.updates.iter().filter_map(|update| match update.update {
         RowUpdate::Published { stream_seq, note: None } => Some((update.seq, sql_seq(stream_seq))),
         _ => None,
     });
     let mut stream_seqs: Vec<(Seq, i64)> = plain.collect();
     stream_seqs.sort_unstable();
-    let mut update = tx.prepare_cached(SQL).step(STEP)?;
-    let mut changed = 0;
-    for (first, last, rows) in span::spans(&stream_seqs, |(seq, _)| *seq) {
-        let has_no_gap = rows.iter().map(|(seq, _)| *seq).eq(first..=last);
-        changed +=
-            update.execute((span::encode_table(rows), now, &request.stream, first, last, has_no_gap)).step(STEP)?;
-    }
-    Ok(changed)
+    status::publish_acked(tx, &stream_seqs, &request.stream, now)
 }
 
 fn clear_in_doubt(tx: &Transaction<'_>, request: &RecordRequest) -> Result<()> {
@@ -370,24 +354,16 @@ fn clear_in_doubt(tx: &Transaction<'_>, request: &RecordRequest) -> Result<()> {
 }
 
 fn write_update(tx: &Transaction<'_>, request: &RecordRequest, update: &LeasedUpdate, now: &str) -> Result<usize> {
-    const PUBLISHED: &str = "UPDATE outbox_events SET status = 'published', published_at = ?2,
-            attempt_count = min(attempt_count, 9223372036854775806) + 1,
-            last_error = ?3, stream = ?4, stream_seq = ?5, failing_since = NULL
-        WHERE seq = ?1 AND status = 'pending'";
     const RETRY: &str = "UPDATE outbox_events SET available_at = ?2, last_error = ?3,
             attempt_count = min(attempt_count, 9223372036854775806) + 1,
             failing_since = iif(typeof(failing_since) = 'integer', failing_since, ?4)
-        WHERE seq = ?1 AND status = 'pending'";
-    const FAILED: &str = "UPDATE outbox_events SET status = 'failed', last_error = ?2,
-            attempt_count = min(attempt_count, 9223372036854775806) + 1,
-            holds = ?3, failing_since = iif(typeof(failing_since) = 'integer', failing_since, ?4)
         WHERE seq = ?1 AND status = 'pending'";
     const STEP: &str = "record a publish result";
     match &update.update {
         // `mark_published` has already written this row.
         RowUpdate::Published { note: None, .. } => Ok(0),
-        RowUpdate::Published { stream_seq, note } => {
-            tx.execute_cached(PUBLISHED, (update.seq, now, note, &request.stream, sql_seq(*stream_seq))).step(STEP)
+        RowUpdate::Published { stream_seq, note: Some(note) } => {
+            status::publish_with_note(tx, (update.seq, *stream_seq), &request.stream, note, now)
         }
         RowUpdate::RetryAt { available_at, reason } => {
             let before = rows::last_modification_id(tx)?;
@@ -401,9 +377,7 @@ fn write_update(tx: &Transaction<'_>, request: &RecordRequest, update: &LeasedUp
             }
             Ok(changed)
         }
-        RowUpdate::Failed { reason } => {
-            tx.execute_cached(FAILED, (update.seq, reason, request.hold, request.now)).step(STEP)
-        }
+        RowUpdate::Failed { reason } => status::fail(tx, update.seq, reason, request.hold, request.now),
     }
 }
 

@@ -11,9 +11,10 @@ use rusqlite::{Connection, Row, Transaction};
 use super::checked_stream::CheckedStream;
 use super::lost_places::{self, LostPlaces};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
-use super::replay::{RESET_TO_PENDING, is_erased};
+use super::replay::is_erased;
 use super::{generation, private_stream, rows};
 use crate::event::{Millis, SearchLimit, Seq, StoredPlace};
+use crate::outbox::status;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
@@ -209,7 +210,7 @@ pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
         places.add(place, ack.published_at);
         match remedy {
             Remedy::Requeue(search) if !is_overtaken(tx, ack.seq)? => {
-                if tx.execute_cached(RESET_TO_PENDING, (&ack.event_id, sql_seq(ack.stream_seq))).step(STEP)? > 0 {
+                if status::requeue(tx, &ack.event_id, Some(ack.stream_seq))? {
                     // The entry makes the relay read the places. It gets a lower bound once the event has been sent.
                     mark_in_doubt(tx, &ack.event_id, 0, SKIP_LOOKUP)?;
                     places.search = Some(search.clone());

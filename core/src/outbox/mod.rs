@@ -3,7 +3,7 @@
 //! An event is inserted by the application, by [`insert`] or, for HTTP ingest, by [`submit`]. It is read by [`rows`],
 //! then leased and marked as published by [`lease`]. [`generation`] and [`pause`] guard those writes, and [`subjects`]
 //! keeps the subject templates under which an in-doubt event may be stored. `destinations` has the streams and sources,
-//! and [`versions`] the version counters.
+//! and [`versions`] the version counters. [`status`] has every change of an event's status.
 //!
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
@@ -34,6 +34,7 @@ pub(crate) mod repeats;
 #[cfg(feature = "daemon")]
 pub mod replay;
 pub mod rows;
+pub mod status;
 pub(crate) mod stored_ids;
 pub mod stream_gaps;
 #[cfg(feature = "daemon")]

@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use crate::event::{Millis, Seq};
 use crate::outbox::rows::StoredText;
+use crate::outbox::status;
 use crate::outbox::{audit, lease, reconcile};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
@@ -39,11 +40,9 @@ pub struct OperationResult<Id = String> {
 
 /// Resets failed events to pending, due immediately and with no attempts counted.
 pub fn retry(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<OperationResult> {
-    const SQL: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
-        failing_since = NULL, last_error = NULL, holds = 1 WHERE event_id = ?1";
     let changed = would_retry(tx, ids)?;
     for id in &changed.done {
-        StoredText::event_id(tx, id).and_then(|id| tx.execute_cached(SQL, [id])).step("set events to pending")?;
+        status::retry(tx, &StoredText::event_id(tx, id).step("set events to pending")?)?;
     }
     write_audit(tx, actor, "events retry", &changed)?;
     Ok(changed)

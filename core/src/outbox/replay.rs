@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
+use crate::outbox::status;
 use crate::outbox::{lease, lost_places, rows};
 use crate::schema::meta;
 use crate::schema::webhooks::SUMMARY_MARKER;
@@ -197,14 +198,6 @@ pub struct ReplaySettings {
     pub now: Millis,
 }
 
-/// Resets a published row to pending. `?2` is the stream sequence that it must still have, or NULL for any.
-pub(super) const RESET_TO_PENDING: &str = concat!(
-    "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
-    published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL
-    WHERE event_id = ?1 AND status = 'published' AND (?2 IS NULL OR stream_seq = ?2) AND NOT ",
-    is_erased!()
-);
-
 /// Resets published events to pending. Each keeps its position within its aggregate.
 pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: ReplaySettings) -> Result<OperationResult> {
     const CLEAR_IN_DOUBT: &str =
@@ -217,7 +210,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
     let number = if options.new_id { Some(next_replay_number(tx)?) } else { None };
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
-        tx.execute_cached(RESET_TO_PENDING, (id, None::<i64>)).step(STEP)?;
+        status::requeue(tx, id, None)?;
         lost_places::forget(tx, id)?;
         match number {
             Some(number) => mark_in_doubt(tx, id, number, SKIP_LOOKUP)?,
@@ -282,12 +275,11 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
     let mut number = 0;
     for row in rows {
         let id = &row.event_id;
-        let at = sql_seq(row.stream_seq);
-        let count = match row.found_at {
-            Some(found) => tx.execute_cached(MOVED, (id, at, sql_seq(found))),
-            None => tx.execute_cached(RESET_TO_PENDING, (id, at)),
+        let is_changed = match row.found_at {
+            Some(found) => tx.execute_cached(MOVED, (id, sql_seq(row.stream_seq), sql_seq(found))).step(STEP)? > 0,
+            None => status::requeue(tx, id, Some(row.stream_seq))?,
         };
-        if count.step(STEP)? == 0 {
+        if !is_changed {
             changed.left.push((id.clone(), "it has changed since the stream was checked".into()));
             continue;
         }
@@ -305,10 +297,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
 
 /// Makes an event pending under a new message ID, whatever its status, because its payload has changed.
 pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
-    const RESET: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
-        published_at = NULL, stream = NULL, stream_seq = NULL, failing_since = NULL, last_error = NULL, holds = 1
-        WHERE seq = ?1 RETURNING event_id";
-    let event_id: String = tx.fetch_one(RESET, [seq], |row| row.get(0)).step("replay events")?;
+    let event_id = status::reset(tx, seq)?;
     lost_places::forget(tx, &event_id)?;
     mark_in_doubt(tx, &event_id, next_replay_number(tx)?, SKIP_LOOKUP)
 }

@@ -9,6 +9,7 @@ use twox_hash::XxHash64;
 
 use crate::event::{AggregateKey, Millis, time};
 use crate::jetstream::stored_event::StoredEvent;
+use crate::outbox::status;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -59,12 +60,7 @@ impl StoredId {
 
     /// Marks the event as published, provided that it has the version of the stored one.
     pub(crate) fn mark_published(&self, tx: &Transaction<'_>, event_id: &str) -> Result<()> {
-        const SQL: &str =
-            "UPDATE outbox_events SET status = 'published', published_at = ?3, stream = ?4, stream_seq = ?5,
-            attempt_count = 1 WHERE event_id = ?1 AND aggregate_version = ?2";
-        let published_at = time::format_stored(self.stored_at);
-        let values = (event_id, self.version, published_at, &self.stream, sql_seq(self.stream_seq));
-        tx.execute_cached(SQL, values).step(STEP).map(drop)
+        status::publish_found(tx, (event_id, self.version), (&self.stream, self.stream_seq), self.stored_at)
     }
 }
 

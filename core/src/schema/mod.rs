@@ -193,7 +193,6 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
     versions::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
-    let has_lost_deliveries = !webhooks::expected(tx)?.is_empty() && !webhooks::exist(tx)?;
     for object in repair::expected(tx)? {
         match stored_sql(tx, object.name)? {
             Some((_, sql)) if object.kind == "table" || object.matches(&sql) => continue,
@@ -211,9 +210,6 @@ pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     }
     if !changes.is_empty() {
         changes.extend(repair::replace_slower_triggers(tx)?);
-    }
-    if has_lost_deliveries {
-        changes.push(webhooks::restart(tx)?);
     }
     repair::record_debezium(tx)?;
     Ok(changes)

@@ -103,27 +103,6 @@ pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
     Ok(true)
 }
 
-/// Makes every webhook start again with the pending events, after a dropped table was recreated. Returns a message for
-/// the operator.
-///
-/// Without a stream, the status of the events is all that is left of the deliveries, so failed events are tried again.
-pub(super) fn restart(tx: &Transaction<'_>) -> Result<String> {
-    const RETRY: &str = "UPDATE outbox_events SET status = 'pending', stream = NULL, attempt_count = 0,
-        last_error = NULL, holds = 1 WHERE status = 'failed' AND stream = ?1";
-    const START: &str = "REPLACE INTO outboxd_meta (key, value) SELECT ?1 || name, position FROM outboxd_webhooks";
-    const STEP: &str = "restart the webhooks";
-    tx.execute(RETRY, [SUMMARY_MARKER]).step(STEP)?;
-    if let Some(position) = start_position(tx)? {
-        rewind(tx, position)?;
-        tx.execute(START, [meta::WEBHOOK_START.prefix()]).step(STEP)?;
-    }
-    Ok(format!(
-        "the progress of the webhooks was lost, so they restart with the pending events; if the daemon also publishes \
-         to a stream, a webhook may have missed published events; send them with `{}`",
-        suggest!(EventsReplay, "--webhook", "NAME", "--from", "1h")
-    ))
-}
-
 /// Returns a `seq` after which all events are pending, and as many as possible. Returns `None` if none is pending.
 ///
 /// The table is read only where the index of pending events has a gap, so a large backlog costs little.

@@ -24,6 +24,8 @@ use crate::event::{Millis, time};
 use crate::outbox::audit;
 use crate::outbox::operations::{self as stream, OperationResult};
 use crate::outbox::replay::WAS_ERASED;
+use crate::outbox::rows::StoredText;
+use crate::outbox::status;
 use crate::schema::webhooks::{bump_revision, resumes};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
@@ -50,12 +52,10 @@ pub fn retry(
     ids: &[String],
     now: Millis,
 ) -> Result<OperationResult> {
-    const RESET: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
-        failing_since = NULL, last_error = NULL, holds = 1 WHERE seq = ?1";
     let selection = select_retry(tx, webhook, ids)?;
     if webhook.is_none() && store::is_summarizing(tx)? {
         for event in selection.events.iter().filter(|event| has_failed_elsewhere(event)) {
-            tx.execute_cached(RESET, [event.seq]).step("set events to pending")?;
+            status::retry(tx, &StoredText::event_id(tx, &event.id).step("set events to pending")?)?;
         }
     }
     enqueue_all(tx, actor, &audit_verb("retry", webhook), selection, now)

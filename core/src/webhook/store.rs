@@ -10,6 +10,7 @@ use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
+use crate::outbox::status;
 use crate::schema::meta;
 use crate::schema::webhooks::{self, SUMMARY_MARKER};
 use crate::sqlite::error::{Result, Step};
@@ -116,15 +117,11 @@ pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
 /// Records whether the status summarizes the webhooks. When a stream is added, events that have only failed at a
 /// webhook become pending, so that they do not block their aggregates in the stream.
 fn set_summarizing(tx: &Transaction<'_>, summarizing: bool) -> Result<()> {
-    const UNBLOCK: &str = "UPDATE outbox_events INDEXED BY outboxd_failed
-        SET status = 'pending', stream = NULL, attempt_count = 0, last_error = NULL, holds = 1
-        WHERE status = 'failed' AND stream = ?1";
-    const STEP: &str = "record that the relay has a stream";
     if summarizing {
         return meta::WEBHOOKS_ONLY.set(tx);
     }
     if meta::WEBHOOKS_ONLY.delete_if_exists(tx)? {
-        tx.execute(UNBLOCK, [SUMMARY_MARKER]).step(STEP)?;
+        status::retry_summaries(tx)?;
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use rusqlite::Transaction;
 use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::audit;
 use crate::outbox::lease::Fenced;
+use crate::outbox::status;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
@@ -188,7 +189,7 @@ impl WriteJob {
         let is_rejection = |error: &StoreError| error.is_row_rejection() && !tx.is_autocommit();
         let changed = self.results.iter().filter(|result| self.has_row(result)).map(|result| result.seq);
         let mut seqs: BTreeSet<Seq> = changed.chain(self.outdated.iter().copied()).collect();
-        match summary::publish_finished(tx, self.from, self.to, self.now) {
+        match status::publish_delivered(tx, self.from, self.to, self.now) {
             Ok(published) => output.published = published,
             Err(error) if is_rejection(&error) => seqs.extend(summary::pending_between(tx, self.from, self.to)?),
             Err(error) => return Err(error),

@@ -105,7 +105,7 @@ impl TestDb {
             assert!(store::advance(tx, webhook, store::get(tx, webhook)?.unwrap().position, to)?);
             if store::is_summarizing(tx)? {
                 // Later than the creation of the tables, as `db check` ignores older rows.
-                summary::publish_finished(tx, 0, to, 2 * NOW)?;
+                outboxd_core::outbox::status::publish_delivered(tx, 0, to, 2 * NOW)?;
             }
             Ok(())
         });

@@ -83,7 +83,7 @@ impl TestDb {
             queued.iter().try_for_each(|seq| deliveries::insert(tx, queue, *seq, None))?;
             deliveries::promote(tx, queue)?;
             if store::is_summarizing(tx)? {
-                summary::publish_finished(tx, from, to, NOW)?;
+                outboxd_core::outbox::status::publish_delivered(tx, from, to, NOW)?;
             }
             Ok(())
         });

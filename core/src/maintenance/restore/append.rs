@@ -9,6 +9,7 @@ use super::salvage::{self, SalvagedEvent};
 use crate::capture::external::emit;
 use crate::capture::external::restore::restored;
 use crate::capture::external::restore::succession::{self, Kinship};
+use crate::outbox::status;
 use crate::outbox::{generation, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -51,14 +52,16 @@ fn insert(tx: &Transaction<'_>, event: &SalvagedEvent) -> Result<()> {
             schema_version, payload_json, headers_json, created_at, available_at)
         VALUES (?2, ?3, ?4, ?20, ?6, ?7, iif(?5 = ?20, ?8, json_replace(CAST(?8 AS TEXT), '$.aggregate_version', ?20)),
             ?9, ?10, iif(?13 = 0, ?11, ?10))";
-    // Without a stream sequence, the row is not verified against a message that has another version or source.
-    const KEEP_PUBLISHED: &str = "UPDATE outbox_events SET status = 'published', published_at = ?14, stream = ?16
-        WHERE event_id = ?2 AND aggregate_version = ?20 AND ?12 = 'published' AND ?17 IS NOT NULL";
     let version = versions::next(tx, &event.key.kind, &event.key.id)?.max(event.version);
     versions::raise(tx, &*event.key.kind, &*event.key.id, version)?;
-    let version = OwnedValue::Integer(version);
-    for sql in [INSERT, KEEP_PUBLISHED] {
-        tx.execute_cached(sql, params_from_iter(event.values.iter().chain([&version]))).step(STEP)?;
+    tx.execute_cached(INSERT, params_from_iter(event.values.iter().chain([&OwnedValue::Integer(version)])))
+        .step(STEP)?;
+    if let [.., old_status, _attempts, published_at, _error, stream, stream_seq, _failing_since, _holds] =
+        &event.values[..]
+        && old_status.as_value().as_str().is_ok_and(|status| status == "published")
+        && stream_seq.as_value() != rusqlite::types::ValueRef::Null
+    {
+        status::publish_carried_over(tx, (&event.event_id, version), stream, published_at)?;
     }
     // The backup's hash does not describe the event.
     restored::doubt_published(tx, &event.key)

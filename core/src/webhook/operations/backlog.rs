@@ -9,6 +9,7 @@ use super::selection::Selection;
 use super::{audit_verb, dequeue_everywhere, find_webhook, give_up, select_discard, would_discard_everywhere};
 use crate::event::{Millis, Seq};
 use crate::outbox::operations::{self as stream, OperationResult};
+use crate::outbox::status;
 use crate::outbox::{audit, rows};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
@@ -100,7 +101,7 @@ fn pass_discarded(tx: &Transaction<'_>, webhook: &StoredWebhook, now: Millis) ->
     store::advance(tx, name, from, to)?;
     tx.execute_cached(PASS, (name, from, to)).step(STEP)?;
     if store::is_summarizing(tx)? {
-        summary::publish_finished(tx, from, to, now)?;
+        status::publish_delivered(tx, from, to, now)?;
     }
     Ok(())
 }

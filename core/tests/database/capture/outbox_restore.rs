@@ -63,7 +63,7 @@ impl TestDb {
         let from = store::list(&tx).unwrap()[0].position;
         let to = from + events.len() as i64;
         assert!(store::advance(&tx, "all", from, to).unwrap());
-        summary::publish_finished(&tx, from, to, kinds::real_time()).unwrap();
+        outboxd_core::outbox::status::publish_delivered(&tx, from, to, kinds::real_time()).unwrap();
         tx.commit().unwrap();
         events
     }
