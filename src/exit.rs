@@ -57,6 +57,10 @@ impl Exit {
             | StoreError::Constraint(_)
             | StoreError::Sqlite(_)
             | StoreError::Unreadable(_)
+            | StoreError::UnsupportedTable(_)
+            | StoreError::InvalidCapture(_)
+            | StoreError::RolledBack(_)
+            | StoreError::UpdateIgnored { .. }
             | StoreError::Refused(_)
             | StoreError::NotFound(_)
             | StoreError::Conflict(_) => Self::Failure,

@@ -184,7 +184,7 @@ fn paused(until: Millis) -> Outcome {
 /// Returns any other error unchanged.
 pub(crate) fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
     match (request, &error) {
-        (Request::InboxRetry { ids }, StoreError::Refused(_)) => {
+        (Request::InboxRetry { ids }, StoreError::RolledBack(_)) => {
             Ok(Outcome::Rows(ids.iter().map(|id| RowOutcome::left(*id, chain(&error))).collect()))
         }
         _ => Err(error),

@@ -76,7 +76,7 @@ pub(super) async fn run(
                 let declared = declarations.borrow_and_update().clone();
                 is_declared = match declared_captures::apply(&monitor.context, &declared).await {
                     // The check of the captures reports what is wrong with their records.
-                    Ok(()) | Err(StoreError::Refused(_)) => true,
+                    Ok(()) | Err(StoreError::InvalidCapture(_)) => true,
                     Err(_) => false,
                 };
             }
@@ -296,7 +296,7 @@ impl Monitor {
 fn read_outdated(conn: &Connection) -> Result<Vec<TableDefinition>, StoreError> {
     let outdated = match capture::inline::outdated(conn) {
         // A record is not valid, which the check of the captures reports.
-        Err(StoreError::Refused(_)) => Vec::new(),
+        Err(StoreError::InvalidCapture(_)) => Vec::new(),
         outdated => outdated?,
     };
     outdated.iter().map(|table| TableDefinition::read(conn, table)).collect()

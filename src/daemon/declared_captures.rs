@@ -28,7 +28,7 @@ pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarat
         let name = table.clone();
         match writer.write(JobKind::Operate, move |tx| declared::apply(tx, ACTOR, &declared, &name)).await {
             Ok(result) => routine!(tenant, table, state = %result.state, "applied a declared capture"),
-            Err(StoreError::Refused(reason)) => differences.refuse(declarations, &table, reason),
+            Err(error) if error.concerns_one_capture() => differences.refuse(declarations, &table, error.to_string()),
             Err(error) => return Err(error),
         }
     }

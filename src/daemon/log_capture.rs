@@ -103,13 +103,13 @@ pub(super) async fn keep_apart_from_original(config: &Config, store: &Store) -> 
     let original = store.read(move |conn| Original::find(conn, &settings)).await.map_err(store_failure)?;
     let Some(original) = original else { return Ok(()) };
     let source = resolve_source(config, store).await?;
+    if let Some(why) = original.objection(&source) {
+        return Err(fail(Exit::Config, "cannot start", &why));
+    }
     let path = store.path().to_owned();
     // The writer has not started yet.
-    let separate = tokio::task::spawn_blocking(move || direct::write(&path, |tx| original.separate(tx, &source)));
-    match separate.await.unwrap_or_else(|error| Err(StoreError::Crashed(error.to_string()))) {
-        Err(StoreError::Refused(why)) => Err(fail(Exit::Config, "cannot start", &why)),
-        other => other.map_err(store_failure),
-    }
+    let separate = tokio::task::spawn_blocking(move || direct::write(&path, |tx| Original::separate(tx, &source)));
+    separate.await.unwrap_or_else(|error| Err(StoreError::Crashed(error.to_string()))).map_err(store_failure)
 }
 
 /// Refuses to stand by for a daemon that captures another file into the same outbox.

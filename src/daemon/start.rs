@@ -18,7 +18,7 @@ use crate::control::{self, ControlMsg, DatabaseServices, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
-use crate::daemon::webhooks::{WebhookClients, refuse_to_abandon_stream};
+use crate::daemon::webhooks::{WebhookClients, object_to_abandoning_stream};
 use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, fail, log_capture, maintenance};
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::CommitSource;
@@ -183,11 +183,10 @@ impl Daemon {
         let socket = StartupSocket::hold(bind_control_socket(config, &config.database.path, &user.sockets));
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
-        if loaded.is_nats_implicitly_disabled {
-            refuse_to_abandon_stream(&store).await.map_err(|error| match error {
-                StoreError::Refused(why) => fail(Exit::Config, "cannot start", &why),
-                other => store_failure(other),
-            })?;
+        if loaded.is_nats_implicitly_disabled
+            && let Some(why) = object_to_abandoning_stream(&store).await.map_err(store_failure)?
+        {
+            return Err(fail(Exit::Config, "cannot start", &why));
         }
         log_capture::refuse_shared_outbox(config, &store).await?;
         log_capture::keep_apart_from_original(config, &store).await?;

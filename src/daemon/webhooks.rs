@@ -153,22 +153,22 @@ impl fmt::Display for WebhookRemoval<'_> {
     }
 }
 
-/// Fails if `--webhook` would take a database away from its stream.
+/// Returns why the daemon must not start, if `--webhook` would take a database away from its stream.
 ///
 /// Without a stream, an event counts as published once the webhooks have it, so the stream's consumers would never
 /// receive it. The operator has to choose that explicitly, once. The private stream of `outboxd dev` does not count.
-pub(super) async fn refuse_to_abandon_stream(store: &Store) -> Result<(), StoreError> {
+pub(super) async fn object_to_abandoning_stream(store: &Store) -> Result<Option<String>, StoreError> {
     let stream = store.read(|conn| {
         if is_summarizing(conn)? || private_stream::is_only_stream(conn)? { Ok(None) } else { published_stream(conn) }
     });
-    let Some(stream) = stream.await? else { return Ok(()) };
+    let Some(stream) = stream.await? else { return Ok(None) };
     let why = format!(
         "{} has published to the stream {stream}, which would receive no more events, because --webhook runs without \
          NATS; to keep the stream, add a [[webhook]] table to the configuration and omit --webhook; to stop \
          publishing to the stream, set nats.enabled = false (OUTBOXD_NATS_ENABLED=false)",
         store.path().display()
     );
-    Err(StoreError::Refused(why))
+    Ok(Some(why))
 }
 
 #[cfg(test)]

@@ -119,9 +119,13 @@ impl Problem {
             StoreError::Maintenance { .. } | StoreError::SeparateWal { .. } | StoreError::LostLocks { .. } => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry_after(5)
             }
-            StoreError::Refused(_) | StoreError::Conflict(_) | StoreError::Constraint(_) => {
-                Self::new(StatusCode::CONFLICT, text)
-            }
+            StoreError::UnsupportedTable(_)
+            | StoreError::InvalidCapture(_)
+            | StoreError::RolledBack(_)
+            | StoreError::UpdateIgnored { .. }
+            | StoreError::Refused(_)
+            | StoreError::Conflict(_)
+            | StoreError::Constraint(_) => Self::new(StatusCode::CONFLICT, text),
             StoreError::NotFound(_) => Self::new(StatusCode::NOT_FOUND, text),
             StoreError::Corrupt(_)
             | StoreError::ReadOnly(_)

@@ -103,7 +103,7 @@ impl TableComparison {
         let mut result = Self { table: copy.source.name.clone(), copy_table: copy.target.clone(), ..Self::default() };
         match result.compare(source, receiver, copy, source_name) {
             Ok(()) => {}
-            Err(StoreError::Refused(problem)) => result.problem = Some(problem),
+            Err(error) if error.concerns_one_capture() => result.problem = Some(error.to_string()),
             // The table needs a function or a collation of the application.
             Err(StoreError::Sqlite(cause)) => result.problem = Some(cause.to_string()),
             Err(other) => return Err(other),
@@ -251,7 +251,7 @@ impl<'a> Side<'a> {
         Self { conn, table: &copy.source.name, key: key.collect(), columns, filter: None, order }
     }
 
-    /// Returns [`StoreError::Refused`] if the receiver's table cannot hold the copy.
+    /// Returns [`StoreError::UnsupportedTable`] if the receiver's table cannot hold the copy.
     fn of_copy(
         conn: &'a Connection,
         copy: &'a TableCopy,
@@ -260,7 +260,7 @@ impl<'a> Side<'a> {
     ) -> Result<Self> {
         let table = copy.target.as_str();
         let source_column = copy.source_column.as_deref();
-        let refuse = |problem: String| Err(StoreError::Refused(problem));
+        let refuse = |problem: String| Err(StoreError::UnsupportedTable(problem));
         let init = suggest!(CopyInit, "SOURCE", "COPY");
         let Some(definition) = TableDefinition::read(conn, table)? else {
             return refuse(format!("the copy has no table {table}; create it with `{init}`"));

@@ -82,7 +82,7 @@ impl TableDdl {
     /// Creates the table, or adds the columns and indexes that it lacks. Returns a description of each change.
     ///
     /// # Errors
-    /// Returns [`StoreError::Refused`] if an existing table cannot be merged into, or an index cannot be created.
+    /// Returns [`StoreError::UnsupportedTable`] if an existing table cannot be merged into, or an index cannot be created.
     pub fn apply(&self, tx: &Transaction<'_>) -> Result<Vec<SetupNote>> {
         let table = &self.table;
         let existing = TableDefinition::read(tx, table)?;
@@ -96,7 +96,7 @@ impl TableDdl {
         for (name, sql) in &self.indexes {
             let before = schema::cookie(tx)?;
             tx.execute_batch(sql).step("create an index of a copy").map_err(|error| match error {
-                StoreError::Constraint(cause) | StoreError::Sqlite(cause) => StoreError::Refused(format!(
+                StoreError::Constraint(cause) | StoreError::Sqlite(cause) => StoreError::UnsupportedTable(format!(
                     "cannot create the index {name} on {table}: {cause}; if the copy is behind, try again when it has \
                      caught up; otherwise run the command with --alter"
                 )),
@@ -138,7 +138,7 @@ impl TableDdl {
     pub(super) fn check_source_column(&self, existing: &TableDefinition) -> Result<()> {
         match self.source_column.as_ref().filter(|name| existing.column(name).is_none()) {
             None => Ok(()),
-            Some(name) => Err(StoreError::Refused(format!(
+            Some(name) => Err(StoreError::UnsupportedTable(format!(
                 "the copy's table {} has no column {name}, and a source column cannot be added to its key afterwards; \
                  drop the table or use a new file",
                 self.table
@@ -256,7 +256,7 @@ impl Generator<'_> {
         let scratch = scratch()?;
         let table = &self.copy.target;
         if let Some(reason) = compile_error(&scratch, create_table) {
-            return Err(StoreError::Refused(format!("cannot define the table {table} of the copy: {reason}")));
+            return Err(StoreError::UnsupportedTable(format!("cannot define the table {table} of the copy: {reason}")));
         }
         let mut indexes = Vec::new();
         for index in &self.definition.indexes {

@@ -103,7 +103,7 @@ impl CopyPlan {
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if a named table is not captured or there is nothing to copy, and
-    /// [`StoreError::Refused`] if a table cannot be copied with these options.
+    /// [`StoreError::UnsupportedTable`] if a table cannot be copied with these options.
     pub fn read(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<Self> {
         Self::read_with_outbox(source, source, receiver, options)
     }
@@ -198,11 +198,14 @@ impl TableCopy {
 
     fn validate(&self, source: &Connection) -> Result<()> {
         if dependents::is_ours(&self.target.to_ascii_lowercase()) {
-            return Err(StoreError::Refused(format!("{} is a table of outboxd, and cannot hold a copy", self.target)));
+            return Err(StoreError::UnsupportedTable(format!(
+                "{} is a table of outboxd, and cannot hold a copy",
+                self.target
+            )));
         }
         let definition = self.source_definition(source)?;
         match self.source_column.as_ref().filter(|name| definition.column(name).is_some()) {
-            Some(name) => Err(StoreError::Refused(format!(
+            Some(name) => Err(StoreError::UnsupportedTable(format!(
                 "{} already has a column {name}; choose another name for the source column",
                 self.source.name
             ))),

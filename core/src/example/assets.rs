@@ -46,7 +46,7 @@ pub(crate) struct AssetData<'a> {
 /// Reads an asset.
 ///
 /// # Errors
-/// Returns [`StoreError::Refused`] if the application has its own, unrelated `assets` table.
+/// Returns [`StoreError::UnsupportedTable`] if the application has its own, unrelated `assets` table.
 pub fn get(conn: &Connection, id: &str) -> Result<Option<Asset>> {
     if schema::has_assets(conn)? { read(conn, id) } else { Ok(None) }
 }

@@ -85,7 +85,7 @@ pub struct ApplyResult {
 ///
 /// # Errors
 /// Returns [`StoreError::Conflict`] if the messages do not continue from the recorded position, and
-/// [`StoreError::Refused`] if a handler rolled back the whole transaction. Any other error is a database failure that
+/// [`StoreError::RolledBack`] if a handler rolled back the whole transaction. Any other error is a database failure that
 /// no message caused.
 pub fn apply(
     tx: &Transaction<'_>,
@@ -608,7 +608,7 @@ impl<'a> ApplyJob<'a> {
             // ON CONFLICT ROLLBACK, RAISE(ROLLBACK) or an interrupted write has rolled back the other messages too.
             let rolled_back =
                 || format!("the handler of type {:?} rolled the whole transaction back", event.event_type);
-            return Err(StoreError::Refused(if is_timed_out() { stopped() } else { rolled_back() }));
+            return Err(StoreError::RolledBack(if is_timed_out() { stopped() } else { rolled_back() }));
         }
         Ok(result)
     }

@@ -271,8 +271,8 @@ impl<R> ConsumerStateMachine<R> {
 
 /// Returns whether the error was caused by the content of a message rather than by the state of the database.
 fn is_caused_by_message(error: &StoreError) -> bool {
-    use StoreError::{Constraint, Crashed, Refused, Sqlite};
-    matches!(error, Constraint(_) | Sqlite(_) | Refused(_) | Crashed(_))
+    use StoreError::{Constraint, Crashed, RolledBack, Sqlite};
+    matches!(error, Constraint(_) | Sqlite(_) | RolledBack(_) | Crashed(_))
 }
 
 #[cfg(test)]

@@ -79,7 +79,7 @@ impl From<StoreError> for HandlerError {
             return HandlerError::Blocked(missing);
         }
         match error {
-            StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::Refused(_) => {
+            StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::UnsupportedTable(_) => {
                 HandlerError::Failed(chain(&error))
             }
             other => HandlerError::Store(other),
@@ -332,7 +332,7 @@ impl Handler for AssetsHandler {
             // The tables are created on first use. If the application has an unrelated `assets` table, the event is
             // blocked.
             schema::create_assets(tx).map_err(|error| match error {
-                StoreError::Refused(reason) => HandlerError::Blocked(reason),
+                StoreError::UnsupportedTable(reason) => HandlerError::Blocked(reason),
                 other => other.into(),
             })?;
             if schema::stored_sql(tx, ddl::ASSET_VERSIONS.name)?.is_none() {

@@ -128,7 +128,7 @@ pub(crate) fn analyze(conn: &Connection, path: &Path) -> Result<ConversionPlan> 
             plan.blockers.push(format!("a table named {table} already exists"));
         }
     }
-    if let Err(StoreError::Refused(why)) = schema::has_processed_table(conn) {
+    if let Err(StoreError::UnsupportedTable(why)) = schema::has_processed_table(conn) {
         plan.blockers.push(why);
     }
     if !plan.blockers.is_empty() {

@@ -139,7 +139,7 @@ impl PreparedRestore {
             // SQLite would delete the WAL of an empty file. A file that cannot be checkpointed is unreadable for
             // applications too, and is kept together with its WAL.
             if before.len() > 0
-                && let Err(error @ (StoreError::Busy(_) | StoreError::Full(_) | StoreError::Refused(_))) =
+                && let Err(error @ (StoreError::Busy(_) | StoreError::Full(_) | StoreError::Conflict(_))) =
                     checkpoint(database)
             {
                 return Err(error);
@@ -200,7 +200,7 @@ fn checkpoint(file: &Path) -> Result<()> {
     connection::configure(&conn, Access::Write, &ConnectionSettings::default())?;
     let is_used: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).step(STEP)?;
     if is_used {
-        return Err(StoreError::Refused(format!("another program is using {}; stop it first", file.display())));
+        return Err(StoreError::Conflict(format!("another program is using {}; stop it first", file.display())));
     }
     Ok(())
 }

@@ -321,8 +321,7 @@ fn check_ignored_updates(tx: &Transaction<'_>, request: &RecordRequest) -> Resul
     for update in &request.updates {
         let is_final = matches!(update.update, RowUpdate::Published { .. } | RowUpdate::Failed { .. });
         if is_final && pending.exists([update.seq]).step("record publish results")? {
-            let text = format!("an application trigger keeps row {} of outbox_events pending", update.seq);
-            return Err(StoreError::Refused(text));
+            return Err(StoreError::UpdateIgnored { seq: update.seq });
         }
     }
     Ok(())

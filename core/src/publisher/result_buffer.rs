@@ -396,7 +396,7 @@ mod tests {
     }
 
     fn rejection() -> StoreError {
-        StoreError::Refused("a trigger".into())
+        StoreError::UpdateIgnored { seq: 1 }
     }
 
     #[test]

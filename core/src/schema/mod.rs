@@ -239,7 +239,7 @@ pub(crate) fn has_processed_table(conn: &Connection) -> Result<bool> {
     if ["event_id", "processed_at"].iter().all(|c| found.iter().any(|f| f.eq_ignore_ascii_case(c))) {
         return Ok(true);
     }
-    Err(StoreError::Refused(format!(
+    Err(StoreError::UnsupportedTable(format!(
         "the database has an incompatible table processed_events (columns {}); rename it first",
         found.join(", ")
     )))
@@ -261,14 +261,14 @@ pub fn create_assets(conn: &Connection) -> Result<bool> {
 /// Returns whether the example's `assets` table exists.
 ///
 /// # Errors
-/// Returns [`StoreError::Refused`] if the application has its own table with that name.
+/// Returns [`StoreError::UnsupportedTable`] if the application has its own table with that name.
 pub(crate) fn has_assets(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::ASSETS.name).step("read the schema")?;
     let expected = ["asset_id", "name", "material", "version", "updated_at"];
     if found.is_empty() || expected.iter().all(|c| found.iter().any(|f| f == c)) {
         return Ok(!found.is_empty());
     }
-    Err(StoreError::Refused(format!(
+    Err(StoreError::UnsupportedTable(format!(
         "the database has an incompatible table assets (columns {}), so the example domain is unavailable; nothing \
          else is affected",
         found.join(", ")

@@ -121,9 +121,20 @@ pub enum StoreError {
     #[error("the database is closed for `outboxd maintenance`{}; try again when it has finished", pid_suffix(*pid))]
     Maintenance { pid: Option<i32> },
 
+    /// A table or query cannot be captured, copied or used as it is defined. Other tables are not affected.
+    #[error("{0}")]
+    UnsupportedTable(String),
+    /// The record of a capture is missing or invalid, which the check of the captures reports.
+    #[error("{0}")]
+    InvalidCapture(String),
+    /// A handler has rolled back the whole transaction, so one of its messages is to blame.
+    #[error("{0}")]
+    RolledBack(String),
+    #[error("an application trigger keeps row {seq} of outbox_events pending")]
+    UpdateIgnored { seq: i64 },
     #[error(transparent)]
     Unreadable(#[from] Box<UnreadableRecord>),
-    /// The request was rejected. Nothing was written.
+    /// The request was rejected, and only its sender can do something about it. Nothing was written.
     #[error("{0}")]
     Refused(String),
     /// The requested item does not exist.
@@ -261,10 +272,15 @@ impl StoreError {
     /// still succeed. A statement that fails to compile does not count, because it fails for every row.
     pub(crate) fn is_row_rejection(&self) -> bool {
         match self {
-            Self::Constraint(_) | Self::Refused(_) => true,
+            Self::Constraint(_) | Self::UpdateIgnored { .. } => true,
             Self::Sqlite(fault) => matches!(&*fault.cause, rusqlite::Error::SqliteFailure(..)),
             _ => false,
         }
+    }
+
+    /// Returns whether only one table cannot be captured, so that the work on the other tables can go on.
+    pub fn concerns_one_capture(&self) -> bool {
+        matches!(self, Self::UnsupportedTable(_) | Self::InvalidCapture(_))
     }
 
     /// Returns the underlying SQLite error, if any.

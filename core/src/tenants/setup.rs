@@ -53,7 +53,7 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
         // The application has been writing, so the triggers must not wait until the file is opened.
         for table in declared::Differences::read(&tx, declarations)?.tables {
             match declared::apply(&tx, "outboxd", declarations, &table) {
-                Ok(_) | Err(StoreError::Refused(_)) => {}
+                Ok(_) | Err(StoreError::UnsupportedTable(_)) => {}
                 Err(error) => return Err(error),
             }
         }

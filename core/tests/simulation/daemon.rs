@@ -599,7 +599,7 @@ impl Simulator {
             self.faults.rejected_rows.insert(update.seq);
         }
         if let Some(row) = request.updates.iter().find(|row| self.faults.rejected_rows.contains(&row.seq)) {
-            return Err(StoreError::Refused(format!("an application trigger rejects row {}", row.seq)));
+            return Err(StoreError::UpdateIgnored { seq: row.seq });
         }
         let before = self.oracle.rows_before_update(self.database.conn(), request);
         let result = self.database.write(|tx| job.run(tx));

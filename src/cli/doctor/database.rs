@@ -171,6 +171,10 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
         | StoreError::Constraint(_)
         | StoreError::Sqlite(_)
         | StoreError::Unreadable(_)
+        | StoreError::UnsupportedTable(_)
+        | StoreError::InvalidCapture(_)
+        | StoreError::RolledBack(_)
+        | StoreError::UpdateIgnored { .. }
         | StoreError::Refused(_)
         | StoreError::NotFound(_)
         | StoreError::Conflict(_)

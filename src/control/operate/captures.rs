@@ -39,7 +39,9 @@ pub(super) fn add(
             result.sql.clear();
             Ok(result)
         }
-        Err(StoreError::Refused(why)) if skip_refused => Ok(CaptureResult::skipped(&definition.table, why)),
+        Err(error) if skip_refused && error.concerns_one_capture() => {
+            Ok(CaptureResult::skipped(&definition.table, error.to_string()))
+        }
         result => result,
     }
 }

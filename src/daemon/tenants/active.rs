@@ -21,7 +21,7 @@ use crate::daemon::database::{Database, Destinations};
 use crate::daemon::maintenance;
 use crate::daemon::shutdown::{locked_out, locked_out_for};
 use crate::daemon::start::{configure_ingest, database_services};
-use crate::daemon::webhooks::refuse_to_abandon_stream;
+use crate::daemon::webhooks::object_to_abandoning_stream;
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::{CommitSignal, CommitSource};
 use crate::database::pool::Store;
@@ -126,8 +126,10 @@ impl Opening {
         mut config: Config,
         commands: &mut mpsc::UnboundedReceiver<Command>,
     ) -> Result<(), StoreError> {
-        if self.is_nats_implicitly_disabled {
-            refuse_to_abandon_stream(store).await?;
+        if self.is_nats_implicitly_disabled
+            && let Some(why) = object_to_abandoning_stream(store).await?
+        {
+            return Err(StoreError::Refused(why));
         }
         config.source = self.adopt(store).await?;
         let context = DatabaseContext {

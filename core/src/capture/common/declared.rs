@@ -197,7 +197,7 @@ impl Declarations {
     /// must have brought up to date with the table's columns.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] with the reason why the table cannot be captured with these options.
+    /// [`StoreError::UnsupportedTable`] with the reason why the table cannot be captured with these options.
     pub(crate) fn resolve(
         &self,
         conn: &Connection,
@@ -233,7 +233,7 @@ impl Declarations {
         if options.key.is_none()
             && let Some(key) = plan.key.iter().find(|key| !key.is_rowid && contains(&spec.withheld, &key.name))
         {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "its key {0} may be a secret; to publish it, set include = [{0:?}] in a [[capture.table]] with name = \
                  {table:?}",
                 key.name
@@ -346,7 +346,7 @@ fn automatic_key(conn: &Connection, table: &str, spec: &CaptureSpec) -> Result<V
     }
     let key = if spec.is_external { fallback_key::choose(conn, table, spec)? } else { Vec::new() };
     if key.is_empty() {
-        return Err(StoreError::Refused(
+        return Err(StoreError::UnsupportedTable(
             "it has no key to identify its rows; give it a primary key or a unique index on NOT NULL columns, or add \
              it to capture.skip_tables"
                 .into(),

@@ -199,7 +199,7 @@ impl CaptureSpec {
         self.aggregate_type = options.aggregate_type.clone().unwrap_or(self.aggregate_type);
         let name = &self.aggregate_type;
         if name.is_empty() || name.len() > 200 || name.chars().any(char::is_control) {
-            return Err(StoreError::Refused(
+            return Err(StoreError::UnsupportedTable(
                 "the type is not valid: an aggregate type has 1 to 200 bytes and no control characters; choose another \
                  type with --type"
                     .into(),
@@ -236,7 +236,7 @@ impl CaptureSpec {
         if let Some(name) =
             options.columns.iter().chain(&options.include).flatten().find(|name| contains(excluded, name))
         {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "{name} is both excluded and included; name it in one option only"
             )));
         }
@@ -249,7 +249,7 @@ impl CaptureSpec {
         if let Some(name) = names.iter().find(|name| !contains(&self.columns, name) && !contains(dropped, name)) {
             let columns = self.columns.join(", ");
             let similar = did_you_mean(name, &self.columns);
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "{table} has no column {name} {purpose}; it has {columns}{similar}"
             )));
         }

@@ -22,7 +22,7 @@ pub(super) const STEP: &str = "read the table to capture";
 /// Separates a refusal, which concerns one table, from a failure of the database.
 pub(crate) fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
-        Err(StoreError::Refused(reason)) => Ok(Err(reason)),
+        Err(error) if error.concerns_one_capture() => Ok(Err(error.to_string())),
         other => other.map(Ok),
     }
 }
@@ -30,7 +30,7 @@ pub(crate) fn split_rejection<T>(result: Result<T>) -> Result<Result<T, String>>
 /// Returns the plan for a table. The plan omits the unique indexes for which `generate` would exceed a limit of SQLite.
 ///
 /// # Errors
-/// [`StoreError::Refused`] with the reason and what to do.
+/// [`StoreError::UnsupportedTable`] with the reason and what to do.
 pub(crate) fn trigger_plan(
     conn: &Connection,
     table: &str,
@@ -181,7 +181,7 @@ pub(crate) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String
 }
 
 pub(crate) fn refused<T>(reason: String) -> Result<T> {
-    Err(StoreError::Refused(reason))
+    Err(StoreError::UnsupportedTable(reason))
 }
 
 /// Reads a table, and rejects it if it is of a kind that cannot be captured.

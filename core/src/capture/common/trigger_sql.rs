@@ -12,7 +12,7 @@ const STEP: &str = "change what is captured";
 /// Creates triggers, and checks that the table can still be written.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if the table cannot be written. Some of the triggers may have been created by then.
+/// [`StoreError::UnsupportedTable`] if the table cannot be written. Some of the triggers may have been created by then.
 pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(String, String)]) -> Result<()> {
     // A statement may need a function or collation that only the application has. Such a statement cannot be checked.
     let mut writes = table::sample_writes(tx, table)?;
@@ -22,7 +22,7 @@ pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(St
             rusqlite::Error::SqlInputError { msg, .. } => msg,
             other => other.to_string(),
         };
-        StoreError::Refused(format!(
+        StoreError::UnsupportedTable(format!(
             "capture triggers would make writes to {table} fail ({reason}); check the expressions of its unique \
              indexes, and run `{check}`",
             check = suggest!(DbCheck)

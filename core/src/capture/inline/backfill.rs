@@ -39,12 +39,12 @@ const STEP: &str = "backfill a captured table";
 /// Counts the rows that a backfill still has to write. Scans the whole table.
 ///
 /// # Errors
-/// Returns [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it cannot be
+/// Returns [`StoreError::NotFound`] if the table is not captured, and [`StoreError::UnsupportedTable`] if it cannot be
 /// backfilled.
 pub fn remaining(conn: &Connection, table: &str, kind: BackfillKind) -> Result<BackfillProgress> {
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(conn, table))?;
     if schema::columns(conn, &table).step(STEP)?.is_empty() {
-        return Err(StoreError::Refused(if existing_tables(conn)?.contains(&table) {
+        return Err(StoreError::UnsupportedTable(if existing_tables(conn)?.contains(&table) {
             format!("{table} was renamed; run `{refresh}` first", refresh = suggest!(CaptureRefresh))
         } else {
             CaptureFault::NoTable { table }.to_string()
@@ -153,7 +153,7 @@ pub(crate) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) 
     let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
-        return Err(StoreError::Refused(format!(
+        return Err(StoreError::UnsupportedTable(format!(
             "the triggers of {table} are out of date; run `{refresh}` first",
             refresh = suggest!(CaptureRefresh, table)
         )));

@@ -173,7 +173,7 @@ fn check_identity(conn: &Connection, name: &str) -> Result<()> {
     for (former, spec) in record::recorded(conn)? {
         let is_similar = identity::is_restricted(&spec) && identity::are_similar(&spec.columns, &columns);
         if is_similar && schema::columns(conn, &former).step(STEP)?.is_empty() {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "it may be the captured table {former} under a new name, and some columns of {former} were left out of \
                  its events; to capture it, choose its columns in a [[capture.table]] with name = {name:?}"
             )));
@@ -185,7 +185,7 @@ fn check_identity(conn: &Connection, name: &str) -> Result<()> {
 /// Adds, changes or removes the capture of one table. Call [`super::sidecar::save`] after the commit.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if the table cannot be captured. In that case nothing is changed.
+/// [`StoreError::UnsupportedTable`] if the table cannot be captured. In that case nothing is changed.
 pub fn apply(tx: &Transaction<'_>, actor: &str, declarations: &Declarations, name: &str) -> Result<CaptureResult> {
     let record = record::find(tx, name)?;
     let Some(Replacement { existing, spec, plan }) = prepare_if_exists(tx, declarations, name)? else {
@@ -236,11 +236,12 @@ pub(crate) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
 /// Writes the next events of an [`owed_backfill`]. If the backfill cannot continue, the table is marked as having
 /// missed changes, which the operator has to repair.
 pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget: Duration) -> Result<()> {
-    use StoreError::{NotFound, Refused};
     match backfill::write_chunk(tx, actor, table, BackfillKind::Snapshot, budget) {
         Ok(progress) if !progress.finished => return Ok(()),
         Ok(_) => {}
-        Err(Refused(_) | NotFound(_)) => backfill::missed::mark(tx, table, None)?,
+        Err(error) if error.concerns_one_capture() || matches!(error, StoreError::NotFound(_)) => {
+            backfill::missed::mark(tx, table, None)?
+        }
         Err(error) => return Err(error),
     }
     meta::OWED_BACKFILL.of(table).delete(tx)

@@ -119,9 +119,9 @@ impl Drift {
     /// Returns the record and the plan for the table as it is.
     ///
     /// # Errors
-    /// [`StoreError::Refused`] if the table can no longer be captured with these options.
+    /// [`StoreError::UnsupportedTable`] if the table can no longer be captured with these options.
     pub(crate) fn plan(&self, conn: &Connection) -> Result<(CaptureSpec, TriggerPlan)> {
-        self.try_plan(conn)?.map_err(|fault| StoreError::Refused(fault.to_string()))
+        self.try_plan(conn)?.map_err(|fault| StoreError::UnsupportedTable(fault.to_string()))
     }
 
     /// Like [`Drift::plan`], but separates a refusal, which concerns one table, from a failure of the database.
@@ -132,7 +132,7 @@ impl Drift {
             return Ok(Err(CaptureFault::NoTable { table: name.clone() }));
         }
         let why = match table::resolve(conn, table, &self.spec, TriggerPlan::triggers) {
-            Err(StoreError::Refused(why)) => why,
+            Err(StoreError::UnsupportedTable(why)) => why,
             other => return other.map(Ok),
         };
         // A rebuilt table may have another primary key. A key is published, so it must not be a hidden column.

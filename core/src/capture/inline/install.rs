@@ -17,7 +17,7 @@ const STEP: &str = "change what is captured";
 /// Writes the triggers and the record of a capture. `existing` is the capture that is replaced.
 ///
 /// # Errors
-/// [`StoreError::Refused`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
+/// [`StoreError::UnsupportedTable`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
 pub(crate) fn install(
     tx: &Transaction<'_>,
     existing: Option<&Drift>,
@@ -73,14 +73,14 @@ pub(crate) fn drop_triggers(tx: &Transaction<'_>, table: &str, kinds: &[&str]) -
 pub(crate) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPlan) -> Result<()> {
     for (table, other) in record::recorded(conn)?.into_iter().filter(|(table, _)| own != Some(table)) {
         if table.eq_ignore_ascii_case(&plan.table) {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "the table was renamed to {table}, but another capture already exists under that name; to remove the \
                  other capture, run `{remove}`",
                 remove = suggest!(CaptureRemove, table)
             )));
         }
         if other.aggregate_type == plan.aggregate_type {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "the type {} is already used by the captured table {table}, and rows of the two tables could get the \
                  same id in events; choose another type with --type",
                 plan.aggregate_type
@@ -92,7 +92,9 @@ pub(crate) fn check_names(conn: &Connection, own: Option<&str>, plan: &TriggerPl
     }
     for (name, _) in plan.triggers() {
         if schema::stored_sql(conn, &name)?.is_some() {
-            return Err(StoreError::Refused(format!("the schema already has an object named {name}; drop it first")));
+            return Err(StoreError::UnsupportedTable(format!(
+                "the schema already has an object named {name}; drop it first"
+            )));
         }
     }
     Ok(())

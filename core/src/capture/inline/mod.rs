@@ -75,7 +75,7 @@ const STEP: &str = "change what is captured";
 /// Call [`sidecar::save`] after the commit.
 ///
 /// # Errors
-/// Returns [`StoreError::Refused`] with the reason, without changing anything.
+/// Returns [`StoreError::UnsupportedTable`] with the reason, without changing anything.
 pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run: bool) -> Result<CaptureResult> {
     let columns = table::column_names(tx, &options.table)?;
     let existing = capture_of(tx, &options.table, options.follow == Some(true))?;
@@ -92,7 +92,7 @@ pub fn add(tx: &Transaction<'_>, actor: &str, options: &CaptureOptions, dry_run:
     if let Some(drift) = &existing {
         let is_same = base.has_same_options(&spec) && spec.follow == drift.recorded.follow;
         if !is_same && !options.refresh && options.include.is_none() {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "{} is already captured with other options; add --refresh to change them",
                 plan.table
             )));
@@ -151,7 +151,10 @@ fn find_even_if_lost(conn: &Connection, table: &str) -> Result<Option<Record>> {
         return Ok(Some(found));
     }
     // One record that cannot be read must not keep the other captures from being changed.
-    let Ok(recorded) = split_rejection(recorded(conn))? else { return Ok(None) };
+    let recorded = match recorded(conn) {
+        Err(StoreError::InvalidCapture(_)) => return Ok(None),
+        recorded => recorded?,
+    };
     Ok(sidecar::absent(conn, &recorded)?.into_iter().find(|(name, _)| name.eq_ignore_ascii_case(table)))
 }
 
@@ -190,7 +193,7 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
 /// that cannot be refreshed.
 ///
 /// # Errors
-/// For a named table: [`StoreError::NotFound`] if the table is not captured, and [`StoreError::Refused`] if it can no
+/// For a named table: [`StoreError::NotFound`] if the table is not captured, and [`StoreError::UnsupportedTable`] if it can no
 /// longer be captured.
 pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     let refresh_one = |table: &String| {

@@ -78,7 +78,7 @@ pub(crate) fn not_captured(conn: &Connection, table: &str) -> StoreError {
 fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<Record>> {
     let rows: Vec<(String, String)> = match conn.fetch_all(sql, values, |r| r.try_into()) {
         Err(_) if schema::columns(conn, "outboxd_captures").step(READ)?.is_empty() => {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::InvalidCapture(format!(
                 "the table outboxd_captures was dropped, possibly by a migration; run `{}` to recreate it",
                 suggest!(DbInit)
             )));
@@ -87,7 +87,7 @@ fn select(conn: &Connection, sql: &str, values: impl Params) -> Result<Vec<Recor
     };
     let parse = |(table, spec): (String, String)| match serde_json::from_str(&spec) {
         Ok(spec) => Ok((table, spec)),
-        Err(e) => Err(StoreError::Refused(CaptureFault::Unreadable { table, why: e.to_string() }.to_string())),
+        Err(e) => Err(StoreError::InvalidCapture(CaptureFault::Unreadable { table, why: e.to_string() }.to_string())),
     };
     rows.into_iter().map(parse).collect()
 }

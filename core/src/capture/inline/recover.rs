@@ -84,7 +84,7 @@ pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
         });
         match upgraded {
             // After a refusal the old triggers keep working, and `capture list` shows the reason.
-            Ok(()) | Err(StoreError::Refused(_)) => {}
+            Ok(()) | Err(StoreError::UnsupportedTable(_)) => {}
             Err(other) => return Err(other),
         }
     }

@@ -141,7 +141,7 @@ impl Sweeper<'_> {
         let outcome = match self.sweep(sweep, target, progress, deadline) {
             Ok(outcome) => outcome,
             Err(HandlerError::Store(error)) => return Err(error),
-            Err(error) if self.tx.is_autocommit() => return Err(StoreError::Refused(error.into_reason())),
+            Err(error) if self.tx.is_autocommit() => return Err(StoreError::RolledBack(error.into_reason())),
             Err(error) => {
                 self.tx.execute_batch("ROLLBACK TO outboxd_sweep").step(WRITE)?;
                 self.session.roll_back(mark);

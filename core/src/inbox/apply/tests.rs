@@ -493,7 +493,7 @@ fn handler_timeout_counts_against_the_event() {
     assert_eq!(dispositions.len(), 1, "the remaining messages go into the next transaction");
     // Interrupting a write rolls back the whole transaction, so the caller has to retry the messages one by one.
     let error = fixture.try_apply(vec![named(3, "w", "writes", "c", 1)], None).unwrap_err();
-    assert!(matches!(&error, StoreError::Refused(message) if message.contains("was stopped after 3s")), "{error:?}");
+    assert!(matches!(&error, StoreError::RolledBack(message) if message.contains("was stopped after 3s")), "{error:?}");
     assert_eq!(
         fixture.apply(vec![event(4, "b", 1)]),
         [Disposition::Stored],
@@ -586,7 +586,7 @@ fn handler_rollback_is_detected_and_can_be_counted() {
         sql("INSERT OR ROLLBACK INTO stock VALUES (:aggregate_id, :aggregate_version)"),
     )]));
     let error = fixture.try_apply(vec![event(1, "a", 1), event(2, "b", 200)], None).unwrap_err();
-    assert!(matches!(error, StoreError::Refused(_)), "{error:?}");
+    assert!(matches!(error, StoreError::RolledBack(_)), "{error:?}");
     assert_eq!(fixture.int("SELECT count(*) FROM processed_events"), 0);
     assert_eq!(fixture.apply(vec![event(1, "a", 1)]), [Disposition::Applied]);
     let dispositions = fixture.try_apply(vec![event(2, "b", 200)], Some("it rolled back")).unwrap();

@@ -74,7 +74,7 @@ fn committed(applied: usize, waiting: u64) -> Input {
 }
 
 fn refused() -> Input {
-    Written(Err(StoreError::Refused("the handler rolled back".into())))
+    Written(Err(StoreError::RolledBack("the handler rolled back".into())))
 }
 
 /// A failure that no message has caused.

@@ -149,7 +149,7 @@ fn backfill_is_rejected_without_triggers_and_then_starts_over() {
         file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET)).unwrap_err(),
         backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err(),
     ] {
-        let StoreError::Refused(why) = error else { panic!("{error:?}") };
+        let StoreError::UnsupportedTable(why) = error else { panic!("{error:?}") };
         assert!(why.contains("`outboxd capture refresh t`"), "{why}");
     }
     file.change(|tx| capture::inline::refresh(tx, "uid 1", &[])).unwrap();
@@ -228,7 +228,7 @@ fn a_table_that_needs_a_function_of_the_application_is_refused_with_the_remedy()
     file.add(&of("t")).unwrap();
     let error = backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err();
     assert!(
-        matches!(&error, StoreError::Refused(why) if why.contains("twice") && why.contains("exclude")),
+        matches!(&error, StoreError::UnsupportedTable(why) if why.contains("twice") && why.contains("exclude")),
         "{error:?}"
     );
     file.add(&CaptureOptions { exclude: Some(vec!["double".into()]), refresh: true, ..of("t") }).unwrap();
@@ -244,7 +244,7 @@ fn a_renamed_and_a_dropped_table_are_refused_with_their_remedies() {
     ] {
         file.run(sql);
         let error = backfill::remaining(&file.conn, "t", BackfillKind::Snapshot).unwrap_err();
-        assert!(matches!(&error, StoreError::Refused(why) if why.contains(remedy)), "{error:?}");
+        assert!(matches!(&error, StoreError::UnsupportedTable(why) if why.contains(remedy)), "{error:?}");
         assert_eq!(backfill::existing_tables(&file.conn).unwrap().len(), existing);
     }
 }

@@ -148,7 +148,7 @@ impl Scanner {
     }
 
     /// # Errors
-    /// [`StoreError::Refused`] if the table needs a function or collation that only the application has.
+    /// [`StoreError::UnsupportedTable`] if the table needs a function or collation that only the application has.
     pub(crate) fn new(conn: &Connection, plan: TriggerPlan) -> Result<Self> {
         let order = cursor::key_order(&plan);
         let output = format!("{}, {}", logged_output(&plan), order.column_list());
@@ -157,7 +157,7 @@ impl Scanner {
         for sql in [&scan, &find] {
             if let Err(error) = conn.prepare(sql) {
                 return Err(match cursor::missing_definition(&error) {
-                    Some(reason) => StoreError::Refused(format!(
+                    Some(reason) => StoreError::UnsupportedTable(format!(
                         "only the application can read its rows ({reason}); exclude the column that needs this \
                          function or collation, or choose another key"
                     )),

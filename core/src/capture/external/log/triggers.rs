@@ -67,7 +67,7 @@ pub(crate) fn check_width(plan: &TriggerPlan, has_long_names: bool) -> Result<()
     if plan.columns.len() <= allowed {
         return Ok(());
     }
-    Err(StoreError::Refused(format!(
+    Err(StoreError::UnsupportedTable(format!(
         "at most {allowed} of its {} columns can be captured in the external setup; list the columns to capture \
          under `columns` in a [[capture.table]] with name = {:?}",
         plan.all_columns.len(),

@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
         for name in compiled.table_names() {
             if let Some(reason) = self.unfinished_migration(&name, former)? {
                 self.deferred.push(declared.label());
-                return Err(StoreError::Refused(reason));
+                return Err(StoreError::UnsupportedTable(reason));
             }
             logged.push(self.admit_table(&name, &compiled, declared, former_query)?);
         }
@@ -125,7 +125,9 @@ impl<'a> Planner<'a> {
         };
         let rules = self.secret_rules(&declared.label());
         match admit(rules) {
-            Err(StoreError::Refused(reason)) if rules == SecretRules::Former && admit(SecretRules::Current).is_ok() => {
+            Err(StoreError::UnsupportedTable(reason))
+                if rules == SecretRules::Former && admit(SecretRules::Current).is_ok() =>
+            {
                 table::refused(format!(
                     "the current rules would accept the query, but an earlier release refused it because {reason}"
                 ))
@@ -158,7 +160,7 @@ impl<'a> Planner<'a> {
         let uses_name = |other: &Record| other.spec.aggregate_type == aggregate_type || other.table == aggregate_type;
         match records.find(|other| !other.is_undeclared && uses_name(other)) {
             None => Ok(()),
-            Some(other) => Err(StoreError::Refused(format!(
+            Some(other) => Err(StoreError::UnsupportedTable(format!(
                 "the type {aggregate_type} is already used by the captured table {}; give the query another type",
                 other.table
             ))),

@@ -216,7 +216,7 @@ impl<'a> Planner<'a> {
         rules: SecretRules,
     ) -> Result<(CaptureSpec, TriggerPlan)> {
         if self.schema.of(name).has_inline_capture() {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "it already has an inline capture; to switch to the external setup, stop the application, let the \
                  outbox in the application's file drain, and run `{}`",
                 suggest!(CaptureRemove, "--database", self.state.file.path.display(), name)
@@ -228,7 +228,7 @@ impl<'a> Planner<'a> {
             self.given.declarations.resolve(self.conn, name, options, previous, setup, sample_triggers)?;
         let records = self.captures.iter().map(|capture| &capture.record).chain(self.unmatched.values().copied());
         if let Some(other) = records.into_iter().find(|other| other.spec.aggregate_type == spec.aggregate_type) {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "the type {} is already used by the captured table {}; set another type in a [[capture.table]] with name \
                  = {name:?}",
                 spec.aggregate_type, other.table
@@ -236,7 +236,7 @@ impl<'a> Planner<'a> {
         }
         let aggregate_type = &spec.aggregate_type;
         if self.given.declarations.query(aggregate_type).is_some() && self.previous_query(aggregate_type).is_some() {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::UnsupportedTable(format!(
                 "the type {aggregate_type} is already used by a query; set another type in a [[capture.table]] with name = {name:?}"
             )));
         }

@@ -52,9 +52,9 @@ struct ResultColumn {
 
 impl CompiledQuery {
     /// # Errors
-    /// [`StoreError::Refused`] with the reason and what to do.
+    /// [`StoreError::UnsupportedTable`] with the reason and what to do.
     pub(crate) fn new(application: &Connection, declared: &QueryDeclaration) -> Result<Self> {
-        let select = text::single_select(&declared.sql).map_err(StoreError::Refused)?;
+        let select = text::single_select(&declared.sql).map_err(StoreError::UnsupportedTable)?;
         let sandbox = Sandbox::new(application, select)?;
         let columns = result_columns(&sandbox, select)?;
         check_stability(select, &sandbox.views)?;

@@ -55,7 +55,7 @@ pub(super) struct Fetcher {
 
 impl Fetcher {
     /// # Errors
-    /// [`StoreError::Refused`] if the record does not have this lookup.
+    /// [`StoreError::UnsupportedTable`] if the record does not have this lookup.
     pub(super) fn new(
         application: &Connection,
         query: &CompiledQuery,
@@ -63,7 +63,7 @@ impl Fetcher {
         lookup: &Lookup,
     ) -> Result<Self> {
         let outdated = || {
-            StoreError::Refused(
+            StoreError::UnsupportedTable(
                 "the stored plan of the query is outdated; change the query's SQL text, and reload".into(),
             )
         };

@@ -60,7 +60,7 @@ use crate::sqlite::error::{Result, StoreError};
 pub(super) const STEP: &str = "run a captured query";
 
 fn refused<T>(reason: impl Into<String>) -> Result<T> {
-    Err(StoreError::Refused(reason.into()))
+    Err(StoreError::UnsupportedTable(reason.into()))
 }
 
 /// Returns SQLite's message without the statement, which rusqlite appends.

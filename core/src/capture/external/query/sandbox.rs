@@ -62,7 +62,7 @@ impl Sandbox {
     pub(super) fn explain(&self, error: &rusqlite::Error) -> StoreError {
         let message = message_of(error);
         let is_missing = |name: &&String| message.starts_with("no such table") && mentions(&message, name);
-        StoreError::Refused(if let Some(name) = self.unsupported.iter().find(is_missing) {
+        StoreError::UnsupportedTable(if let Some(name) = self.unsupported.iter().find(is_missing) {
             format!(
                 "{name} is a virtual or internal table, whose changes cannot be followed; read an ordinary table instead"
             )

@@ -251,5 +251,5 @@ fn verified_captures(Context { settings, state, .. }: Context<'_>) -> impl Itera
 
 /// Returns whether the other tables and the log may be readable despite this error of a comparison.
 pub(super) fn concerns_one_table(error: &StoreError) -> bool {
-    matches!(error, StoreError::Refused(_) | StoreError::Sqlite(_) | StoreError::Corrupt(_))
+    error.concerns_one_capture() || matches!(error, StoreError::Sqlite(_) | StoreError::Corrupt(_))
 }

@@ -66,21 +66,22 @@ impl Original {
         Ok(Some(Self { application, outbox, source }))
     }
 
-    /// Stores `source` in the copy's outbox, so that the copy keeps its own source even if it is started without its
-    /// configuration.
-    ///
-    /// # Errors
-    /// [`StoreError::Refused`] if `source` is the original's source.
-    pub fn separate(&self, tx: &Transaction<'_>, source: &str) -> Result<()> {
-        if self.source == source {
-            return Err(StoreError::Refused(format!(
+    /// Returns why the copy must not start, if `source` is the original's source.
+    pub fn objection(&self, source: &str) -> Option<String> {
+        (self.source == source).then(|| {
+            format!(
                 "these files were copied from {} and its outbox {}, and would publish under the same source, \
                  {source}; set another `source` and other destinations for the copy, or, if the copy replaces the \
                  original, delete or rename the original's files",
                 self.application.display(),
                 self.outbox.display()
-            )));
-        }
+            )
+        })
+    }
+
+    /// Stores `source` in the copy's outbox, so that the copy keeps its own source even if it is started without its
+    /// configuration.
+    pub fn separate(tx: &Transaction<'_>, source: &str) -> Result<()> {
         // The original's receivers are not this copy's.
         restored::settle_all(tx)?;
         meta::SOURCE.set(tx, source)

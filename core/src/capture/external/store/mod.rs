@@ -182,7 +182,7 @@ fn parse<T: DeserializeOwned>(json: &str) -> Result<T> {
 }
 
 fn unreadable(error: serde_json::Error) -> StoreError {
-    StoreError::Refused(format!(
+    StoreError::InvalidCapture(format!(
         "the capture state in outboxd's file cannot be read ({error}); restore a backup of outboxd's file"
     ))
 }

@@ -46,7 +46,7 @@ pub(crate) fn write_rows(
     Ok(written)
 }
 
-/// Returns [`StoreError::Refused`] if only the application can read the table's rows.
+/// Returns [`StoreError::UnsupportedTable`] if only the application can read the table's rows.
 pub(super) fn check_readable(conn: &Connection, plan: &TriggerPlan, event_type: &str) -> Result<()> {
     let writer = BatchWriter { conn, plan, order: key_order(plan), event_type, headers: None };
     let rows = writer.order.all_in_order(rows_with_key(plan));
@@ -123,7 +123,7 @@ impl BatchWriter<'_> {
 fn explain<T>(table: &str, error: rusqlite::Error) -> Result<T> {
     let Some(reason) = missing_definition(&error) else { return Err(error).step(STEP) };
     let remedy = if reason.contains("collation") { "" } else { "exclude the generated column that calls it, or " };
-    Err(StoreError::Refused(format!(
+    Err(StoreError::UnsupportedTable(format!(
         "only the application can read the rows of {table} ({reason}); {remedy}let the application update every row, \
          so that the triggers write the events"
     )))

@@ -92,7 +92,7 @@ pub(super) fn scan(
         }
         count += 1;
         let json = text(row.get_ref(1).step(STEP)?);
-        let invalid = || StoreError::Refused(format!("a row of {} cannot be written as JSON", plan.table));
+        let invalid = || StoreError::UnsupportedTable(format!("a row of {} cannot be written as JSON", plan.table));
         visit(row, &Members::of_event(&json, Image::After).ok_or_else(invalid)?)?;
     }
     Ok(())

@@ -168,7 +168,7 @@ impl Report {
     fn find_table(&self, table: &str) -> Result<(i64, &Record)> {
         let (id, record) = self.find(table)?;
         if record.query.is_some() {
-            return Err(StoreError::Refused(format!("{table} is a query, and only tables can be copied")));
+            return Err(StoreError::UnsupportedTable(format!("{table} is a query, and only tables can be copied")));
         }
         Ok((id, record))
     }
@@ -188,7 +188,7 @@ impl Report {
         if record.definition.is_none()
             && let Some(reason) = self.fault(record)
         {
-            return Err(StoreError::Refused(format!("{table}: {reason}")));
+            return Err(StoreError::UnsupportedTable(format!("{table}: {reason}")));
         }
         Ok((id, record))
     }

@@ -30,7 +30,7 @@ impl Report {
             store::fence(tx)?;
         }
         let layout = self.state.layouts.get(&record.layout);
-        let layout = layout.ok_or_else(|| StoreError::Refused(format!("{table} is not captured yet")))?;
+        let layout = layout.ok_or_else(|| StoreError::UnsupportedTable(format!("{table} is not captured yet")))?;
         Ok((record.spec.clone(), layout.names()))
     }
 
@@ -77,7 +77,7 @@ fn event_kind(kind: BackfillKind) -> EventKind {
 /// Fails if the comparison that a command waits for has been set aside.
 fn check_readable(table: &str, comparison: Option<&Comparison>) -> Result<()> {
     match comparison.and_then(|comparison| comparison.failure.as_ref()) {
-        Some(why) => Err(StoreError::Refused(format!("{table}: {why}"))),
+        Some(why) => Err(StoreError::UnsupportedTable(format!("{table}: {why}"))),
         None => Ok(()),
     }
 }
