@@ -38,7 +38,8 @@ struct Knowledge {
 
 impl Knowledge {
     fn read(conn: &Connection) -> Result<Self> {
-        let destinations = destinations::read(conn)?;
+        // The erasures must be repeated even without this list. The backup has its own.
+        let destinations = destinations::read(conn).unwrap_or_default();
         let templates = subjects::read(conn)?;
         Ok(Self { erasures: list(conn)?, destinations, templates })
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::Result;
+use crate::sqlite::error::StoreError;
 
 pub(crate) const DESTINATIONS: Key<Json<Vec<Destination>>> = meta::DESTINATIONS.typed();
 
@@ -24,9 +25,12 @@ pub(crate) fn read(conn: &Connection) -> Result<Vec<Destination>> {
     Ok(DESTINATIONS.get(conn)?.unwrap_or_default())
 }
 
-/// Records the current destination.
+/// Records the current destination. An unreadable list is kept as it is: it stops erasures, but not publishing.
 pub(crate) fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
-    let mut all = read(tx)?;
+    let mut all = match read(tx) {
+        Err(StoreError::Unreadable(_)) => return Ok(()),
+        all => all?,
+    };
     if all.contains(&current) {
         return Ok(());
     }

@@ -8,6 +8,7 @@ mod captures;
 mod disks;
 mod retries;
 mod tables;
+mod unreadable;
 mod webhooks;
 
 use std::collections::{HashMap, HashSet};
@@ -30,6 +31,7 @@ use crate::schema::repair;
 use crate::sqlite::connection;
 use crate::sqlite::disk_forecast::DiskUsage;
 use crate::sqlite::disk_space::DiskSpace;
+use crate::sqlite::error::UnreadableRecord;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::{suggest, webhook};
@@ -56,6 +58,7 @@ pub struct DatabaseStats {
     pub copy: Option<Box<CopyStatus>>,
     /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
     pub missing: Box<[String]>,
+    pub unreadable: Box<[UnreadableRecord]>,
     /// The WALs that were set aside. [`Self::read`] leaves this empty, because finding them means reading directories.
     pub orphaned_wals: Box<[String]>,
 }
@@ -161,6 +164,7 @@ impl DatabaseStats {
             coverage,
             copy: CopyStatus::read(conn, now)?.map(Box::new),
             missing: missing.into(),
+            unreadable: unreadable::find(conn)?.into(),
             orphaned_wals: Box::default(),
         })
     }

@@ -21,18 +21,14 @@ pub struct SqliteError {
     pub cause: Arc<rusqlite::Error>,
 }
 
-/// Stored state that exists but cannot be decoded. It must not be taken for absent, and is never overwritten.
-#[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{record} cannot be decoded ({why}); install the outboxd that wrote it or restore a backup, or give the record up \
-     with: {last_resort}"
-)]
+/// Stored state that exists but cannot be decoded. It must not be taken for absent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{record} cannot be decoded ({why}); {remedy}")]
 pub struct UnreadableRecord {
     /// Which record it is, and where.
     pub record: String,
     pub why: String,
-    /// The statement or command that removes or replaces the record.
-    pub last_resort: String,
+    pub remedy: String,
 }
 
 /// An error from a database operation.

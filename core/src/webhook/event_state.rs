@@ -12,7 +12,6 @@ use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
 
@@ -145,7 +144,7 @@ pub(crate) fn of_row(conn: &Connection, webhook: &StoredWebhook, seq: Seq) -> Re
 
 /// Returns the state of an event that has no delivery row.
 pub(crate) fn without_row(webhook: &StoredWebhook, seq: Seq, event_type: &str) -> EventState {
-    if !matches_event_type(&webhook.event_types, event_type) {
+    if !webhook.may_take(event_type) {
         EventState::Unmatched
     } else if seq > webhook.position {
         EventState::Unread

@@ -15,7 +15,6 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::suggest;
 use crate::webhook::operations::find_webhook;
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::{deliveries, summary};
 
@@ -91,7 +90,7 @@ pub fn count_unfinished(conn: &Connection, name: &str) -> Result<UnfinishedCount
         let mut statement = conn.prepare(UNREAD)?;
         let mut rows = statement.query((name, webhook.position))?;
         while let Some(row) = rows.next()? {
-            pending += i64::from(matches_event_type(&webhook.event_types, &text(row, 0)?));
+            pending += i64::from(webhook.may_take(&text(row, 0)?));
         }
         Ok(UnfinishedCounts { pending: pending.unsigned_abs(), failed: failed.unsigned_abs() })
     };

@@ -12,19 +12,23 @@ use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
 use crate::outbox::status;
 use crate::schema::meta;
-use crate::schema::webhooks::{self, SUMMARY_MARKER};
+use crate::schema::webhooks;
+use crate::sqlite::error::UnreadableRecord;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use crate::suggest;
 use crate::webhook::settings::WebhookSettings;
+use crate::webhook::settings::matches_event_type;
 
 /// A row of `outboxd_webhooks`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredWebhook {
     pub name: String,
     /// Every event up to this `seq` is finished or has a delivery row.
     pub position: Seq,
-    pub event_types: Vec<String>,
+    /// The patterns that the webhook was last registered with. The sender uses those of the configuration.
+    pub event_types: Result<Vec<String>, Box<UnreadableRecord>>,
     /// False if the leader's configuration no longer has this webhook.
     pub is_configured: bool,
     /// The end of the webhook's own pause, which is [`Millis::MAX`] if it is indefinite.
@@ -39,14 +43,32 @@ pub struct StoredWebhook {
     pub is_starting: bool,
 }
 
+impl StoredWebhook {
+    /// Returns false if the webhook is known not to take events of this type. Whatever queues events for the webhook or
+    /// discards them must check [`Self::event_types`] first.
+    pub fn may_take(&self, event_type: &str) -> bool {
+        self.event_types.as_ref().map_or(true, |patterns| matches_event_type(patterns, event_type))
+    }
+}
+
 const COLUMNS: &str = "name, position, event_types, configured, paused_until, pause_reason, revision,
     idle_revision IS revision, EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?1 || name)";
 
 fn read_webhook(row: &Row<'_>) -> rusqlite::Result<StoredWebhook> {
+    let name: String = row.get(0)?;
+    let unreadable = |error: serde_json::Error| {
+        let remove = suggest!(WebhookRemove, &name);
+        Box::new(UnreadableRecord {
+            record: format!("the list of event types of webhook {name}"),
+            why: error.to_string(),
+            remedy: format!("restart the daemon with this webhook in its configuration, or run `{remove}`"),
+        })
+    };
+    let event_types = serde_json::from_str(&text(row, 2)?).map_err(unreadable);
     Ok(StoredWebhook {
-        name: row.get(0)?,
+        name,
         position: row.get(1)?,
-        event_types: serde_json::from_str(&text(row, 2)?).unwrap_or_else(|_| vec!["*".into()]),
+        event_types,
         is_configured: row.get(3)?,
         paused_until: row.get(4)?,
         pause_reason: row.get(5)?,

@@ -6,9 +6,8 @@
 
 use rusqlite::Transaction;
 
-use crate::event::{Millis, Seq, time};
+use crate::event::{Millis, Seq};
 use crate::outbox::status::{self, OpenDeliveries};
-use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

@@ -56,8 +56,9 @@ struct Subscriptions(BTreeMap<String, Vec<String>>);
 impl Subscriptions {
     fn read(context: &Context) -> Result<Self, StoreError> {
         // A daemon that was started with `--webhook` has one that the configuration lacks.
-        let stored =
-            direct::read(context.database(), store::list)?.into_iter().map(|known| (known.name, known.event_types));
+        let stored = direct::read(context.database(), store::list)?;
+        // The status reports event types that cannot be read.
+        let stored = stored.into_iter().filter_map(|known| Some((known.name, known.event_types.ok()?)));
         let configured =
             context.config().webhooks.iter().map(|webhook| (webhook.name.clone(), webhook.event_types.clone()));
         Ok(Self(stored.chain(configured).collect()))

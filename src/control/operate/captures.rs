@@ -12,7 +12,7 @@ use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_core::copy::resync;
 use outboxd_core::erase::columns;
 use outboxd_core::event::Millis;
-use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::sqlite::error::Result;
 use outboxd_core::sqlite::locks;
 use outboxd_core::sqlite::writes::pacer::{TIME_BUDGET, TIME_BUDGET_ALONE};
 

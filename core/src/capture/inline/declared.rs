@@ -111,10 +111,14 @@ impl Differences {
 
 /// Returns whether the daemon has anything to do for the declarations.
 pub(crate) fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
+    let stored = match Survey::read(conn) {
+        // No declaration can be applied until the survey is repaired. The status reports it.
+        Err(StoreError::Unreadable(_)) => return Ok(false),
+        stored => stored?.unwrap_or_default(),
+    };
     let mut differences = Differences::read(conn, declarations)?;
     // Only an attempt to install the triggers shows that a table refuses them. The attempt is not repeated as long as
     // the stored survey reports the refusal.
-    let stored = Survey::read(conn)?.unwrap_or_default();
     let refused = stored.skipped.into_iter().filter(|skipped| stored.refused.contains(&skipped.table));
     let still_refused = Vec::from_iter(refused.filter(|skipped| differences.tables.contains(&skipped.table)));
     for SkippedTable { table, reason, .. } in still_refused {

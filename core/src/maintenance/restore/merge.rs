@@ -30,7 +30,6 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
 use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::{store, summary};
 
 const STEP: &str = "carry over the events of the previous file";
@@ -207,8 +206,7 @@ fn take_webhook_progress(tx: &Transaction<'_>, replaced: &Connection, revived: &
     }
     for webhook in store::list(tx)? {
         for event in revived {
-            let is_owed =
-                event.webhooks.contains(&webhook.name) && matches_event_type(&webhook.event_types, &event.event_type);
+            let is_owed = event.webhooks.contains(&webhook.name) && webhook.may_take(&event.event_type);
             if is_owed && event.seq <= webhook.position {
                 deliveries::requeue(tx, Queue { webhook: &webhook.name, key: &event.key }, event.seq, None)?;
             }

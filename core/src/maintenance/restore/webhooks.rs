@@ -57,10 +57,12 @@ pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<
 
 /// Registers the webhooks of the replaced database, as its daemon would, and keeps their current pauses.
 fn keep_webhooks(tx: &Transaction<'_>, webhooks: &[StoredWebhook], has_stream: bool) -> Result<()> {
+    // A webhook with unreadable event types is left to the daemon, which has them in its configuration.
     let settings = |webhook: &StoredWebhook| {
-        Arc::new(WebhookSettings { event_types: webhook.event_types.clone(), ..WebhookSettings::new(&webhook.name) })
+        let event_types = webhook.event_types.clone().ok()?;
+        Some(Arc::new(WebhookSettings { event_types, ..WebhookSettings::new(&webhook.name) }))
     };
-    let configured: Vec<_> = webhooks.iter().filter(|webhook| webhook.is_configured).map(settings).collect();
+    let configured: Vec<_> = webhooks.iter().filter(|webhook| webhook.is_configured).filter_map(settings).collect();
     store::register(tx, &configured, has_stream)?;
     for restored in store::list(tx)? {
         if let Some(current) = webhooks.iter().find(|webhook| webhook.name == restored.name) {

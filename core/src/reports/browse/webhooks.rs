@@ -13,7 +13,6 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::is_paused;
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
 
@@ -147,6 +146,6 @@ fn count_blocked(conn: &Connection, webhook: &StoredWebhook, failed: &EventSumma
         conn.fetch_one(QUEUED, (name, kind, id, failed.seq, MAX_BLOCKED_COUNT), |row| row.get(0)).step(STEP)?;
     let [kind, id] = StoredText::aggregate(conn, kind, id).step(STEP)?;
     let values = (name, kind, id, failed.aggregate_version, MAX_BLOCKED_COUNT - queued, webhook.position);
-    let is_owed = |row: &Row<'_>| Ok(u32::from(matches_event_type(&webhook.event_types, &text(row, 0)?)));
+    let is_owed = |row: &Row<'_>| Ok(u32::from(webhook.may_take(&text(row, 0)?)));
     Ok(queued + conn.fetch_all(UNREAD, values, is_owed).step(STEP)?.iter().sum::<u32>())
 }

@@ -77,7 +77,8 @@ impl CaptureStats {
         let omits_anything = |table: &WithheldTable| !table.columns.is_empty() || !table.secrets.is_empty();
         // Events that hold only the key have no other column anyway.
         let matters = |table: &WithheldTable| omits_anything(table) && table.image != Image::Key;
-        let survey = Survey::read(conn)?.unwrap_or_default();
+        // An unreadable survey is reported by itself.
+        let survey = Survey::read(conn).unwrap_or_default().unwrap_or_default();
         Ok(Self {
             missed: missed.into(),
             is_resync_due: resync::is_due(conn)?,

@@ -12,7 +12,6 @@ use crate::event::{Millis, Seq, time};
 use crate::outbox::rows::timestamp;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::StoredWebhook;
 
 /// The most rows that are examined for a destination.
@@ -151,7 +150,7 @@ fn newest_accepted(conn: &Connection, webhook: &StoredWebhook) -> rusqlite::Resu
     let mut rows = statement.query((&webhook.name, webhook.position, RECENT_EVENTS))?;
     while let Some(row) = rows.next()? {
         let is_unfinished: bool = row.get(2)?;
-        if !is_unfinished && matches_event_type(&webhook.event_types, &text(row, 1)?) {
+        if !is_unfinished && webhook.may_take(&text(row, 1)?) {
             return row.get(0).map(Some);
         }
     }

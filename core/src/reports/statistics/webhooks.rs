@@ -15,7 +15,6 @@ use crate::schema::webhooks::resumes;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::{self, StoredWebhook};
 
 /// The most consecutive rows that a query reads from a table.
@@ -204,7 +203,7 @@ fn scan(
     let mut statement = conn.prepare_cached(SQL)?;
     let mut rows = statement.query((&webhook.name, after, last))?;
     while let Some(row) = rows.next()? {
-        if !matches_event_type(&webhook.event_types, &text(row, 2)?) {
+        if !webhook.may_take(&text(row, 2)?) {
             continue;
         }
         unread.pending += 1;

@@ -68,6 +68,12 @@ impl<F> Key<F> {
         self.delete_if_exists(conn).map(drop)
     }
 
+    /// Replaces the row by that of another database, without decoding it.
+    pub(crate) fn copy(&self, tx: &Transaction<'_>, from: &Connection) -> Result<()> {
+        self.delete(tx)?;
+        transfer::copy_rows(tx, from, "outboxd_meta", &format!("key = {}", literal(&self.name)))
+    }
+
     fn select<V: FromSql>(&self, conn: &Connection, sql: &str) -> Result<Option<V>> {
         conn.fetch_optional(sql, [self.name()], |row| row.get(0)).map(Option::flatten).step(READ)
     }
@@ -149,10 +155,17 @@ impl<T: Serialize + DeserializeOwned> Key<Json<T>> {
     }
 
     fn unreadable(&self, error: &serde_json::Error) -> UnreadableRecord {
+        let mut remedy =
+            "install the version of outboxd that wrote it, or restore a backup of outboxd's file".to_owned();
+        // The row hashes of an external capture are useless without these records.
+        if !self.name.starts_with(super::CAPTURE_PREFIX) {
+            remedy +=
+                &format!("; to give the record up, run: DELETE FROM outboxd_meta WHERE key = {}", literal(&self.name));
+        }
         UnreadableRecord {
-            record: format!("the record {:?} in outboxd_meta", self.name),
+            record: format!("the record {:?} of outboxd_meta", self.name),
             why: error.to_string(),
-            last_resort: format!("DELETE FROM outboxd_meta WHERE key = {}", literal(&self.name)),
+            remedy,
         }
     }
 }

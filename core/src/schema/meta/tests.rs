@@ -136,3 +136,11 @@ fn only_an_unreadable_cache_counts_as_absent() {
         }
     }
 }
+
+#[test]
+fn unreadable_destinations_are_kept_and_do_not_stop_the_relay() {
+    let mut conn = database_with("destinations", "[{");
+    let tx = conn.transaction().unwrap();
+    destinations::record(&tx, Destination { stream: "EVENTS".into(), source: "shop".into() }).unwrap();
+    assert_eq!(Key::<super::Text>::new("destinations").get(&tx).unwrap().unwrap(), "[{");
+}

@@ -81,7 +81,8 @@ fn is_registered(settings: &InspectSettings, stored: &[StoredWebhook]) -> bool {
     let configured = || stored.iter().filter(|stored| stored.is_configured);
     configured().count() == settings.webhooks.len()
         && settings.webhooks.iter().all(|webhook| {
-            configured().any(|stored| stored.name == webhook.name && stored.event_types == webhook.event_types)
+            configured()
+                .any(|stored| stored.name == webhook.name && stored.event_types.as_ref() == Ok(&webhook.event_types))
         })
 }
 

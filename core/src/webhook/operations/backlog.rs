@@ -15,9 +15,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
-use crate::webhook::settings::matches_event_type;
 use crate::webhook::store::{self, StoredWebhook};
-use crate::webhook::summary;
 
 /// The command under which the audit log records such a discard.
 pub(super) const COMMAND: &str = "discard --pending";
@@ -89,7 +87,7 @@ fn pass_discarded(tx: &Transaction<'_>, webhook: &StoredWebhook, now: Millis) ->
     let name = webhook.name.as_str();
     let from = webhook.position;
     let read = |row: &Row<'_>| {
-        let is_unmatched = !matches_event_type(&webhook.event_types, &text(row, 1)?);
+        let is_unmatched = !webhook.may_take(&text(row, 1)?);
         Ok((row.get::<_, Seq>(0)?, row.get::<_, Option<bool>>(2)?.unwrap_or(is_unmatched)))
     };
     let mut statement = tx.prepare_cached(NEXT).step(STEP)?;

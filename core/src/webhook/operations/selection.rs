@@ -94,6 +94,9 @@ impl Selection {
         ids: &[String],
         decide: impl Fn(&mut SelectedEvent) -> Result<(), String>,
     ) -> Result<Self> {
+        if let Some(unreadable) = webhooks.iter().find_map(|webhook| webhook.event_types.clone().err()) {
+            return Err(unreadable.into());
+        }
         let mut selection = Self::default();
         let mut seen = HashSet::new();
         for id in ids.iter().filter(|id| seen.insert(*id)) {

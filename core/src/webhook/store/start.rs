@@ -17,7 +17,6 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::settings::matches_event_type;
 
 /// The number of pending events that one transaction reads for a webhook.
 const EVENTS_PER_STEP: u32 = 500;
@@ -46,7 +45,7 @@ pub(super) fn step(tx: &Transaction<'_>, webhook: &StoredWebhook) -> Result<()> 
     // The position is lower if the outbox was reset.
     let last = meta::WEBHOOK_START.of(name).get(tx)?.unwrap_or(0).min(webhook.position);
     let read = |row: &Row<'_>| {
-        let is_owed = matches_event_type(&webhook.event_types, &text(row, 3)?);
+        let is_owed = webhook.may_take(&text(row, 3)?);
         Ok((row.get::<_, Seq>(0)?, rows::key(row, 1)?, is_owed))
     };
     let events = tx.fetch_all(SQL, (last, EVENTS_PER_STEP), read).step(STEP)?;

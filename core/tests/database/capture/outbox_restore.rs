@@ -7,7 +7,7 @@ use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::schema::emit_table;
-use outboxd_core::webhook::{store, summary};
+use outboxd_core::webhook::store;
 use serde_json::Value;
 
 use super::kinds::{self, Daemon, Kind, replace_file};

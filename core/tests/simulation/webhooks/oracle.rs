@@ -562,7 +562,8 @@ impl Oracle {
         for seq in self.seqs() {
             let Some((status, _)) = read_status(conn, seq) else { continue };
             let has_row = read_row(conn, webhook, seq).is_some();
-            let is_unmatched = !matches_event_type(&new.event_types, self.event(seq).planned.event_type.name());
+            let is_unmatched =
+                !matches_event_type(new.event_types.as_ref().unwrap(), self.event(seq).planned.event_type.name());
             let is_right = if status == "pending" {
                 seq > start || has_row || is_unmatched || new.is_starting
             } else {
@@ -587,7 +588,7 @@ impl Oracle {
         for seq in 1..=stored.position {
             let Event { planned, deliveries, is_reset, .. } = self.event(seq);
             let is_owed = read_status(conn, seq).is_some_and(|(status, _)| status == "pending")
-                && matches_event_type(&stored.event_types, planned.event_type.name())
+                && matches_event_type(stored.event_types.as_ref().unwrap(), planned.event_type.name())
                 && deliveries[webhook].discarded_at.is_none()
                 && !is_reset;
             self.report(ensure(!is_owed || read_row(conn, webhook, seq).is_some(), Invariant::NoLoss, || {

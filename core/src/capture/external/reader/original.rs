@@ -15,7 +15,7 @@ use crate::capture::external::restore::restored;
 use crate::capture::external::store::CapturedFile;
 use crate::outbox::origin;
 use crate::schema::meta;
-use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::error::Result;
 use crate::sqlite::guest::Locking;
 use crate::sqlite::lock_file;
 

@@ -16,6 +16,7 @@ use rusqlite::{Connection, Transaction};
 use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::AggregateKey;
 use crate::schema::meta;
+use crate::sqlite::error::StoreError;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use tombstone::{RowStatus, Tombstone};
@@ -47,7 +48,10 @@ pub(crate) fn record(tx: &Transaction<'_>, aggregate_type: &str, ids: &[String])
 /// has an ordinary explanation.
 pub(crate) fn report_by_id(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     let Some((capture, _)) = store::find(tx, &aggregate.kind)? else { return Ok(()) };
-    let tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
+    let tombstone = match Tombstone::read(tx, aggregate) {
+        Err(StoreError::Unreadable(_)) => return report(tx, aggregate),
+        tombstone => tombstone?.unwrap_or_default(),
+    };
     let may_be_renumbered = store::record(tx, capture)?.spec.rowid_key().is_some();
     // A read-only capture logs no insert, and a complete tombstone recognizes the erased row by its values.
     let is_new_row = tombstone.is_complete && CapturedFile::read(tx)?.is_some_and(|file| file.is_read_only());

@@ -1,4 +1,7 @@
 //! Keeps the erased states of rows out of the events that the reader writes.
+//!
+//! If a tombstone cannot be decoded, any state of its row may be an erased one. The row's changes are then withheld and
+//! reported, except for the key of a deletion.
 
 use rusqlite::Transaction;
 
@@ -13,7 +16,7 @@ use crate::capture::external::restore::returned::{is_reported, report, report_by
 use crate::capture::external::store;
 use crate::capture::external::store::comparison::Comparison;
 use crate::event::AggregateKey;
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::values::lossy;
 
 /// What becomes of a row that a comparison has nominated.
@@ -24,6 +27,12 @@ pub(super) enum Treatment {
     Withhold,
     /// The row is unchanged, but an erasure has removed its events.
     Snapshot,
+}
+
+enum Lookup {
+    NotErased,
+    Erased(AggregateKey, Tombstone),
+    Unreadable(AggregateKey),
 }
 
 /// Checks the rows of one transaction against their tombstones.
@@ -37,12 +46,26 @@ impl<'a> ErasureGuard<'a> {
         Ok(Self { tx, has_tombstones: !TOMBSTONES.is_empty(tx)? })
     }
 
-    fn find(&self, layout: &Layout, row: &Row) -> Result<Option<(AggregateKey, Tombstone)>> {
+    fn find(&self, layout: &Layout, row: &Row) -> Result<Lookup> {
         if !self.has_tombstones {
-            return Ok(None);
+            return Ok(Lookup::NotErased);
         }
         let aggregate = AggregateKey::new(layout.aggregate_type(), &lossy(&row.id));
-        Ok(Tombstone::read(self.tx, &aggregate)?.map(|tombstone| (aggregate, tombstone)))
+        match Tombstone::read(self.tx, &aggregate) {
+            Ok(None) => Ok(Lookup::NotErased),
+            Ok(Some(tombstone)) => Ok(Lookup::Erased(aggregate, tombstone)),
+            Err(StoreError::Unreadable(_)) => Ok(Lookup::Unreadable(aggregate)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Withholds a row whose tombstone is unreadable, unless its state has had an event.
+    fn check_unreadable(&self, aggregate: &AggregateKey, row: &Row, stored: Option<i64>) -> Result<Treatment> {
+        if stored == Some(row.hash) && !is_reported(self.tx, aggregate)? {
+            return Ok(Treatment::Ordinary);
+        }
+        report(self.tx, aggregate)?;
+        Ok(Treatment::Withhold)
     }
 
     /// Decides whether a row of a comparison gets an event, given its previously `stored` hash. Reports the row if an
@@ -54,7 +77,11 @@ impl<'a> ErasureGuard<'a> {
         stored: Option<i64>,
         has_new_columns: bool,
     ) -> Result<Treatment> {
-        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        let (aggregate, mut tombstone) = match self.find(&chunk.layout, row)? {
+            Lookup::NotErased => return Ok(Treatment::Ordinary),
+            Lookup::Erased(aggregate, tombstone) => (aggregate, tombstone),
+            Lookup::Unreadable(aggregate) => return self.check_unreadable(&aggregate, row, stored),
+        };
         let is_doubted = stored == Some(DOUBTED);
         if is_doubted && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
             return Ok(Treatment::Snapshot);
@@ -94,7 +121,11 @@ impl<'a> ErasureGuard<'a> {
         stored: Option<i64>,
         comparison: Option<&Comparison>,
     ) -> Result<Treatment> {
-        let Some((aggregate, mut tombstone)) = self.find(&chunk.layout, row)? else { return Ok(Treatment::Ordinary) };
+        let (aggregate, mut tombstone) = match self.find(&chunk.layout, row)? {
+            Lookup::NotErased => return Ok(Treatment::Ordinary),
+            Lookup::Erased(aggregate, tombstone) => (aggregate, tombstone),
+            Lookup::Unreadable(aggregate) => return self.check_unreadable(&aggregate, row, stored),
+        };
         if stored == Some(DOUBTED) && tombstone.status == (RowStatus::Reassigned { hash: row.hash }) {
             return Ok(Treatment::Snapshot);
         }
@@ -149,11 +180,16 @@ impl<'a> ErasureGuard<'a> {
     /// deleting or anonymizing a restored row logs the row's old values.
     pub(super) fn write(&self, events: &mut EventWriter<'_>, operation: Operation, event: Draft<'_>) -> Result<()> {
         let Draft { layout, row, .. } = event;
-        let Some((aggregate, tombstone)) = self.find(layout, row)? else { return events.write(&event) };
+        let is_deletion = operation == Operation::Delete;
+        let (aggregate, tombstone) = match self.find(layout, row)? {
+            Lookup::NotErased => return events.write(&event),
+            Lookup::Erased(aggregate, tombstone) => (aggregate, tombstone),
+            Lookup::Unreadable(_) if is_deletion => return write_key(events, event),
+            Lookup::Unreadable(aggregate) => return report(self.tx, &aggregate),
+        };
         let is_erased = tombstone.matches(layout, row);
-        if is_erased && operation == Operation::Delete {
-            let key = Row::with_hash(row.id.clone(), row.hash, row.values[..layout.key_len()].into());
-            return events.write(&Draft { row: &key, ..event });
+        if is_erased && is_deletion {
+            return write_key(events, event);
         }
         let predates_erasure = event.at < tombstone.erased_at;
         if is_erased && predates_erasure {
@@ -168,4 +204,10 @@ impl<'a> ErasureGuard<'a> {
         let before = if was_erased { None } else { event.before };
         events.write(&Draft { before, ..event })
     }
+}
+
+fn write_key(events: &mut EventWriter<'_>, event: Draft<'_>) -> Result<()> {
+    let Draft { layout, row, .. } = event;
+    let key = Row::with_hash(row.id.clone(), row.hash, row.values[..layout.key_len()].into());
+    events.write(&Draft { row: &key, ..event })
 }

@@ -14,6 +14,7 @@ use crate::capture::external::restore::restored;
 use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::{AggregateKey, Millis};
 use crate::schema::meta::{self, Family, Json};
+use crate::sqlite::error::StoreError;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -163,11 +164,14 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
         return Ok(());
     }
     let history = History::read(tx, aggregate, version)?;
-    let mut tombstone = match Tombstone::read(tx, aggregate)? {
-        None | Some(Tombstone { status: RowStatus::Reassigned { .. }, .. }) => {
+    let mut tombstone = match Tombstone::read(tx, aggregate) {
+        Ok(None | Some(Tombstone { status: RowStatus::Reassigned { .. }, .. })) => {
             Tombstone { is_complete: history.is_complete, ..Tombstone::default() }
         }
-        Some(earlier) => earlier,
+        Ok(Some(earlier)) => earlier,
+        // It already withholds every state of the row, and a new one would lack the states of earlier erasures.
+        Err(StoreError::Unreadable(_)) => return Ok(()),
+        Err(error) => return Err(error),
     };
     tombstone.status = stored_hash(tx, aggregate)?.map_or(RowStatus::Deleted, |hash| RowStatus::Living { hash });
     tombstone.erased_at = tx.fetch_one(NOW, [], |row| row.get(0)).step(READ)?;
@@ -200,6 +204,7 @@ pub(crate) fn carry_over(
     }
     let mut tombstone = match (Tombstone::read(replaced, aggregate), stored_hash(replaced, aggregate)) {
         (Ok(Some(tombstone)), _) => tombstone,
+        (Err(StoreError::Unreadable(_)), _) => return TOMBSTONES.of(name(aggregate)).copy(backup, replaced),
         // An earlier release has erased the row, or the replaced database is damaged.
         (_, Ok(None)) => Tombstone { version, columns: published_columns(backup, aggregate)?, ..Tombstone::default() },
         (_, Ok(Some(_)) | Err(_)) => return Ok(()),
