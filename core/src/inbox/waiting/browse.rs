@@ -95,6 +95,9 @@ impl WaitCause {
 
 /// Returns a subquery of the waiting events, with the derived columns `event_type`, `since`, `cause` and `why`.
 ///
+/// An event without a reason is due, and so is one that has reached the head of its aggregate (`retry_at = 0`) without
+/// a failure. A handler that is blocked counts no failure either, but sets a retry time.
+///
 /// A row of an earlier release has no note. Its type comes from its headers, and its age is unknown.
 fn events() -> String {
     format!(
@@ -103,7 +106,9 @@ fn events() -> String {
             FROM (SELECT *, json_extract(headers_json, '$.":waiting".since') AS since,
                 coalesce(json_extract(headers_json, '$.":waiting".type'), json_extract(headers_json, '$."ce-type"'), '')
                     AS event_type,
-                CASE WHEN retry_at < 0 THEN 3 WHEN retry_at >= 0 THEN iif(reason IN ('', '{BEHIND}'), 4, 0)
+                CASE WHEN retry_at < 0 THEN 3
+                    WHEN retry_at = 0 AND failures = 0 THEN 4
+                    WHEN retry_at >= 0 THEN iif(reason = '', 4, 0)
                     WHEN (inbox, lane) IN (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter IS NOT NULL)
                     THEN 1 ELSE 2 END AS cause
                 FROM outboxd_inbox_waiting WHERE letter IS NULL))"#
@@ -344,4 +349,35 @@ pub(super) fn not_found(id: WaitingId) -> StoreError {
         "no event {id} is waiting; `{list}` shows the waiting events",
         list = suggest!(InboxList, "--state", "waiting")
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::maintenance;
+
+    #[test]
+    fn cause_does_not_depend_on_the_wording_of_the_reason() {
+        const INSERT: &str = "INSERT INTO outboxd_inbox_waiting
+            (inbox, retry_at, failures, reason, stream, stream_seq, subject, payload, bytes)
+            VALUES ('', ?1, ?2, ?3, 'EVENTS', 1, 's', x'', 0)";
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        maintenance::init(&path, "hub", false).unwrap();
+        let conn = Connection::open(&path).unwrap();
+        let select = format!("SELECT cause FROM {} ORDER BY id DESC", events());
+        let cause = |retry_at: Option<Millis>, failures: u32, reason: &str| {
+            conn.execute(INSERT, (retry_at, failures, reason)).unwrap();
+            conn.query_row(&select, [], WaitCause::read).unwrap()
+        };
+        for reason in [BEHIND, "no such table: log"] {
+            assert_eq!(cause(None, 0, reason), WaitCause::EarlierEvent);
+            assert_eq!(cause(Some(0), 0, reason), WaitCause::Due);
+            assert_eq!(cause(Some(0), 1, reason), WaitCause::Handler);
+            assert_eq!(cause(Some(5_000), 0, reason), WaitCause::Handler);
+            assert_eq!(cause(Some(5_000), 1, reason), WaitCause::Handler);
+        }
+        assert_eq!(cause(Some(-1), 1, ""), WaitCause::Delivery);
+        assert_eq!(cause(Some(0), 1, ""), WaitCause::Due);
+    }
 }
