@@ -13,7 +13,7 @@ use crate::copy::handler;
 use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
 use crate::inbound::identity::{InboundEvent, identify};
-use crate::inbox::waiting::{self, BEHIND};
+use crate::inbox::waiting;
 use crate::inbox::{given_up, messages};
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::rows;
@@ -203,14 +203,14 @@ pub(super) fn find_waiting(conn: &Connection, aggregates: &Aggregates, inventory
 
 pub(super) fn erase_waiting(eraser: &Eraser<'_>, id: i64) -> Result<bool> {
     const REDUCE: &str = "UPDATE outboxd_inbox_waiting SET payload = ?2, bytes = bytes - length(payload) + length(?2),
-        reason = iif(reason IN ('', ?4), reason, ?3) WHERE id = ?1";
+        reason = iif(reason = '', '', ?3) WHERE id = ?1";
     let tx = eraser.tx;
     let Some(row) = read(tx, WAITING, id)? else { return Ok(true) };
     match row.treatment(tx)? {
         Treatment::Keep => {}
         Treatment::DeleteByForce if !eraser.force => return Ok(false),
         Treatment::Reduce(payload) => {
-            tx.execute_cached(REDUCE, (id, payload.as_bytes(), REDUCED, BEHIND)).step(ERASE)?;
+            tx.execute_cached(REDUCE, (id, payload.as_bytes(), REDUCED)).step(ERASE)?;
         }
         Treatment::Delete | Treatment::DeleteByForce => {
             row.give_up(tx)?;
