@@ -42,6 +42,9 @@ impl<K: Ord> Groups<K> {
 }
 
 /// Replaces a tenant's path with the pattern, and its `--tenant` with `option`.
+///
+/// Errors, findings and the details of captures are formatted while the job runs, for one tenant. Only then is it known
+/// which tenants have the same result, and a job that writes cannot run again for another target.
 fn generalize(text: &str, pattern: &TenantPattern, name: &str, option: &str) -> String {
     let own = format!(" {}", shell::option("--tenant", name));
     text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string()).replace(&own, option)

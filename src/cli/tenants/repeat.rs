@@ -76,7 +76,7 @@ fn elements(value: Value) -> Vec<Value> {
     if let Value::Array(elements) = value { elements } else { vec![value] }
 }
 
-/// The reports of many tenants, grouped by their text.
+/// The reports of many tenants, grouped by their text for an unknown tenant.
 struct Merged<'a, R> {
     pattern: &'a TenantPattern,
     render: fn(&R, &mut Output),
@@ -91,8 +91,8 @@ impl<'a, R> Merged<'a, R> {
     }
 
     fn add(&mut self, name: TenantName, report: R) {
-        let own = Target::for_tenant(&name).enter(|| text(self.render, &report));
-        let text = groups::key(&own, self.pattern, &name);
+        let text = text(self.render, &report, Tenants::Unknown);
+        let text = groups::with_placeholder(&text, self.pattern, &name);
         self.reports.entry(text.clone()).or_insert((name.clone(), report));
         self.groups.add(text, name);
     }
@@ -103,14 +103,13 @@ impl<'a, R> Merged<'a, R> {
         let mut description = String::new();
         for (shared, names) in common.into_iter().filter(|(text, _)| !text.is_empty()) {
             let (name, report) = &self.reports[&shared];
-            let render_for = |tenants| Target::for_tenants(tenants).enter(|| text(self.render, report));
             // Without `--tenant`, a command would also act on the tenants that the text is not about.
             let output = match names.len() {
-                1 => render_for(Tenants::One(name.to_string())),
+                1 => text(self.render, report, Tenants::One(name.to_string())),
                 all if all == summary.done + summary.failed.len() => {
-                    groups::key(&render_for(Tenants::All), self.pattern, name)
+                    groups::key(&text(self.render, report, Tenants::All), self.pattern, name)
                 }
-                _ => groups::with_placeholder(&render_for(Tenants::Unknown), self.pattern, name),
+                _ => shared,
             };
             description += &format!("{}:\n", escape_control(&abridged(&names)));
             description.extend(output.lines().map(|line| format!("  {line}\n")));
@@ -124,8 +123,30 @@ impl<'a, R> Merged<'a, R> {
     }
 }
 
-fn text<R>(render: fn(&R, &mut Output), report: &R) -> String {
+fn text<R>(render: fn(&R, &mut Output), report: &R, tenants: Tenants) -> String {
     let mut out = Output::default();
-    render(report, &mut out);
+    Target::for_tenants(tenants).enter(|| render(report, &mut out));
     out.into_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outboxd_core::suggest;
+
+    #[test]
+    fn placeholder_is_not_mistaken_for_the_option_of_a_tenant() {
+        let pattern = TenantPattern::parse("t/{tenant}.db".as_ref()).unwrap().unwrap();
+        let render = |detail: &String, out: &mut Output| out.line(format!("{detail}; {}", suggest!(Audit)));
+        let mut merged = Merged::new(&pattern, render);
+        for name in ["N", "a", "b"] {
+            let detail = suggest!(Resume).render(&Target::for_tenant(name));
+            merged.add(name.into(), detail);
+        }
+        let mut summary = Summary::new(&pattern);
+        summary.done = 4;
+        let text = merged.describe(&summary, "--tenant");
+        assert!(text.contains("  outboxd resume --tenant NAME; outboxd audit --tenant NAME\n"), "{text}");
+        assert!(text.contains("N:\n  outboxd resume --tenant N; outboxd audit --tenant N\n"), "{text}");
+    }
 }
