@@ -30,30 +30,27 @@ use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
-use crate::database::commit_watcher::data_version;
 use crate::database::pool::Store;
-use crate::database::wal_watcher::WalWatcher;
 use crate::database::{ActorResult, ActorSlot};
 use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::heartbeat::Heartbeat;
-use crate::telemetry::metrics::{Metrics, WriteLockHolder};
+use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::outbox::generation::highest_seq;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::sqlite::connection::{self, Synchronous};
-use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::statements::CachedStatements;
-use outboxd_core::sqlite::wal;
+use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::writes::WriteTracker;
+use outboxd_core::suggestion::Target;
 
 mod job_kind;
 mod stall;
+mod transaction;
 
 use job_kind::SyncPoint;
 pub use job_kind::{Durability, JobKind};
-use outboxd_core::suggestion::Target;
 use stall::StallReporter;
+use transaction::{TransactionResult, finish_jobs, run_transaction};
 
 /// A type-erased write job.
 trait Job: Send {
@@ -115,9 +112,6 @@ pub struct QueuedJob {
     /// Set after a shared transaction failed because of one of its jobs. The job is run again by itself.
     run_alone: bool,
 }
-
-/// The jobs of one transaction. They stay in the batch if the transaction cannot begin.
-type Batch = Mutex<Vec<QueuedJob>>;
 
 /// A handle to the writer actor.
 pub type Writer = ActorSlot<WriterMsg>;
@@ -215,21 +209,6 @@ impl Actor for WriterActor {
         state.heartbeat.deregister();
         Ok(())
     }
-}
-
-/// The result of one transaction.
-struct TransactionResult {
-    remaining: Vec<QueuedJob>,
-    data_version: Option<i64>,
-    /// How long the write lock was held.
-    hold_time: Duration,
-    holder: Option<WriteLockHolder>,
-    /// The hold time plus the time returned by [`checkpoint_if_needed`].
-    cost: Duration,
-    /// Whether changed rows were committed.
-    wrote: bool,
-    /// Set if the database could not be written or can no longer be trusted.
-    fault: Option<StoreError>,
 }
 
 /// The batching delay while another process writes, when results are recorded in many small jobs. The gap may extend
@@ -352,7 +331,8 @@ impl WriterState {
                 self.after_transaction(committed).await
             }
             Err(error) => {
-                let mut left = self.handle_begin_error(take_jobs(&shared), error);
+                let batch = std::mem::take(&mut *shared.lock());
+                let mut left = self.handle_begin_error(batch, error);
                 left.extend(later);
                 left
             }
@@ -411,196 +391,30 @@ impl WriterState {
     }
 }
 
-fn take_jobs(batch: &Batch) -> Vec<QueuedJob> {
-    std::mem::take(&mut *batch.lock())
-}
-
-/// Runs one transaction on a blocking thread. An error means that it could not begin, and leaves `batch` untouched.
-fn run_transaction(
-    conn: &Connection,
-    store: &Store,
-    batch: &Batch,
-    sync_point: SyncPoint,
-    heartbeat: &Heartbeat,
-) -> Result<TransactionResult> {
-    store.ensure_single_wal()?;
-    store.writes().start_lock_wait();
-    let tx = store.yielder().begin_reporting(conn, || heartbeat.expect_within(store.busy_timeout() + limits::STALL));
-    if !matches!(tx, Err(StoreError::Busy(_))) {
-        store.writes().end_lock_wait();
-    }
-    let tx = tx?;
-    // Take the jobs only now, so that the caller keeps them if the transaction cannot begin.
-    let batch = take_jobs(batch);
-    // We hold the write lock, so no other process's write can be missed while the watcher is muted.
-    let is_relay_internal = batch.iter().all(|entry| entry.kind.is_relay_internal());
-    let mute_guard = if is_relay_internal { store.wal_watcher().and_then(WalWatcher::mute) } else { None };
-    let writing = store.writes().begin(mute_guard.is_none());
-    let started = Instant::now();
-    let changes_before = tx.total_changes();
-    let wal_before = store.holders().header();
-    let version = data_version(&tx).ok();
-    let end = if is_relay_internal { highest_seq(&tx).ok() } else { None };
-    let mut ran = Vec::with_capacity(batch.len());
-    let mut rest = batch.into_iter();
-    let mut result = Ok(());
-    while let Some(mut entry) = rest.next() {
-        heartbeat.beat();
-        if entry.job.is_abandoned() {
-            continue;
-        }
-        let is_only = ran.is_empty() && rest.len() == 0;
-        result = if is_only || entry.kind.skips_savepoint() {
-            entry.job.run(&tx)
-        } else {
-            run_in_savepoint(&tx, &mut *entry.job)
-        };
-        ran.push(entry);
-        if result.is_err() || started.elapsed() >= limits::WRITER_HOLD {
-            break;
-        }
-    }
-    let mut remaining: Vec<QueuedJob> = rest.collect();
-    heartbeat.beat();
-    let changes = tx.total_changes() - changes_before;
-    // Inbox handlers are user code and may be slow, so they are repeated only for a known deferred writer.
-    let is_repeatable =
-        store.yielder().has_deferred_writer() || ran.iter().all(|entry| entry.kind.holder() != WriteLockHolder::inbox);
-    let may_commit =
-        result.and_then(|()| if changes > 0 && is_repeatable { store.yielder().may_commit(&tx) } else { Ok(true) });
-    let has_yielded = matches!(may_commit, Ok(false));
-    // The wait for the lock may have been long enough for another file to take the database's name.
-    let commit = || store.ensure_not_replaced().and_then(|()| wal::commit_without_checkpoint(tx));
-    // After an error, or to yield, the transaction is dropped here. That rolls it back and releases the lock.
-    let result = may_commit.and_then(move |may_commit| if may_commit { commit() } else { Ok(None) });
-    let logged = result.as_ref().ok().copied().flatten();
-    let hold_time = logged.map_or_else(Instant::now, |logged| logged.released) - started;
-    let holder = lock_holder(&ran);
-    if logged.is_some() && ran.iter().all(|entry| entry.kind.is_expendable()) {
-        store.expendable_commits().record(wal_before);
-    }
-    writing.finish(store.holders().header().commits);
-    if !has_yielded {
-        store.yielder().finish();
-        if holder == Some(WriteLockHolder::relay) {
-            store.writes().record_hold(changes, hold_time);
-        }
-        if let Some(end) = end {
-            store.writes().record_progress(changes, end);
-        }
-    }
-    if let Some(mute_guard) = mute_guard {
-        // A trigger of the application may have inserted events during our transaction.
-        let has_more = || end != highest_seq(conn).ok();
-        mute_guard.unmute(|| store.holders().is_writing() || data_version(conn).ok() != version || has_more());
-    }
-    // One job caused the failure, but it is unknown which: deferred constraints are checked at commit, and
-    // `RAISE(ROLLBACK)` undoes the other jobs too.
-    let has_culprit = ran.len() > 1 && matches!(&result, Err(error) if database_fault(error).is_none());
-    if has_culprit || has_yielded {
-        for entry in &mut ran {
-            entry.run_alone |= has_culprit;
-        }
-        ran.append(&mut remaining);
-        return Ok(TransactionResult {
-            remaining: ran,
-            data_version: version,
-            hold_time,
-            cost: hold_time,
-            holder,
-            wrote: false,
-            fault: None,
-        });
-    }
-    let result = result
-        .and_then(|_| if sync_point == SyncPoint::BeforeReply && changes > 0 { store.sync_wal() } else { Ok(()) });
-    let wrote = result.is_ok() && changes > 0;
-    let fault = result.as_ref().err().and_then(database_fault);
-    finish_jobs(ran, &result);
-    // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
-    let pages = match logged {
-        Some(logged) if fault.is_none() => logged.pages,
-        _ => 0,
-    };
-    store.wal_growth().check();
-    let cost = hold_time + checkpoint_if_needed(conn, store, pages, is_relay_internal);
-    Ok(TransactionResult { remaining, data_version: version, hold_time, cost, holder, wrote, fault })
-}
-
-/// Checkpoints the WAL if `pages` has reached the threshold. Returns the time that counts towards the next gap.
-///
-/// A relay that drains a backlog fills the WAL faster than the application does. It therefore pins a snapshot to keep
-/// the application from checkpointing, syncs the checkpointed pages itself, and slows down on a slow disk. A relay that
-/// barely keeps up with the application only checkpoints.
-fn checkpoint_if_needed(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
-    let threshold =
-        if store.writes().has_external_writer() { wal::CHECKPOINT_PAGES } else { wal::CHECKPOINT_PAGES_UNCONTENDED };
-    if pages < threshold || !store.checkpoints_enabled() {
-        return Duration::ZERO;
-    }
-    if !(is_relay_internal && store.writes().outruns_external_writer()) {
-        store.pinned_snapshot().release();
-        wal::checkpoint(conn);
-        return Duration::ZERO;
-    }
-    let started = Instant::now();
-    if store.pinned_snapshot().pin(pages) {
-        wal::checkpoint(conn);
-        store.sync_database_file();
-        // Renew the pin, because a slow disk may have used up most of its timeout.
-        store.pinned_snapshot().pin(pages);
-    }
-    started.elapsed()
-}
-
-/// Returns the component on whose behalf a transaction held the lock, or `None` if no job ran.
-fn lock_holder(ran: &[QueuedJob]) -> Option<WriteLockHolder> {
-    let mut holders = ran.iter().map(|entry| entry.kind.holder());
-    let first = holders.next()?;
-    Some(if holders.all(|other| other == first) { first } else { WriteLockHolder::several })
-}
-
-/// Returns `error` if it is a fault of the database rather than of the job.
-fn database_fault(error: &StoreError) -> Option<StoreError> {
-    (error.is_outage() || error.is_fatal()).then(|| error.clone())
-}
-
-/// Runs a job in a savepoint, so that its failure does not affect the other jobs.
-///
-/// An error means that the whole transaction is lost: the disk is full, I/O failed, or a statement rolled back more
-/// than itself.
-fn run_in_savepoint(tx: &Transaction<'_>, job: &mut dyn Job) -> Result<()> {
-    let sql = |text| tx.execute_cached(text, []).step("use a savepoint");
-    sql("SAVEPOINT job")?;
-    if let Err(error) = job.run(tx) {
-        // On a full disk SQLite has already rolled back the transaction, including the savepoint.
-        if let Some(fault) = database_fault(&error) {
-            return Err(fault);
-        }
-        sql("ROLLBACK TO job")?;
-    }
-    sql("RELEASE job")?;
-    Ok(())
-}
-
-fn finish_jobs(batch: Vec<QueuedJob>, result: &Result<()>) {
-    for entry in batch {
-        entry.job.finish(result);
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use super::transaction::checkpoint_if_needed;
     use super::*;
     use crate::daemon::SystemClock;
     use crate::database::pool::StoreOptions;
     use outboxd_core::maintenance;
+    use outboxd_core::sqlite::wal;
 
     async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         maintenance::init(&path, "test", false).unwrap();
         (dir, Store::open(&StoreOptions::new(path)).await.unwrap())
+    }
+
+    /// Runs the jobs in one transaction.
+    async fn run(store: &Store, jobs: Vec<QueuedJob>) -> TransactionResult {
+        let batch = Mutex::new(jobs);
+        let job_store = store.clone();
+        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
+        let run =
+            move |conn: &mut Connection| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat);
+        store.with_writer(run).await.unwrap()
     }
 
     /// A job that fills the WAL, and sends the size of the database file at the time of its reply.
@@ -629,14 +443,9 @@ mod tests {
     /// Runs a [`FillWalJob`], and returns the result of its transaction and the size that it sent.
     async fn fill(store: &Store, kind: JobKind) -> (TransactionResult, u64) {
         let (reply, size) = oneshot::channel();
-        let job_store = store.clone();
-        let batch =
-            Mutex::new(vec![QueuedJob { kind, job: Box::new(FillWalJob(store.clone(), reply)), run_alone: false }]);
-        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
-        let result = store
-            .with_writer(move |conn| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat))
-            .await;
-        (result.unwrap(), size.await.unwrap())
+        let job = Box::new(FillWalJob(store.clone(), reply));
+        let result = run(store, vec![QueuedJob { kind, job, run_alone: false }]).await;
+        (result, size.await.unwrap())
     }
 
     #[tokio::test]
@@ -658,12 +467,7 @@ mod tests {
             jobs.push(QueuedJob { kind, job: Box::new(TypedJob { work, result: None, reply }), run_alone: false });
             responses.push(response);
         }
-        let batch = Mutex::new(jobs);
-        let job_store = store.clone();
-        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
-        let run =
-            move |conn: &mut Connection| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat);
-        store.with_writer(run).await.unwrap();
+        run(&store, jobs).await;
         let has_savepoint = responses.remove(0).await.unwrap().unwrap();
         assert!(!has_savepoint);
     }
@@ -673,19 +477,14 @@ mod tests {
         let (dir, store) = store().await;
         let path = store.path().to_owned();
         let renamed = dir.path().join("b.db");
-        let job_store = store.clone();
         let work = move |tx: &Transaction<'_>| {
             std::fs::rename(&path, &renamed).unwrap();
             Ok(tx.execute_batch("CREATE TABLE t (a)")?)
         };
         let (reply, response) = oneshot::channel::<Result<()>>();
         let job = Box::new(TypedJob { work, result: None, reply });
-        let batch = Mutex::new(vec![QueuedJob { kind: JobKind::Operate, job, run_alone: false }]);
-        let heartbeat = SharedDatabaseStatus::default().loops().register("writer", limits::STALL);
         let commits = store.holders().header().commits;
-        let run =
-            move |conn: &mut Connection| run_transaction(conn, &job_store, &batch, SyncPoint::Deferred, &heartbeat);
-        store.with_writer(run).await.unwrap();
+        run(&store, vec![QueuedJob { kind: JobKind::Operate, job, run_alone: false }]).await;
         assert!(matches!(response.await.unwrap(), Err(StoreError::Replaced { .. })));
         assert_eq!(store.holders().header().commits, commits);
     }

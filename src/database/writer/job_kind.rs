@@ -38,18 +38,7 @@ const BATCH_DELAY: Duration = Duration::from_millis(10);
 impl JobKind {
     /// Returns whether the job's changes matter only to the relay itself.
     pub(super) fn is_relay_internal(self) -> bool {
-        match self {
-            JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook => true,
-            JobKind::Leadership
-            | JobKind::Apply
-            | JobKind::ApplyFew
-            | JobKind::Asset
-            | JobKind::Enqueue
-            | JobKind::Capture
-            | JobKind::Prune
-            | JobKind::Operate
-            | JobKind::Erase => false,
-        }
+        matches!(self, JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook)
     }
 
     /// Returns whether the job's commit can be lost without losing an event, the effect of an event, or an erasure.
@@ -84,16 +73,7 @@ impl JobKind {
     pub(super) fn batch_delay(self) -> Duration {
         match self {
             JobKind::Record(_) | JobKind::Release | JobKind::Prune => BATCH_DELAY,
-            JobKind::Lease
-            | JobKind::Webhook
-            | JobKind::Leadership
-            | JobKind::Apply
-            | JobKind::ApplyFew
-            | JobKind::Asset
-            | JobKind::Enqueue
-            | JobKind::Capture
-            | JobKind::Operate
-            | JobKind::Erase => Duration::ZERO,
+            _ => Duration::ZERO,
         }
     }
 
