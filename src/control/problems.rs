@@ -1,18 +1,23 @@
 //! Finds what is wrong, and projects it onto each view.
 //!
-//! The `catalog` module judges and describes every problem. `status` and the dashboard show [`list`], `doctor` shows a
-//! [`Diagnosis`] for each, the list of tenants shows each file's worst, and the metric [counts](gauges) them.
+//! `catalog` ranks every kind of problem, `detection` finds the problems, and the module of each area, such as `inbox`,
+//! words them. `status` and the dashboard show [`list`], `doctor` shows a [`Diagnosis`] for each, the list of tenants
+//! shows each file's worst, and the metric [counts](gauges) them.
 
+mod capture;
 mod catalog;
-mod custom_events;
+mod database;
 mod description;
+mod detection;
 mod diagnosis;
 mod disks;
 mod facts;
-mod kind;
-mod read_only;
+mod inbox;
+mod outbox;
+mod tenants;
 #[cfg(test)]
 mod tests;
+mod webhooks;
 
 use std::collections::BTreeMap;
 
@@ -21,12 +26,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::Services;
 use crate::control::status::Status;
-pub(crate) use catalog::{LATE_SECONDS, ProblemKind, STARTUP_SECONDS, backlog, finish_maintenance};
-pub(super) use catalog::{Problem, find};
+pub use catalog::Check;
+pub(crate) use catalog::ProblemKind;
+pub(crate) use database::finish_maintenance;
 use description::Description;
+pub(crate) use detection::{LATE_SECONDS, STARTUP_SECONDS};
+pub(super) use detection::{Problem, find};
 pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
-pub use kind::Check;
+pub(crate) use outbox::backlog;
 use outboxd_core::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.

@@ -1,6 +1,6 @@
 //! The problems as `doctor` reports them.
 
-use super::{Check, Facts, Problem, ProblemKind, ProblemLevel, StatusProblem, catalog};
+use super::{Check, Facts, Problem, ProblemKind, ProblemLevel, StatusProblem, find};
 use crate::control::status::{Status, TenantProblem, TenantSummary};
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::suggest;
@@ -23,7 +23,7 @@ impl Diagnosis {
     /// the daemon can find is taken from its own list.
     pub(crate) fn of_status(status: &Status) -> Vec<Self> {
         let facts = Facts::from(status);
-        let mut found: Vec<Self> = catalog::find(&facts).iter().map(Self::of_problem).collect();
+        let mut found: Vec<Self> = find(&facts).iter().map(Self::of_problem).collect();
         let is_new = |kind: ProblemKind| kind == ProblemKind::Unknown || found.iter().all(|known| known.kind != kind);
         let others =
             status.troubles.iter().filter_map(|trouble| Some((trouble.kind.filter(|kind| is_new(*kind))?, trouble)));
@@ -55,17 +55,11 @@ impl Diagnosis {
     }
 
     fn of_problem(problem: &Problem<'_>) -> Self {
-        let kind = problem.kind();
+        let Check { name: check, level, is_probed } = problem.check;
         let description = problem.describe();
-        let check = kind.policy().doctor.name;
-        let level = problem.doctor_level();
         let (detail, fix) = description.doctor.unwrap_or((description.headline, description.detail));
-        Self {
-            kind,
-            finding: Finding { check, level, detail, fix },
-            webhook: description.webhook,
-            is_probed: problem.is_probed(),
-        }
+        let finding = Finding { check, level, detail, fix };
+        Self { kind: problem.kind(), finding, webhook: description.webhook, is_probed }
     }
 
     fn of_trouble(kind: ProblemKind, trouble: &StatusProblem) -> Self {

@@ -8,7 +8,7 @@ use outboxd_core::reports::statistics::Disk;
 use outboxd_core::sqlite::connection::parent_dir;
 use outboxd_core::suggest;
 
-pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
+pub(super) fn low(disk: Disk<'_>, free: u64) -> Description {
     let free = bytes(free);
     let free_up = |path: &str| format!("free up space on the disk of {}", parent_dir(Path::new(path)).display());
     let (found, fix) = match disk {
@@ -22,7 +22,7 @@ pub(super) fn describe_low(disk: Disk<'_>, free: u64) -> Description {
     describe(disk, "is nearly full", detail, found, &fix)
 }
 
-pub(super) fn describe_filling(disk: Disk<'_>, seconds: f64) -> Description {
+pub(super) fn filling(disk: Disk<'_>, seconds: f64) -> Description {
     let state = format!("will be full in {}", duration(seconds));
     let subject = match disk {
         Disk::Outbox { .. } => "it",

@@ -1,0 +1,82 @@
+//! Describes the problems of the daemon and of its database.
+
+use super::description::Description;
+use crate::control::status::Status;
+use crate::telemetry::humanize::{count_with, duration};
+use crate::telemetry::shared_status::ConfigStatus;
+use outboxd_core::sqlite::orphaned_wal;
+use outboxd_core::suggest;
+
+pub(super) fn stuck(task: &str) -> Description {
+    let fix = "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually";
+    Description::with_report("A task of the daemon is stuck", task, fix)
+}
+
+pub(super) fn tables_dropped(why: &str) -> Description {
+    Description::with_report("outboxd's tables were dropped", why, &suggest!(DbInit).to_string())
+}
+
+pub(super) fn objects_missing(objects: &[String]) -> Description {
+    let advice = format!("The daemon will restore them shortly; run `{}` to restore them now.", suggest!(DbInit));
+    Description::listing("Some of outboxd's views, triggers or indexes are missing", objects, ", ", &advice)
+}
+
+pub(super) fn halted(status: &Status) -> Description {
+    let fix = "look for the first error in `journalctl -u outboxd`";
+    Description::with_fix("The daemon has halted", &status.last_error, fix)
+}
+
+pub(super) fn unwritable(why: &str) -> Description {
+    let fix = "free up disk space, or correct the file's owner, mode or mount; publishing then resumes automatically";
+    Description::with_fix("The database is not writable", why, fix)
+}
+
+pub(super) fn locked(by: &str, seconds: f64, path: &str) -> Description {
+    let holder = if by.is_empty() { "Another program" } else { by };
+    let held = format!("has held the write lock for {}", duration(seconds));
+    let detail = "All other writes are blocked until the lock is released. No events are lost.";
+    Description::new(format!("{holder} {held}"), detail)
+        .in_doctor(format!("another process {held}"), format!("find the process with `fuser -v {path}`"))
+}
+
+pub(super) fn wal_kept(why: &str) -> Description {
+    Description::with_report("The write-ahead log cannot be truncated", why, "end the long-running transaction")
+}
+
+pub(super) fn wal_orphaned(files: &[String]) -> Description {
+    let headline = format!("{} set aside", count_with(files.len() as u64, "WAL was", "WALs were"));
+    let advice = format!(
+        "A database was moved, replaced or deleted without the WAL that has its latest commits, or a container has \
+         written the database through a separate WAL; {}.",
+        orphaned_wal::ADVICE
+    );
+    Description::listing(&headline, files, ", ", &advice)
+}
+
+pub(super) fn maintenance() -> Description {
+    let detail = "Events are kept, and the daemon reopens the database when the maintenance has finished.";
+    Description::new("The database is closed for maintenance", detail)
+}
+
+pub(super) fn maintenance_unfinished() -> Description {
+    let cause = "the migration's changes to captured tables have no events yet";
+    Description::with_fix("A maintenance was interrupted", cause, &finish_maintenance())
+}
+
+/// Returns the remedy for an interrupted maintenance, which is also that for everything that it has left undone.
+pub(crate) fn finish_maintenance() -> String {
+    let finish = suggest!(Maintenance, "--", "true");
+    format!("start the daemon or run `{finish}`, either of which finishes the maintenance")
+}
+
+pub(super) fn reload_rejected(config: &ConfigStatus) -> Description {
+    let ConfigStatus { generation, last_reload_message: why, .. } = config;
+    let advice = format!(
+        "Configuration generation {generation} remains in effect. Run `{}`, then `{}`. If a key requires a restart, \
+         run `systemctl restart outboxd`.",
+        suggest!(ConfigCheck),
+        suggest!(Reload)
+    );
+    let errors = Vec::from_iter(why.lines().map(String::from));
+    Description::listing("The last reload was rejected", &errors, "; ", &advice)
+}

@@ -1,0 +1,67 @@
+//! Describes the problems of the inbox and of copied tables.
+
+use super::description::Description;
+use crate::telemetry::humanize::{count, count_with, shortlist};
+use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
+use outboxd_core::reports::statistics::InboxCounts;
+use outboxd_core::suggest;
+use outboxd_core::suggestion::Target;
+
+pub(super) fn disconnected(reason: &str) -> Description {
+    let fix = "fix the cause; the daemon retries automatically";
+    Description::with_fix("The inbox is not receiving messages", reason, fix)
+}
+
+pub(super) fn waiting(events: u64, durable: Option<&str>, reason: &str) -> Description {
+    let headline = match events {
+        0 => "The inbox is blocked".into(),
+        _ => format!("{} waiting", count_with(events, "inbound message is", "inbound messages are")),
+    };
+    let cause = durable.map_or(reason.to_owned(), |durable| format!("{durable}: {reason}"));
+    Description::with_fix(&headline, &cause, &format!("see `{}`", suggest!(InboxList)))
+}
+
+pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> Description {
+    let detail = match emptied {
+        0 => "These messages could not be applied.".into(),
+        _ => format!(
+            "There are too many dead letters, so {emptied} of them keep only their subject, sequence and reason."
+        ),
+    };
+    let list = suggest!(InboxList);
+    let retry = suggest!(InboxRetry, "ID");
+    let fix = format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID"));
+    Description::new(count(dead, "inbound dead letter"), detail)
+        .in_doctor(format!("{dead} waiting to be retried or discarded"), fix)
+}
+
+pub(super) fn missed(messages: u64) -> Description {
+    let fix = "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events; a \
+               copy needs a resync instead";
+    Description::new(format!("the stream dropped {} before delivery to the inbox", count(messages, "message")), fix)
+}
+
+pub(super) fn copy_diverged(copy: &CopyStatus) -> Description {
+    let describe = |CopiedTableStatus { table, divergence, diverged_sources, .. }: &CopiedTableStatus| {
+        let sources =
+            if diverged_sources.is_empty() { String::new() } else { format!(" ({})", diverged_sources.join(", ")) };
+        divergence.as_ref().map(|why| format!("{table}{sources}: {why}"))
+    };
+    let items = Vec::from_iter(copy.tables.iter().filter_map(describe));
+    let subject = count_with(items.len() as u64, "table may differ", "tables may differ");
+    // The source has another configuration and database.
+    let resync = format!("`{}` at the source", suggest!(CopyResync).render(&Target::default()));
+    let tables = copy.tables.iter().filter(|table| table.needs_alter).flat_map(|table| ["--table", &table.table]);
+    let advice = match copy.tables.iter().any(|table| table.needs_alter) {
+        true => format!("Run `{}`, and then {resync}.", suggest!(CopyInit, "SOURCE", "COPY", "--alter").args(tables)),
+        false => format!("Run {resync}."),
+    };
+    Description::listing(&format!("{subject} from the source"), &items, "; ", &advice)
+}
+
+pub(super) fn copy_sources_mixed(conflicts: &[SourceConflict]) -> Description {
+    let items = shortlist(conflicts.iter().map(ToString::to_string));
+    Description::new("The copy mixes rows from different sources", items.join(". "))
+        .in_doctor("rows from different sources are not kept apart", items.join(". "))
+        .with_items(items, "outboxd does not remove these rows by itself.")
+}

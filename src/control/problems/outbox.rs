@@ -1,0 +1,122 @@
+//! Describes the problems of the outbox's events and of the stream.
+
+use super::description::Description;
+use super::facts::ParkedFacts;
+use crate::control::status::PauseEnd;
+use crate::telemetry::humanize::{count, count_with, duration};
+use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
+use outboxd_core::event::Millis;
+use outboxd_core::reports::statistics::{OutboxCounts, Retries};
+use outboxd_core::suggest;
+
+pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
+    let (headline, fix) = if nats.connected {
+        ("NATS is connected, but publishing is blocked", "the daemon reaches NATS, so remove the cause that it names")
+    } else {
+        ("NATS is unreachable", "compare the daemon's [nats] and environment with this shell's")
+    };
+    let reason = if nats.reason.is_empty() { String::new() } else { format!(" ({})", nats.reason) };
+    let since = since(nats.since.as_deref());
+    Description::new(headline, format!("{since}Events are kept and will be published in order.{reason}"))
+        .in_doctor(format!("the daemon cannot publish{reason}"), format!("{fix}; the daemon retries automatically"))
+}
+
+pub(super) fn stream_lost_events(why: &str, is_queue: bool) -> Description {
+    Description::with_fix("The stream has lost events", &format!("the {why}"), &loss_remedy(is_queue))
+}
+
+pub(super) fn paused(until: Millis) -> Description {
+    let end = PauseEnd::new(until);
+    let resume = suggest!(Resume);
+    let (detail, reason) = match &end {
+        PauseEnd::OnResume => ("Until it is resumed.".to_owned(), format!("you run `{resume}`")),
+        PauseEnd::At(time) => (format!("Until {time}."), time.clone()),
+    };
+    let fix = format!("run `{resume}`; `{}` shows who paused it", suggest!(Audit));
+    Description::new("Publishing is paused", detail)
+        .in_list(format!("publishing is paused until {reason}"))
+        .in_doctor(format!("paused until {end}"), fix)
+}
+
+pub(super) fn source_shared(host: &str) -> Description {
+    let cause = format!("the other relay runs on {host}, and one of the two databases is a copy");
+    let fix = "give the copy its own source with source = \"NAME\" in its config.toml";
+    Description::with_fix("Another relay publishes under the same source", &cause, fix)
+}
+
+pub(super) fn relay_disabled(seconds: f64) -> Description {
+    let headline = format!("Events have been pending for {}, and this daemon does not publish", duration(seconds));
+    Description::new(headline, "Set relay.enabled = true in its configuration, and restart the daemon.")
+}
+
+pub(super) fn late(outbox: OutboxCounts, rate_limit: Option<&str>) -> Description {
+    let seconds = outbox.oldest_pending_age_seconds;
+    let headline = format!("Publishing is behind: the oldest event has been due for {}", duration(seconds));
+    let detail = match rate_limit {
+        Some(limit) => format!("relay.max_rate allows {limit}."),
+        None => "Events are arriving faster than they are published.".into(),
+    };
+    Description { headline, detail, ..overdue(outbox.pending, seconds) }
+}
+
+pub(super) fn overdue(pending: u64, seconds: f64) -> Description {
+    let causes = "a rejected subject, a lock, or events arriving faster than they are published";
+    let fix = format!("see `{}` for the cause: {causes}", suggest!(Status));
+    Description::with_report("Events are late", &backlog(pending, seconds), &fix)
+        .in_list(format!("its oldest event has been due for {}", duration(seconds)))
+}
+
+pub(super) fn events_failed(OutboxCounts { failed, held_aggregates, .. }: OutboxCounts) -> Description {
+    let headline = format!("{} failed", count(failed, "event"));
+    let held = count(held_aggregates, "aggregate");
+    let detail = match held_aggregates {
+        0 => blocked(0),
+        _ => format!("Later events of {held} are blocked until you retry or discard the failed ones."),
+    };
+    let list = suggest!(EventsList, "--status", "failed");
+    let retry = suggest!(EventsRetry, "ID");
+    let discard = suggest!(EventsDiscard, "ID", "--reason", "WHY");
+    let fix = format!("see the errors with `{list}`, then run `{retry}` or `{discard}`");
+    Description::new(&headline, detail)
+        .in_list(format!("{headline}; see `{list}`"))
+        .in_doctor(format!("{failed} failed, {held} blocked behind a failed event"), fix)
+}
+
+pub(super) fn events_retrying(retries: &Retries) -> Description {
+    let list = suggest!(EventsList, "--status", "retrying");
+    let advice = format!("{} `{list}` shows the reasons.", blocked(retries.blocked_aggregates));
+    Description::with_response(waiting_for_retry(retries), &retries.last_error, advice)
+}
+
+pub(super) fn parked(ParkedFacts { aggregates, first }: &ParkedFacts<'_>) -> Description {
+    let headline = format!("NATS is not accepting the events of {}", count(*aggregates, "aggregate"));
+    let named = Vec::from_iter(first.iter().map(|(aggregate, reason)| format!("{aggregate}: {reason}")));
+    let example = first.first().map_or(String::new(), |(aggregate, why)| format!(": {aggregate}, {why}"));
+    let found = format!("{aggregates} waiting to retry an event that NATS rejected or did not answer{example}");
+    let fix =
+        "allow the NATS user to publish to the subject and make sure that a stream covers it; retries are automatic";
+    Description::new(headline, named.join("; "))
+        .with_items(named, "The events are kept and retried. Other aggregates are not affected.")
+        .in_doctor(found, fix)
+}
+
+/// Describes a backlog, whether or not it is a problem.
+pub(crate) fn backlog(pending: u64, age_seconds: f64) -> String {
+    format!("{pending} pending, the oldest due for {}", duration(age_seconds))
+}
+
+pub(super) fn since(time: Option<&str>) -> String {
+    time.map_or(String::new(), |time| format!("Since {time}. "))
+}
+
+pub(super) fn blocked(aggregates: u64) -> String {
+    match aggregates {
+        0 => "No other events are blocked.".into(),
+        _ => format!("Later events of {} are blocked.", count(aggregates, "aggregate")),
+    }
+}
+
+pub(super) fn waiting_for_retry(retries: &Retries) -> String {
+    let bound = if retries.is_partial() { "At least " } else { "" };
+    format!("{bound}{} for a retry", count_with(retries.events, "rejected event waits", "rejected events wait"))
+}
