@@ -1,10 +1,20 @@
-//! Exponential backoff with full jitter.
+//! Delays that grow: [`doubled`] for the fixed ones, and [`Backoff`] for the configurable one with full jitter.
 //!
-//! The delay after attempt `n`, counted from 1, is at most `min(cap, initial * factor^(n-1))`. Full jitter picks a
-//! uniformly random delay below that bound (AWS Architecture Blog, "Exponential Backoff And Jitter"). The delay is at
-//! least one millisecond, so that a random value of zero cannot cause a busy loop.
+//! A `Backoff`'s delay after attempt `n`, counted from 1, is at most `min(cap, initial * factor^(n-1))`. Full jitter
+//! picks a uniformly random delay below that bound (AWS Architecture Blog, "Exponential Backoff And Jitter"). The delay
+//! is at least one millisecond, so that a random value of zero cannot cause a busy loop.
 
 use std::time::Duration;
+
+/// Returns `first`, doubled `times` times, up to `max`.
+pub fn doubled(first: Duration, times: u32, max: Duration) -> Duration {
+    first.saturating_mul(2u32.saturating_pow(times)).min(max)
+}
+
+/// Like [`doubled`], for the state machines that count in milliseconds.
+pub(crate) fn doubled_millis(first: i64, times: u32, max: i64) -> i64 {
+    first.saturating_mul(2i64.saturating_pow(times)).min(max)
+}
 
 /// Whether delays are randomized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -80,6 +90,14 @@ mod tests {
 
     fn backoff() -> Backoff {
         Backoff::new(Duration::from_secs(1), 2.0, Duration::from_secs(300), Jitter::Full).unwrap()
+    }
+
+    #[test]
+    fn doubled_delay_stays_at_its_maximum() {
+        for (times, expected) in [(0, 3), (1, 6), (3, 24), (4, 30), (32, 30), (64, 30), (u32::MAX, 30)] {
+            assert_eq!(doubled(Duration::from_secs(3), times, Duration::from_secs(30)).as_secs(), expected);
+            assert_eq!(doubled_millis(3, times, 30), expected as i64);
+        }
     }
 
     #[test]

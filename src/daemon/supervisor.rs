@@ -23,6 +23,7 @@ use crate::database::{ActorResult, ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
+use outboxd_core::backoff::doubled;
 use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::publisher::settings::RelaySettings;
@@ -234,7 +235,7 @@ impl RootState {
         if crashes > limits::RESTARTS {
             return Err(format!("{crashes} crashes within a minute, most recently in the {name}: {reason}").into());
         }
-        let delay = Duration::from_millis(20 << crashes.min(6));
+        let delay = doubled(Duration::from_millis(20), crashes as u32, Duration::from_millis(1_280));
         myself.send_after(delay, move || RootMsg::Respawn(child));
         Ok(())
     }

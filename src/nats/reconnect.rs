@@ -21,6 +21,7 @@ use crate::config::Nats;
 use crate::limits;
 use crate::nats::connect::{self, ClientEvents, DialError, DialResult, Secrets};
 use crate::telemetry::heartbeat::Heartbeat;
+use outboxd_core::backoff::doubled;
 
 /// If a connection attempt takes longer than this, another one starts in parallel.
 const PARALLEL_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
@@ -200,7 +201,7 @@ impl ReconnectSchedule {
 fn retry_delay(rejections: u32) -> Duration {
     match rejections {
         0 => limits::PROBE_INTERVAL,
-        _ => (REJECTED_BACKOFF * 2u32.pow((rejections - 1).min(8))).min(MAX_REJECTED_BACKOFF),
+        _ => doubled(REJECTED_BACKOFF, rejections - 1, MAX_REJECTED_BACKOFF),
     }
 }
 

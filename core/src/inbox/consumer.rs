@@ -23,6 +23,7 @@ mod retries;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::backoff::doubled;
 use crate::event::Millis;
 use crate::inbox::apply::{ApplyResult, CompletedDelivery, InboundBatch};
 use crate::inbox::types::AckAction;
@@ -257,7 +258,7 @@ impl<R> ConsumerStateMachine<R> {
             Recovery::BackOff => {
                 self.effects.push(ConsumerEffect::WriteFailed(error));
                 self.activity = Activity::BackingOff(batch, environment.monotonic + self.backoff);
-                self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+                self.backoff = doubled(self.backoff, 1, MAX_BACKOFF);
             }
         }
     }

@@ -20,6 +20,7 @@ mod tests;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use crate::backoff::doubled;
 use crate::limits;
 use queue::{DeliveryQueue, Group, Suspicion};
 
@@ -314,7 +315,7 @@ impl EndpointOutage {
     /// Each failed probe doubles the delay, but concurrent failures count as one.
     fn back_off(&mut self, now: Instant) {
         if self.retry_at <= now {
-            self.delay = (self.delay * 2).min(MAX_PROBE_DELAY);
+            self.delay = doubled(self.delay, 1, MAX_PROBE_DELAY);
         }
         self.retry_at = self.retry_at.max(now + self.delay);
     }

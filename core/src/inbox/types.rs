@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::backoff::doubled;
 use crate::inbound::identity::DeadLetterCause;
 use crate::jetstream::inbound::InboundMessage;
 use crate::text;
@@ -235,7 +236,7 @@ impl HandlerRetryPolicy {
         if failures >= self.max_deliver {
             return Err(DeadLetterCause::Failed { failures, last: text::sanitize_reason(last) });
         }
-        Ok(Duration::from_millis(500).saturating_mul(2u32.saturating_pow(previous_failures)).min(MAX_RETRY_DELAY))
+        Ok(doubled(Duration::from_millis(500), previous_failures, MAX_RETRY_DELAY))
     }
 }
 

@@ -19,6 +19,7 @@ use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::CaptureLog;
+use outboxd_core::backoff::doubled;
 use outboxd_core::capture::Captures;
 use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
@@ -188,7 +189,7 @@ impl<'a> Resync<'a> {
 
 fn wait(interval: &mut Duration) {
     std::thread::sleep(*interval);
-    *interval = POLL_INTERVALS[1].min(*interval * 2);
+    *interval = doubled(*interval, 1, POLL_INTERVALS[1]);
 }
 
 impl Report for ResyncReport {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::database::pool::Store;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_core::backoff::doubled;
 use outboxd_core::event::Millis;
 use outboxd_core::sqlite::error::{StoreError, chain};
 
@@ -104,7 +105,7 @@ impl StallReporter {
             return None;
         }
         stall.next_log_at = now + stall.log_interval;
-        stall.log_interval = (stall.log_interval * 2).min(MAX_LOG_INTERVAL);
+        stall.log_interval = doubled(stall.log_interval, 1, MAX_LOG_INTERVAL);
         Some(stall)
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
+use crate::backoff::doubled;
 use crate::inbox::types::MAX_RETRY_DELAY;
 use crate::limits;
 
@@ -122,7 +123,7 @@ impl DeliveryQueue {
         let first = History { tries: 0, delay: limits::PROBE_INTERVAL, suspicion, responses, is_queued: false };
         let history = self.history.entry(event).or_insert(first);
         if history.responses < responses {
-            history.delay = (history.delay * 2).min(MAX_RETRY_DELAY);
+            history.delay = doubled(history.delay, 1, MAX_RETRY_DELAY);
         }
         history.tries = history.tries.saturating_add(1);
         history.suspicion = suspicion.or(history.suspicion);

@@ -9,6 +9,7 @@ use super::queues::{Place, Queue};
 use super::slots::{START_TIME, WorkClass};
 use super::sources::SourceRight;
 use super::{Clocks, CloseOutcome};
+use crate::backoff::doubled_millis;
 use crate::event::Millis;
 use crate::tenants::inspect::COPY_PAUSE;
 use crate::tenants::types::{Condition, FileState, Inspection, Task, WithStats};
@@ -137,11 +138,6 @@ impl Plan {
     }
 }
 
-/// Returns `first`, doubled `times` times, up to `max`.
-fn doubled(first: Millis, times: u32, max: Millis) -> Millis {
-    (first << times.min(16)).min(max)
-}
-
 impl Tenant {
     pub(super) fn state(&self) -> Option<&FileState> {
         if let Some(Inspection::Ready(state)) = &self.found { Some(state) } else { None }
@@ -252,8 +248,8 @@ impl Tenant {
         let polls = if was_notified { 0 } else { self.polls.0.saturating_add(1) };
         let delay = match self.phase {
             // No notice announces that our own commit has become visible, or that another process has closed the file.
-            Phase::Open { .. } => Some(doubled(2, polls, MAX_POLL_INTERVAL)),
-            _ => is_locked.then(|| doubled(4, polls, MAX_RETRY_DELAY)),
+            Phase::Open { .. } => Some(doubled_millis(2, polls, MAX_POLL_INTERVAL)),
+            _ => is_locked.then(|| doubled_millis(4, polls, MAX_RETRY_DELAY)),
         };
         if was_notified {
             self.checkpoint_attempts = 0;
@@ -267,7 +263,7 @@ impl Tenant {
         let attempts = std::mem::take(&mut self.checkpoint_attempts);
         self.state().filter(|state| state.needs_checkpoint)?;
         self.checkpoint_attempts = attempts.saturating_add(1);
-        Some(doubled(CHECKPOINT_DELAY, attempts, MAX_CHECKPOINT_DELAY))
+        Some(doubled_millis(CHECKPOINT_DELAY, attempts, MAX_CHECKPOINT_DELAY))
     }
 
     /// Keeps a lock from being reported when it cannot be checked again.
@@ -302,7 +298,7 @@ impl Tenant {
         self.started_late_at = None;
         self.request_inspection(Cause::FollowUp);
         if outcome == CloseOutcome::Failure {
-            self.failed_until = now + doubled(20, self.failures, MAX_RETRY_DELAY);
+            self.failed_until = now + doubled_millis(20, self.failures, MAX_RETRY_DELAY);
             self.failures = self.failures.saturating_add(1);
             return;
         }
@@ -318,7 +314,7 @@ impl Tenant {
             Some(_) => self.stalls.saturating_add(1),
         };
         if let Some(earlier) = class.and(self.stalls.max(self.refusals).checked_sub(1)) {
-            self.stalled_until = now + doubled(250, earlier, MAX_STALL_DELAY);
+            self.stalled_until = now + doubled_millis(250, earlier, MAX_STALL_DELAY);
         }
     }
 
@@ -379,7 +375,7 @@ impl Tenant {
     fn is_inspection_due(&self, now: Millis, plan: &mut Plan) -> bool {
         let (streak, last) = self.fruitless;
         // The inspection after a close must not delay the next event.
-        let gap = streak.checked_sub(2).map_or(0, |excess| doubled(2, excess / 2, MAX_INSPECTION_GAP));
+        let gap = streak.checked_sub(2).map_or(0, |excess| doubled_millis(2, excess / 2, MAX_INSPECTION_GAP));
         let gap = match self.phase {
             // Every batch of a backlog is announced. The longer it has taken, the less a late close matters.
             Phase::Open { since, .. } if self.state().is_some_and(|state| state.has_backlog) => {

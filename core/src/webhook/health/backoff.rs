@@ -1,6 +1,7 @@
 //! Series of failed requests, and the delays that follow them. All times are monotonic.
 
 use super::{Attempt, OUTAGE_THRESHOLD};
+use crate::backoff::doubled_millis;
 use crate::event::Millis;
 
 /// How long failures must last before they are reported or start a search.
@@ -43,7 +44,7 @@ impl Backoff {
     }
 
     pub(super) fn ends_at(&self, first: Millis, max: Millis) -> Millis {
-        let delay = (first << self.doublings.min(16)).min(max);
+        let delay = doubled_millis(first, self.doublings, max);
         self.failed_at.map_or(0, |at| at + (delay - (delay as f64 * self.jitter) as Millis).max(first))
     }
 }
