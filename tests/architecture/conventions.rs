@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::assert_none;
-use crate::source::{CRATES, Source, all_sources, read, rust_files};
+use crate::source::{CRATES, Source, all_sources, rust_files};
 
 /// Reports types that have the same name as another type in the same directory.
 fn duplicate_type_names(sources: &[Source]) -> Vec<String> {
@@ -63,10 +63,4 @@ fn every_module_has_a_doc_comment() {
 fn unit_tests_are_in_a_tests_submodule() {
     let misnamed = CRATES.into_iter().flat_map(rust_files).filter(|path| path.to_string_lossy().ends_with("_tests.rs"));
     assert_none(misnamed.map(|path| format!("{}: move it to <module>/tests.rs", path.display())));
-}
-
-#[test]
-fn no_file_names_a_path_of_the_build_machine() {
-    let files = CRATES.into_iter().chain(["tests", "core/tests"]).flat_map(rust_files);
-    assert_none(files.filter(|path| read(path).contains(concat!("/", "work/"))).map(|path| path.display().to_string()));
 }

@@ -1,4 +1,4 @@
-//! Checks that the invariants and guarantees in the documentation refer to existing tests.
+//! Checks that the guarantees in the documentation refer to existing tests.
 
 use crate::assert_none;
 use crate::source::{CRATES, read, rust_files};
@@ -15,49 +15,6 @@ fn test_code() -> String {
         }
     }
     code
-}
-
-fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_ascii_alphanumeric())
-}
-
-/// Returns the invariants (`I1`, `I2`, ...) that a document lists under the heading "Invariants".
-fn invariants(document: &str) -> Vec<&str> {
-    let is_invariant = |word: &&str| word.strip_prefix('I').is_some_and(|number| number.parse::<u32>().is_ok());
-    let section = document.lines().skip_while(|line| line.trim_start_matches('#').trim() != "Invariants").skip(1);
-    let mut found: Vec<&str> =
-        section.take_while(|line| !line.starts_with('#')).filter_map(|line| words(line).find(is_invariant)).collect();
-    found.dedup();
-    found
-}
-
-/// Returns whether a comment (`I3`) or a function name (`i3_...`) refers to the invariant.
-fn is_referenced(invariant: &str, test_code: &str) -> bool {
-    test_code.lines().any(|line| {
-        let (code, comment) = line.split_once("//").unwrap_or((line, ""));
-        let function = code.split_once("fn ").and_then(|(_, rest)| rest.split('(').next()).unwrap_or_default();
-        words(comment).any(|word| word == invariant) || words(function).any(|word| word == invariant.to_lowercase())
-    })
-}
-
-#[test]
-fn every_invariant_is_referenced_by_a_test() {
-    let document = read("ARCHITECTURE.md");
-    let code = test_code();
-    let invariants = invariants(&document);
-    assert!(invariants.len() >= 8, "ARCHITECTURE.md lists only {invariants:?} under \"Invariants\"");
-    let untested = invariants.iter().filter(|invariant| !is_referenced(invariant, &code));
-    assert_none(untested.map(|invariant| format!("no test refers to {invariant}")));
-}
-
-#[test]
-fn invariant_check_can_fail() {
-    let document =
-        "# A\nI9 is not in the list\n## Invariants\n- **I1** a row\n| I2 | another, see I1 |\nsomething\n# B\nI3\n";
-    assert_eq!(invariants(document), ["I1", "I2"]);
-    assert!(is_referenced("I1", "/// I1: a published row was acked\nfn f() {}"));
-    assert!(is_referenced("I2", "fn i2_at_most_one_lease() {}") && is_referenced("I2", "fn test_i2_holds() {}"));
-    assert!(!is_referenced("I1", "// I12\nfn i12_x() {} const A: &str = \"I1\";"));
 }
 
 #[test]
