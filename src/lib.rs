@@ -48,6 +48,7 @@
 //! this crate. `ARCHITECTURE.md` in the repository describes the hidden modules.
 
 #![warn(missing_docs)]
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 // The documentation of hidden modules links to their private items.
 #![allow(rustdoc::private_intra_doc_links)]
 

@@ -41,6 +41,7 @@
 //! repository describes them.
 
 #![warn(missing_docs)]
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 // The modules that `init` needs also have code that only the daemon calls.
 #![cfg_attr(not(feature = "daemon"), allow(dead_code, unreachable_pub, unused_imports))]
 

@@ -8,6 +8,8 @@
 //! - No child process outlives its owner, whether the owner returns, panics or is killed.
 //! - The checks share no code with the product that they check.
 
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
+
 pub mod application;
 mod background;
 pub mod baseline;

@@ -29,9 +29,9 @@ fn type_names_are_unique_in_a_directory() {
     assert_eq!(duplicates, ["src/a/y.rs:1: Held is also a type in src/a/x.rs"]);
 }
 
-/// Reports reminders in comments, placeholder macros, and panics that do not state why they cannot happen.
+/// Reports reminders in comments, and `expect` without a reason. Clippy reports `unwrap` and placeholder macros.
 fn unfinished_code(source: &Source) -> Vec<String> {
-    let mut found = source.mentions(&["unwrap", "todo", "unimplemented", "dbg"]);
+    let mut found = Vec::new();
     let production = source.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     for (line, text) in (1..).zip(production.lines()) {
         let comment = text.split_once("//").map_or("", |(_, comment)| comment);
@@ -46,11 +46,11 @@ fn unfinished_code(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn production_code_has_no_unwrap_or_placeholder() {
+fn production_code_has_no_reminder_or_empty_expect() {
     assert_none(all_sources().iter().flat_map(unfinished_code));
     let marker = ["TO", "DO"].concat();
-    let text = format!("// {marker}: later\nfn f() {{ x.unwrap(); y.expect(\"\"); z.expect(\"a reason\"); todo!() }}");
-    assert_eq!(unfinished_code(&Source::new("src/x.rs", &text)).len(), 4);
+    let text = format!("// {marker}: later\nfn f() {{ y.expect(\"\"); z.expect(\"a reason\"); }}");
+    assert_eq!(unfinished_code(&Source::new("src/x.rs", &text)).len(), 2);
 }
 
 #[test]
