@@ -14,7 +14,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use parking_lot::Mutex;
 
-use support::{World, assert_delivered, await_published, eventually, http_get, s};
+use support::{World, assert_delivered, await_published, eventually, http_get, query_i64, s};
 
 const MIB: u64 = 1 << 20;
 
@@ -34,7 +34,7 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
         Producer::start(world.application(&node), EventGenerator::new("asset", 20), 1, Duration::from_millis(20));
     let old_rows = |node: &Node| {
         const QUERY: &str = "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'history'";
-        application::query_i64(&node.database(), QUERY).expect("readable")
+        query_i64(node, QUERY)
     };
     node.start().expect("daemon starts");
     eventually("the purge has started", s(30), || {
@@ -73,8 +73,7 @@ fn large_purge_does_not_block_the_application_and_can_be_interrupted() {
 fn wal_stays_small_under_continuous_commits() {
     let _alone = ALONE.lock();
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut application = application::open(&node.database()).expect("a connection");
     // Each commit rewrites about 3 MiB of business rows, so the WAL could grow quickly while the database stays small.
     const SETUP: &str = "PRAGMA synchronous = NORMAL; CREATE TABLE documents (body TEXT);

@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
 use outboxd_lab::application;
-use support::{World, await_published, s};
+use support::{World, await_published, execute, s};
 
 /// Decodes a protobuf message into its field numbers and values. A varint becomes eight little-endian bytes.
 fn fields(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
@@ -164,7 +164,7 @@ fn commit(database: &std::path::Path, first: i64, count: i64, flags: &str) {
          SELECT 'evt-' || i, 'asset', 'a-' || (i % 7), i, 'asset.updated', 1, '{{}}', CASE WHEN i % 2 THEN NULL ELSE
              json_object('traceparent', printf('00-{TRACE_ID}-%016x-{flags}', i)) END FROM n"
     );
-    application::open(database).expect("open database").execute_batch(&sql).expect("commit");
+    execute(database, &sql);
 }
 
 #[test]

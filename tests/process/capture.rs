@@ -12,10 +12,12 @@ mod secrets;
 use outboxd_lab::application;
 use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
-use rusqlite::Connection;
 use serde_json::Value;
 
-use super::support::{World, await_published, count_by_status, eventually, s};
+use super::support::{
+    World, await_published, await_status, await_string, count_by_status, eventually, open, query_i64, query_string,
+    run, run_args, s,
+};
 
 /// Returns the language and text of each code block in a page.
 fn code_blocks(page: &str) -> Vec<(String, String)> {
@@ -30,42 +32,27 @@ fn run_console_block(node: &Node, text: &str) {
     for command in text.split("$ outboxd ").skip(1) {
         let (arguments, expected) = command.split_once('\n').unwrap_or((command, ""));
         let arguments: Vec<&str> = arguments.split_whitespace().collect();
-        let output = node.cli(&arguments).expect("run command").ok().expect("exit code 0");
+        let output = run_args(node, &arguments);
         assert_eq!(trim(&output), trim(expected), "{arguments:?}");
     }
-}
-
-fn open(node: &Node) -> Connection {
-    application::open(&node.database()).expect("open database")
-}
-
-/// Runs a command that must succeed and returns its standard output.
-fn run(node: &Node, command: &str) -> String {
-    let arguments: Vec<&str> = command.split(' ').collect();
-    node.cli(&arguments).expect("run command").ok().unwrap_or_else(|error| panic!("{command}: {error}"))
-}
-
-fn run_json(node: &Node, command: &str) -> Value {
-    serde_json::from_str(&run(node, command)).expect("parse JSON")
 }
 
 /// Returns the `data` of the newest event.
 fn last_row(node: &Node) -> Value {
     const SQL: &str = "SELECT json_extract(payload_json, '$.data') FROM outbox_events ORDER BY seq DESC LIMIT 1";
-    serde_json::from_str(&application::query_string(&node.database(), SQL).expect("query event")).expect("parse JSON")
+    serde_json::from_str(&query_string(node, SQL)).expect("parse JSON")
 }
 
 /// Counts the events whose type matches a LIKE pattern.
 fn count_events(node: &Node, pattern: &str) -> i64 {
     let sql = format!("SELECT count(*) FROM outbox_events WHERE event_type LIKE '{pattern}'");
-    application::query_i64(&node.database(), &sql).expect("query")
+    query_i64(node, &sql)
 }
 
 #[test]
 fn capture_docs_examples_work() {
     let world = World::new();
-    let mut node = world.node("shop");
-    node.start().expect("start daemon");
+    let mut node = world.started_node("shop");
     let application = open(&node);
     for (language, text) in code_blocks(include_str!("../../docs/capture/inline.md")) {
         match language.as_str() {
@@ -106,18 +93,14 @@ fn capture_docs_examples_work() {
     }
     assert_eq!(first, sample);
     const AUDITED_ACTIONS: &str = "SELECT group_concat(verb) FROM (SELECT verb FROM outboxd_audit ORDER BY id)";
-    let actions = application::query_string(&node.database(), AUDITED_ACTIONS).expect("query");
+    let actions = query_string(&node, AUDITED_ACTIONS);
     assert_eq!(actions, "capture add,capture refresh,capture backfill,capture backfill,capture remove");
     // The same commands work without a daemon.
     node.stop(s(20)).expect("stop");
-    node.cli(&["capture", "add", "orders"]).expect("run command").ok().expect("add capture");
+    run(&node, "capture add orders");
     application.execute_batch("UPDATE orders SET total = 1 WHERE id = 'o1'").expect("execute");
     const VERSION: &str = "SELECT max(aggregate_version) FROM outbox_events WHERE aggregate_type = 'orders'";
-    assert_eq!(
-        application::query_i64(&node.database(), VERSION).expect("query"),
-        7,
-        "versions continue after a capture is added again"
-    );
+    assert_eq!(query_i64(&node, VERSION), 7, "versions continue after a capture is added again");
     let rejected = node.cli(&["capture", "add", "outbox_events"]).expect("run command");
     assert!(rejected.code == Some(1) && rejected.stderr.contains("a table of outboxd"), "{rejected:?}");
 }
@@ -134,19 +117,13 @@ fn replicated_changes_are_not_echoed() {
         node.add_handler("item.*", "sql", APPLY).set("inbox.durable", name).write_config().expect("write config");
         node.init(&[]).expect("db init");
         open(&node).execute_batch(TABLE).expect("create table");
-        node.cli(&["capture", "add", "items", "--type", "item"]).expect("run command").ok().expect("add capture");
+        run(&node, "capture add items --type item");
         node.start().expect("start daemon");
         node
     });
     let await_items = |node: &Node, expected: &str| {
         const ITEMS: &str = "SELECT coalesce(group_concat(id || n), '') FROM (SELECT * FROM items ORDER BY id)";
-        eventually(&format!("{expected:?} in the table"), s(20), || {
-            match application::query_string(&node.database(), ITEMS) {
-                Ok(found) if found == expected => Ok(()),
-                Ok(found) => Err(format!("{found:?}; {}", node.log())),
-                Err(e) => Err(e.to_string()),
-            }
-        });
+        await_string(node, ITEMS, expected, s(20));
     };
     open(&nodes[0])
         .execute_batch("INSERT INTO items VALUES ('x', 1), ('y', 2); UPDATE items SET n = 3 WHERE id = 'x'")
@@ -159,12 +136,11 @@ fn replicated_changes_are_not_echoed() {
     await_items(&nodes[0], "x9");
     open(&nodes[0]).execute_batch("INSERT INTO items VALUES ('z', 1)").expect("execute");
     await_items(&nodes[1], "x9,z1");
-    let total =
-        |node: &Node| application::query_i64(&node.database(), "SELECT count(*) FROM outbox_events").expect("query");
+    let total = |node: &Node| query_i64(node, "SELECT count(*) FROM outbox_events");
     assert_eq!((total(&nodes[0]), total(&nodes[1])), (4, 2), "each node has events for its own changes only");
     for node in &mut nodes {
         const APPLY_MARKER: &str = "SELECT count(*) FROM outboxd_meta WHERE key = 'inbox_applies'";
-        assert_eq!(application::query_i64(&node.database(), APPLY_MARKER).expect("query"), 0);
+        assert_eq!(query_i64(node, APPLY_MARKER), 0);
         assert!(node.stop(s(20)).expect("stop").success());
     }
 }
@@ -182,7 +158,7 @@ fn capture_survives_table_rebuild() {
     let mut nodes = ["plant-a", "plant-b"].map(|name| {
         let node = world.node(name);
         open(&node).execute_batch("CREATE TABLE items (id TEXT PRIMARY KEY, n INTEGER)").expect("create table");
-        node.cli(&["capture", "add", "items", "--type", "item"]).expect("run command").ok().expect("add capture");
+        run(&node, "capture add items --type item");
         node
     });
     nodes[0].set("http.listen", "127.0.0.1:0");
@@ -194,10 +170,8 @@ fn capture_survives_table_rebuild() {
         STEPS.iter().for_each(|step| migration.execute_batch(step).expect(step));
     }
     let await_activity = |node: &Node, expected: &str| {
-        eventually(expected, s(20), || match node.status() {
-            Ok(status) if status["doing"].as_str().is_some_and(|activity| activity.contains(expected)) => Ok(()),
-            Ok(status) => Err(status["doing"].to_string()),
-            Err(e) => Err(e.to_string()),
+        await_status(&node, expected, s(20), |status| {
+            status["doing"].as_str().is_some_and(|activity| activity.contains(expected))
         })
     };
     await_activity(&nodes[0], "changes to items from ");
@@ -207,7 +181,7 @@ fn capture_survives_table_rebuild() {
     }
     await_published(&nodes[0], 2, s(20));
     const NOTE: &str = "SELECT json_extract(payload_json, '$.data.note') FROM outbox_events WHERE aggregate_id = 'y'";
-    assert_eq!(application::query_string(&nodes[0].database(), NOTE).expect("query event"), "new");
+    assert_eq!(query_string(&nodes[0].database(), NOTE), "new");
     assert_eq!(count_by_status(&nodes[1], "published"), 1, "capture.restore is disabled on this node");
 
     let mut http = HttpClient::connect(&nodes[0].http_address().expect("HTTP address")).expect("connect");

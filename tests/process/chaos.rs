@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use outboxd_lab::application::{self, Application, EventGenerator, now_ns};
+use outboxd_lab::application::{Application, EventGenerator, now_ns};
 use outboxd_lab::node::{CommandOutput, Node};
 use outboxd_lab::producer::Producer;
 use rand::rngs::StdRng;
@@ -27,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, count_by_status, eventually, s, standby_node};
+use super::support::{World, count_by_status, eventually, query_string, s, standby_node};
 use oracle::Oracle;
 
 /// Runs a fault or an operator action. Returns a description for the log, or `None` if it was not applicable.
@@ -233,7 +233,7 @@ impl Chaos {
             violations[..violations.len().min(50)].join("\n")
         );
         for database in [database, self.receivers[0].database()] {
-            assert_eq!(application::query_string(&database, "PRAGMA integrity_check").expect("query"), "ok");
+            assert_eq!(query_string(&database, "PRAGMA integrity_check"), "ok");
         }
     }
 

@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outboxd_lab::application;
-use outboxd_lab::node::Node;
 use rusqlite::{Connection, OptionalExtension};
 
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_published, await_status, open, s};
 
 const TABLES: &str = "
     CREATE TABLE outbox_events (event_id TEXT PRIMARY KEY NOT NULL, aggregate_type TEXT NOT NULL,
@@ -59,10 +57,6 @@ fn relay_once(conn: &Connection, deliver: impl Fn(&str) -> Result<(), &'static s
 fn consume_once(conn: &Connection, id: &str) -> bool {
     let sql = "INSERT INTO processed_events (event_id) VALUES (?1) ON CONFLICT (event_id) DO NOTHING";
     conn.execute(sql, [id]).expect("insert row") == 1
-}
-
-fn open(node: &Node) -> Connection {
-    application::open(&node.database()).expect("open database")
 }
 
 #[test]
@@ -128,8 +122,5 @@ fn classic_programs_work_alongside_daemon() {
 
     let new = streamed.iter().filter(|id| consume_once(&conn, id)).count();
     assert_eq!((new, streamed.iter().any(|id| consume_once(&conn, id))), (streamed.len(), false));
-    eventually("the daemon to be running", s(10), || match node.state() {
-        Ok(state) if state == "running" => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_status(&node, "the daemon to be running", s(10), |status| status["state"] == "running");
 }

@@ -14,7 +14,7 @@ use outboxd_lab::workdir::Workdir;
 use serde_json::Value;
 
 use super::support::doctor::DoctorReport;
-use super::support::{await_published, eventually, executable, s};
+use super::support::{await_log, await_published, eventually, executable, query_i64, s};
 
 #[test]
 fn stream_leader_change_loses_and_reorders_nothing() {
@@ -63,11 +63,7 @@ fn stream_leader_change_loses_and_reorders_nothing() {
     let committed = producer.stop().expect("no write failed");
     await_published(&node, committed, s(60));
     const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(
-        application::query_i64(&node.database(), RETRIED).expect("query"),
-        0,
-        "an election counted as a failed attempt"
-    );
+    assert_eq!(query_i64(&node, RETRIED), 0, "an election counted as a failed attempt");
     // The server that restarted last may still be catching up.
     let messages = eventually("the stream", s(60), || Client::connect(&urls[0])?.messages("EVENTS"));
     let report = DeliveryReport::check(&expected, &messages);
@@ -109,8 +105,5 @@ fn quorum_loss_is_reported_with_unreachable_servers() {
     assert!(!doctor.problems().iter().any(|finding| finding["check"] == "publishing"), "{:?}", doctor.problems());
     servers[..2].iter_mut().for_each(|server| server.restart().expect("restart server"));
     await_published(&node, 100, s(60));
-    eventually("the recovery in the log", s(30), || match node.log() {
-        log if log.contains("publishing again after") => Ok(()),
-        log => Err(log),
-    });
+    await_log(&node, "publishing again after", s(30));
 }

@@ -2,6 +2,8 @@
 
 use std::process::{Command, Output, Stdio};
 
+use crate::support::assert_contains;
+
 fn outboxd(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outboxd"));
     // Keep the caller's environment and working directory from supplying a configuration.
@@ -18,9 +20,10 @@ fn run(arguments: &[&str]) -> (Option<i32>, String, String) {
 fn help_has_examples_and_exit_codes() {
     let (code, out, err) = run(&["--help"]);
     assert_eq!((code, err.as_str()), (Some(0), ""));
-    for part in ["\nMonitor:\n  status ", "Examples:", "outboxd explain 10077", "Exit codes: 0 ok", "--config <FILE>"] {
-        assert!(out.contains(part), "no {part:?} in\n{out}");
-    }
+    assert_contains(
+        &out,
+        &["\nMonitor:\n  status ", "Examples:", "outboxd explain 10077", "Exit codes: 0 ok", "--config <FILE>"],
+    );
 }
 
 #[test]
@@ -374,9 +377,7 @@ fn uninstall_of_many_captured_tables_prints_a_few_lines_and_the_json_lists_every
         assert_eq!(code, Some(0), "{err}");
         assert!(out.lines().count() <= 10, "{out}");
         let count = format!(", {triggers} triggers in ");
-        for part in [count.as_str(), "the audit log", "kept: the application's own tables"] {
-            assert!(out.contains(part), "no {part:?} in\n{out}");
-        }
+        assert_contains(&out, &[count.as_str(), "the audit log", "kept: the application's own tables"]);
     }
 }
 

@@ -6,40 +6,16 @@ mod suggestions;
 
 use std::path::Path;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 use serde_json::Value;
 
-use crate::support::eventually;
 use crate::support::webhooks::{Site, TIMEOUT, await_webhook};
-
-/// Runs a command whose arguments have no spaces, asserts its exit code, and returns both outputs.
-#[track_caller]
-fn run(node: &Node, command: &str, code: i32) -> String {
-    let output = node.cli(&Vec::from_iter(command.split(' '))).expect("the command runs");
-    assert_eq!(output.code, Some(code), "{command}: {output:?}");
-    output.stdout + &output.stderr
-}
-
-#[track_caller]
-fn run_json(node: &Node, command: &str) -> Value {
-    let output = node.cli(&Vec::from_iter(command.split(' ').chain(["--json"]))).expect("the command runs");
-    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{command}: {error}: {output:?}"))
-}
-
-fn sql(database: &Path, statements: &str) {
-    application::open(database).expect("the file opens").execute_batch(statements).expect("the statements run");
-}
+use crate::support::{await_containing, emit_event, eventually, execute, run_expecting, try_run_json};
 
 /// Commits an event whose aggregate has the ID of the event, and the first part of its type.
 fn emit(database: &Path, id: &str, event_type: &str) {
-    let kind = event_type.split('.').next().expect("a type");
-    let columns = "event_id, aggregate_type, aggregate_id, event_type, data";
-    sql(
-        database,
-        &format!("INSERT INTO outboxd_emit ({columns}) VALUES ('{id}', '{kind}', '{id}', '{event_type}', '{{}}')"),
-    );
+    emit_event(database, id, id, event_type, "{}");
 }
 
 /// Returns the commands in backticks.
@@ -52,7 +28,7 @@ fn only_the_relay_needs_a_destination() {
     let site = Site::new();
     let node = site.node("shop");
     node.write_config().expect("written");
-    run(&node, "events list", 0);
-    assert!(run(&node, "config check", 78).contains("no destination"));
-    run(&node, "db uninstall --yes", 0);
+    run_expecting(&node, "events list", 0);
+    assert!(run_expecting(&node, "config check", 78).contains("no destination"));
+    run_expecting(&node, "db uninstall --yes", 0);
 }

@@ -7,20 +7,16 @@ mod repair;
 use std::time::Duration;
 
 use outboxd_lab::application;
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use rusqlite::Connection;
 
 use super::support::doctor::DoctorReport;
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, assert_contains, await_published, eventually, execute, run, s};
 
 const EMIT: &str =
     "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('note', '1', 'note.made', '{}')";
 const DEBEZIUM: &str =
     "INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload) VALUES ('d1', 'order', '1', 'placed', '{}')";
-
-fn run(node: &Node, command: &str) -> String {
-    node.cli(&command.split(' ').collect::<Vec<_>>()).and_then(CommandOutput::ok).expect(command)
-}
 
 /// Creates a database with `sql` and runs `db init` on it. Returns the node and the command's output.
 fn init(world: &World, name: &str, sql: &str) -> (Node, String) {
@@ -42,9 +38,7 @@ fn init_and_doctor_recommend_framework_settings() {
         ("unknown", "orders (id)", "BEGIN IMMEDIATE"),
     ] {
         let (node, output) = init(&world, name, &format!("CREATE TABLE {table}"));
-        for part in [setting, "will be converted to WAL mode", "journal_mode", "docs/compatibility.md"] {
-            assert!(output.contains(part), "{part}: {output}");
-        }
+        assert_contains(&output, &[setting, "will be converted to WAL mode", "journal_mode", "docs/compatibility.md"]);
         assert!(!output.contains("UTF-16"), "{output}");
         DoctorReport::run(&node).assert_finding("application settings", "ok", setting, "");
         assert!(run(&node, "explain compatibility").starts_with("Compatibility with the application\n"));
@@ -94,7 +88,7 @@ fn journal_mode_and_locking_mode_can_be_changed_only_without_the_daemon() {
         connect(&node).execute_batch(sql).expect(sql);
     }
     node.start().expect("the daemon switches back to WAL mode");
-    application::open(&node.database()).expect("open database").execute_batch(EMIT).expect("insert");
+    execute(&node, EMIT);
     await_published(&node, 1, s(20));
 }
 

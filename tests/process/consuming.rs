@@ -3,10 +3,10 @@
 mod limits;
 mod tables;
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 
-use super::support::{World, await_status, eventually, executable, s};
+use super::support::{World, await_eq, await_i64, await_status, eventually, executable, execute, query_i64, s};
 
 /// Publishes events as a third-party producer would, with an envelope in the body and no outboxd headers.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
@@ -24,17 +24,12 @@ fn consumer(world: &World) -> Node {
     node.add_handler("asset.*", "sql", effect);
     node.write_config().expect("write config");
     node.init(&[]).expect("db init");
-    let database = application::open(&node.database()).expect("open database");
-    database.execute_batch("CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT)").expect("create table");
+    execute(&node, "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT)");
     node
 }
 
-fn await_effects(node: &Node, expected: i64, what: &str) {
-    eventually(what, s(20), || match application::query_i64(&node.database(), "SELECT count(*) FROM effects") {
-        Ok(n) if n == expected => Ok(()),
-        Ok(n) => Err(format!("{n} of {expected} effects")),
-        Err(e) => Err(e.to_string()),
-    });
+fn await_effects(node: &Node, expected: i64) {
+    await_i64(node, "SELECT count(*) FROM effects", expected..=expected, s(20));
 }
 
 #[test]
@@ -46,12 +41,12 @@ fn consumer_resumes_after_every_server_restart() {
     let mut events = EventGenerator::new("asset", 3);
     for round in 0..30 {
         publish(&world, &mut events, 5);
-        await_effects(&node, (round + 1) * 5, &format!("round {round}"));
+        await_effects(&node, (round + 1) * 5);
         if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("stop server");
         world.nats.restart().expect("restart server");
     }
     let distinct = "SELECT count(DISTINCT event_id) FROM effects";
-    assert_eq!(application::query_i64(&node.database(), distinct).expect("query"), 150, "each event is applied once");
+    assert_eq!(query_i64(&node, distinct), 150, "each event is applied once");
 }
 
 #[test]
@@ -67,7 +62,7 @@ fn inbox_with_a_filter_warns_of_messages_that_may_have_expired_unread() {
     for (published, effects, warns) in [(3, 2, false), (2, 4, false), (3, 6, true)] {
         publish(&world, &mut events, published);
         node.start().expect("start daemon");
-        await_effects(&node, effects, "the messages that are left");
+        await_effects(&node, effects);
         node.stop(s(20)).expect("stop daemon");
         assert_eq!(node.log().contains(WARNING), warns, "{}", node.log());
     }
@@ -86,20 +81,16 @@ fn publish_twice(world: &World, events: &mut EventGenerator, count: usize) {
 
 /// Asserts that each event was applied exactly once and that no message is pending or unacknowledged.
 fn assert_applied_once_and_drained(world: &World, node: &Node, expected: i64) {
-    await_effects(node, expected, "one effect per event");
+    await_effects(node, expected);
     let distinct = "SELECT count(DISTINCT event_id) FROM effects";
-    assert_eq!(
-        application::query_i64(&node.database(), distinct).expect("query"),
-        expected,
-        "each event is applied once"
-    );
+    assert_eq!(query_i64(node, distinct), expected, "each event is applied once");
     let client = world.client();
     let stream = client.stream("EVENTS").expect("read stream");
     eventually("the consumer to be drained", s(20), || match client.block_on(stream.consumer_info("outboxd")) {
         Ok(info) if (info.num_ack_pending, info.num_pending) == (0, 0) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM inbox_events").expect("query"), 0);
+    assert_eq!(query_i64(node, "SELECT count(*) FROM inbox_events"), 0);
 }
 
 /// Invariant I6: the deduplication record and the effect commit in one transaction, so a crash cannot separate them.
@@ -114,13 +105,7 @@ fn repeatedly_killed_consumer_applies_each_event_once() {
         publish_twice(&world, &mut events, PER_ROUND);
         let at_least = (round * PER_ROUND + rand::random_range(1..=PER_ROUND)) as i64;
         node.spawn().expect("spawn");
-        eventually("some effects", s(20), || {
-            match application::query_i64(&node.database(), "SELECT count(*) FROM effects") {
-                Ok(n) if n >= at_least => Ok(()),
-                Ok(n) => Err(format!("{n} effects")),
-                Err(e) => Err(e.to_string()),
-            }
-        });
+        await_i64(&node, "SELECT count(*) FROM effects", at_least.., s(20));
         node.kill().expect("kill");
     }
     node.start().expect("start daemon");
@@ -143,21 +128,13 @@ fn only_leader_consumes_and_standby_takes_over() {
     leader.start().expect("start daemon");
     standby.start().expect("start daemon");
     let connected = |node: &Node| node.status().expect("get status")["inbox"]["connected"].as_bool();
-    eventually("the leader to start pulling", s(20), || {
-        if connected(&leader) == Some(true) { Ok(()) } else { Err("not yet".to_owned()) }
-    });
+    await_eq("the leader to start pulling", Some(true), s(20), || connected(&leader));
     assert_eq!(connected(&standby), Some(false));
     // With only three aggregates, any reordering is likely to be detected.
     let mut events = EventGenerator::new("asset", 3);
     for round in 1..=3 {
         publish_twice(&world, &mut events, 300);
-        eventually("some effects", s(20), || {
-            match application::query_i64(&leader.database(), "SELECT count(*) FROM effects") {
-                Ok(n) if n > (round - 1) * 300 => Ok(()),
-                Ok(n) => Err(format!("{n} effects")),
-                Err(e) => Err(e.to_string()),
-            }
-        });
+        await_i64(&leader, "SELECT count(*) FROM effects", (round - 1) * 300 + 1.., s(20));
         let await_connection = |expected: bool| {
             await_status(&standby, "the connection state", s(30), |status| status["nats"]["connected"] == expected);
         };
@@ -174,9 +151,5 @@ fn only_leader_consumes_and_standby_takes_over() {
     await_status(&standby, "the new leader to pull", s(30), |status| status["inbox"]["connected"] == true);
     let out_of_order = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER
         (PARTITION BY CAST(substr(event_id, -9) AS INTEGER) % 3 ORDER BY n) AS before FROM effects) WHERE before > event_id";
-    assert_eq!(
-        application::query_i64(&leader.database(), out_of_order).expect("query"),
-        0,
-        "events are applied in stream order"
-    );
+    assert_eq!(query_i64(&leader, out_of_order), 0, "events are applied in stream order");
 }

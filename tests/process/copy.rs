@@ -9,13 +9,10 @@ mod schema;
 mod secrets;
 mod tenants;
 
-use outboxd_lab::application;
 use outboxd_lab::node::{CommandOutput, Node};
 use outboxd_lab::workdir::Workdir;
-use rusqlite::Connection;
-use serde_json::Value;
 
-use super::support::{World, eventually, executable, s};
+use super::support::{World, eventually, executable, execute, run, run_args, s};
 
 /// A source with captured tables and a node for its copy. Neither runs a daemon.
 struct Pair {
@@ -32,9 +29,9 @@ impl Pair {
         let source = node("site");
         let copy = node("hub");
         source.init(&[]).expect("db init");
-        sql(&source, script);
+        execute(&source, script);
         for arguments in captures {
-            run(&source, &[&["capture", "add"], *arguments].concat());
+            run_args(&source, &[&["capture", "add"], *arguments].concat());
         }
         Self { source, copy, _dir: dir }
     }
@@ -67,30 +64,14 @@ fn await_comparison(copy: &Node, source: &str, expected: &str) -> String {
     })
 }
 
-fn has_problem(status: &Value, kind: &str) -> bool {
-    status["troubles"].as_array().is_some_and(|problems| problems.iter().any(|problem| problem["kind"] == kind))
-}
-
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).expect("it ran").ok().unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
-}
-
-fn open(node: &Node) -> Connection {
-    application::open(&node.database()).expect("open")
-}
-
-fn sql(node: &Node, script: &str) {
-    open(node).execute_batch(script).expect(script);
-}
-
 #[test]
 fn capture_add_backfills_each_table_once() {
     let pair = Pair::new("CREATE TABLE a (id INTEGER PRIMARY KEY); INSERT INTO a VALUES (1), (2)", &[]);
-    let add = |table| run(&pair.source, &["capture", "add", table, "--backfill"]);
+    let add = |table| run_args(&pair.source, &["capture", "add", table, "--backfill"]);
     assert!(add("--all").contains("created 2 events for 1 table"));
-    sql(&pair.source, "CREATE TABLE b (id INTEGER PRIMARY KEY); INSERT INTO b VALUES (1)");
-    sql(&pair.source, "CREATE TABLE c (id INTEGER PRIMARY KEY); INSERT INTO c VALUES (1), (2), (3)");
-    run(&pair.source, &["capture", "add", "c"]);
+    execute(&pair.source, "CREATE TABLE b (id INTEGER PRIMARY KEY); INSERT INTO b VALUES (1)");
+    execute(&pair.source, "CREATE TABLE c (id INTEGER PRIMARY KEY); INSERT INTO c VALUES (1), (2), (3)");
+    run(&pair.source, "capture add c");
     assert!(add("B").contains("created 1 event for 1 table"));
     assert!(add("--all").contains("created 3 events for 1 table"));
     assert!(add("--all").contains("no table needs a backfill"));

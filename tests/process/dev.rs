@@ -15,7 +15,7 @@ use outboxd_lab::server_binary::nats_server;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 
-use super::support::{eventually, executable, http_get, s};
+use super::support::{await_outbox, eventually, executable, http_get, s};
 
 const DEV: [&str; 3] = ["dev", "--capture", "orders"];
 
@@ -85,10 +85,7 @@ impl Project {
     }
 
     fn await_published(&self, count: i64) {
-        eventually("published", s(30), || match application::count_by_status(&self.database(), "published") {
-            Ok(found) if found == count => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        await_outbox(&self.database(), "published", count..=count, s(30));
     }
 
     fn schema(&self) -> String {

@@ -25,12 +25,10 @@ use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 
 use super::support::webhooks::Authority;
-use super::support::{World, await_published, eventually, executable, processed_count, s};
-
-fn page(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
-    std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
-}
+use super::support::{
+    World, await_containing, await_eq, await_published, blocks, code_block, eventually, executable, execute, page,
+    processed_count, run, s,
+};
 
 /// Returns the relative path and the contents of every text file in the repository.
 fn text_files() -> Vec<(String, String)> {
@@ -63,11 +61,6 @@ fn manual_pages() -> Vec<(String, String)> {
     pages.retain(|(name, _)| name.starts_with("docs/") && name.ends_with(".md"));
     assert!(pages.iter().any(|(name, _)| name.starts_with("docs/reference/")), "subdirectories are included");
     pages
-}
-
-/// Returns a page's code blocks in `language`.
-fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
-    page.split(&format!("```{language}\n")).skip(1).filter_map(|rest| rest.split("\n```").next()).collect()
 }
 
 /// Returns the commands in a `console` block, without trailing comments.
@@ -300,7 +293,7 @@ impl Operator {
     }
 
     pub(super) fn sql(&self, script: &str) {
-        application::open(&self.home().join("outboxd.db")).expect("open").execute_batch(script).expect(script);
+        execute(&self.home().join("outboxd.db"), script);
     }
 
     /// Waits until neither `status` nor `doctor` has anything to report, apart from this machine's disk.
@@ -430,10 +423,7 @@ fn tenants_page_publishes_under_the_name_of_the_tenant() {
             operator.await_output("outboxd capture list", "orders");
         }
     }
-    eventually("the event is published", s(20), || {
-        let event = operator.run("outboxd events list --tenant acme");
-        if event.contains("orders.created  published") { Ok(()) } else { Err(event) }
-    });
+    await_containing("orders.created  published", s(20), || operator.run("outboxd events list --tenant acme"));
     assert!(operator.run("outboxd tenants").contains("globex"));
     let globex = application::open(&operator.home().join("tenants/globex.db")).expect("open");
     globex.execute_batch("CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)").expect("the tenant's migration");
@@ -465,8 +455,7 @@ fn assert_is_sample(mut event: serde_json::Value, page: &str) {
 
 /// Returns the first code block in `language` that contains `needle`.
 fn block(page: &str, language: &str, needle: &str) -> String {
-    let mut blocks = blocks(page, language).into_iter();
-    blocks.find(|block| block.contains(needle)).unwrap_or_else(|| panic!("no block with {needle}")).to_owned()
+    code_block(page, language, needle).to_owned()
 }
 
 #[test]
@@ -494,9 +483,7 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
         let event = NewEvent::asset(&format!("e{version}"), "a", version, "n");
         world.application(node).commit(&[event]).expect("committed");
         await_published(node, usize::try_from(version).expect("small"), s(20));
-        eventually("applied", s(20), || {
-            if processed_count(node) == version { Ok(()) } else { Err(processed_count(node)) }
-        });
+        await_eq("applied", version, s(20), || processed_count(node));
     };
     node.start().expect("up");
     publish_and_apply(&node, 1);
@@ -504,10 +491,8 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
     node.kill().expect("killed");
     client.publish("events.other", &[], br#"{"event_id":"o","event_type":"t"}"#).expect("published");
     node.start().expect("up");
-    eventually("the other source's event", s(20), || {
-        if processed_count(&node) == 2 { Ok(()) } else { Err(processed_count(&node)) }
-    });
-    node.cli(&["verify"]).expect("it ran").ok().expect("complete");
+    await_eq("the other source's event", 2, s(20), || processed_count(&node));
+    run(&node, "verify");
     assert!(!world.nats.log().contains("Violation"), "{}", world.nats.log());
 
     // The user must not be able to access another node's consumer, subjects or replies, or another stream.
@@ -521,10 +506,7 @@ fn documented_nats_permissions_are_sufficient_and_isolate_nodes() {
         let _replies = connection.subscribe("_INBOX.plant-b.>").await.expect("sent");
         connection.flush().await.expect("flushed");
     });
-    eventually("four violations", s(20), || match world.nats.log().matches("Violation").count() {
-        4 => Ok(()),
-        other => Err(other),
-    });
+    await_eq("four violations", 4, s(20), || world.nats.log().matches("Violation").count());
 }
 
 #[test]

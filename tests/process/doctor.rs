@@ -16,11 +16,7 @@ use rustix::process::Signal;
 
 use super::support::doctor::DoctorReport;
 use super::support::webhooks::{Site, await_webhook};
-use super::support::{World, await_published, eventually, executable, s};
-
-fn execute(database: &Path, script: &str) {
-    application::open(database).expect("open database").execute_batch(script).expect(script);
-}
+use super::support::{World, await_eq, await_log, await_published, await_status, eventually, executable, execute, s};
 
 fn execute_on(connection: &rusqlite::Connection, script: &str) {
     connection.execute_batch(script).expect(script);
@@ -84,22 +80,22 @@ fn schema_problems_are_reported_with_working_fixes() {
     assert!(!node.database().exists(), "doctor created the database");
     node.init(&[]).expect("db init");
 
-    execute(&node.database(), "DROP TRIGGER outboxd_guard_insert; DROP INDEX outboxd_failed");
+    execute(&node, "DROP TRIGGER outboxd_guard_insert; DROP INDEX outboxd_failed");
     DoctorReport::run(&node).assert_finding("schema", "fail", "outboxd_guard_insert is missing", "outboxd db migrate");
     node.cli(&["db", "migrate"]).expect("run command").ok().expect("apply fix");
     DoctorReport::run(&node).assert_finding("schema", "ok", "version", "");
 
-    execute(&node.database(), "CREATE TRIGGER noisy AFTER UPDATE ON outbox_events BEGIN SELECT 1; END");
+    execute(&node, "CREATE TRIGGER noisy AFTER UPDATE ON outbox_events BEGIN SELECT 1; END");
     DoctorReport::run(&node).assert_finding("foreign triggers", "warn", "noisy", "DROP TRIGGER \"noisy\"");
 
-    execute(&node.database(), "CREATE TABLE orders (id INTEGER PRIMARY KEY, n)");
+    execute(&node, "CREATE TABLE orders (id INTEGER PRIMARY KEY, n)");
     node.cli(&["capture", "add", "orders"]).expect("run command").ok().expect("add capture");
-    execute(&node.database(), "ALTER TABLE orders ADD COLUMN more");
+    execute(&node, "ALTER TABLE orders ADD COLUMN more");
     DoctorReport::run(&node).assert_finding("captured tables", "fail", "orders", "outboxd capture refresh orders");
     node.cli(&["capture", "refresh", "orders"]).expect("run command").ok().expect("apply fix");
     DoctorReport::run(&node).assert_finding("captured tables", "ok", "orders", "");
 
-    execute(&node.database(), "CREATE TABLE users (id INTEGER PRIMARY KEY, password)");
+    execute(&node, "CREATE TABLE users (id INTEGER PRIMARY KEY, password)");
     node.cli(&["capture", "add", "users"]).expect("run command").ok().expect("add capture");
     DoctorReport::run(&node).assert_finding(
         "captured columns",
@@ -109,7 +105,7 @@ fn schema_problems_are_reported_with_working_fixes() {
     );
     node.cli(&["capture", "remove", "users"]).expect("run command").ok().expect("apply fix");
 
-    execute(&node.database(), "PRAGMA journal_mode = DELETE");
+    execute(&node, "PRAGMA journal_mode = DELETE");
     DoctorReport::run(&node).assert_finding("journal mode", "warn", "delete", "WAL");
     for arguments in [&["db", "migrate", "--dry-run"][..], &["db", "migrate"]] {
         let output = node.cli(arguments).expect("run command").ok().expect("exit code 0");
@@ -137,7 +133,7 @@ fn events_that_need_an_operator_are_counted() {
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json, created_at) VALUES";
     execute(
-        &node.database(),
+        &node,
         &format!(
             "{EVENT} ('e1', 'a', '1', 1, 't', 1, '{{}}', datetime('now')),
         ('e2', 'a', '1', 2, 't', 1, '{{}}', datetime('now', '+2 hours'));
@@ -217,7 +213,7 @@ time.sleep(600)";
     assert!(found["detail"].as_str().is_some_and(|d| d.contains(&name)), "no {name} in {found}");
 
     // The reader's old snapshot prevents the WAL from restarting.
-    execute(&node.database(), "CREATE TABLE big (x); INSERT INTO big VALUES (zeroblob(70000000))");
+    execute(&node, "CREATE TABLE big (x); INSERT INTO big VALUES (zeroblob(70000000))");
     let report = DoctorReport::run(&node);
     report.assert_finding("write-ahead log", "warn", "a reader holds an old snapshot", &name);
     python.kill().expect("kill");
@@ -406,10 +402,7 @@ fn messages_dropped_before_delivery_are_counted() {
         const ROWS: &str = "SELECT count(*) FROM inbox_events";
         let rows =
             || application::open(&database).expect("open database").query_row(ROWS, [], |row| row.get::<_, i64>(0));
-        eventually("received", s(20), || match rows().expect("query") {
-            rows if rows == expected => Ok(()),
-            rows => Err(rows),
-        });
+        await_eq("received", expected, s(20), || rows().expect("query"));
     };
     let publish = |count: usize| (0..count).for_each(|_| _ = client.publish("events.a", &[], b"{}").expect("publish"));
     publish(1);
@@ -445,7 +438,7 @@ fn file_without_outbox_schema_is_identified() {
     drop(rusqlite::Connection::open(node.database()).expect("open database").execute_batch("CREATE TABLE orders (id)"));
     DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db init");
     let classic = outboxd_core::schema::ddl::CLASSIC_COLUMNS.map(|column| format!("{column} TEXT")).join(", ");
-    execute(&node.database(), &format!("CREATE TABLE outbox_events ({classic})"));
+    execute(&node, &format!("CREATE TABLE outbox_events ({classic})"));
     DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db migrate --dry-run");
 }
 
@@ -455,7 +448,7 @@ fn inconsistent_rows_are_counted() {
     node.init(&[]).expect("db init");
     let now = "datetime('now'), datetime('now')";
     execute(
-        &node.database(),
+        &node,
         &format!(
             "PRAGMA foreign_keys = OFF; CREATE TABLE customers (id INTEGER PRIMARY KEY);
             CREATE TABLE orders (customer REFERENCES customers (id)); INSERT INTO orders VALUES (1);
@@ -516,17 +509,14 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
     let long_ago = "datetime('now', '-10 minutes'), datetime('now', '-10 minutes')";
     let soon = "datetime('now'), strftime('%Y-%m-%d %H:%M:%f', 'now', '+3 seconds')";
     // e1 has failed and blocks e2, e3 has a forbidden subject, e4 can be published, and e5 is due soon.
-    execute(
-        &node.database(),
-        &format!(
+    execute(&node, &format!(
             "BEGIN IMMEDIATE;
             {EVENT} ('e1', 'order', '1', 1, 't', 1, '{{}}', {long_ago}), ('e2', 'order', '1', 2, 't', 1, '{{}}', {long_ago}),
                 ('e3', 'asset', '1', 1, 't', 1, '{{}}', {long_ago}), ('e4', 'order', '2', 1, 't', 1, '{{}}', {long_ago}),
                 ('e5', 'order', '3', 1, 't', 1, '{{}}', {soon});
             UPDATE outbox_events SET status = 'failed', last_error = 'why' WHERE event_id = 'e1';
             COMMIT"
-        ),
-    );
+        ));
     eventually("the parked aggregate", s(30), || {
         DoctorReport::run(&node).check_finding(
             "parked aggregates",
@@ -545,13 +535,10 @@ authorization { users: [ { user: all, password: a }, { user: few, password: f, p
 
     // Leave a write transaction open while an event becomes due.
     let other = application::open(&node.database()).expect("open database");
-    execute(&node.database(), &format!("{EVENT} ('e6', 'order', '4', 1, 't', 1, '{{}}', {soon})"));
+    execute(&node, &format!("{EVENT} ('e6', 'order', '4', 1, 't', 1, '{{}}', {soon})"));
     other.execute_batch("BEGIN IMMEDIATE").expect("take write lock");
     // Poll the status rather than doctor, which is slow here because it scans this test's large executable.
-    eventually("the lock", s(30), || match node.status().expect("get status")["database"]["locked_seconds"].as_f64() {
-        Some(seconds) if seconds > 5.0 => Ok(()),
-        seconds => Err(format!("{seconds:?}")),
-    });
+    await_status(&node, "the lock", s(30), |status| status["database"]["locked_seconds"].as_f64() > Some(5.0));
     DoctorReport::run(&node).assert_finding(
         "write lock",
         "warn",
@@ -618,9 +605,7 @@ fn invalid_handler_fails_and_missing_table_warns() {
 
 #[test]
 fn damaged_webhook_deliveries_are_reported() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::status(422));
     node.set_webhook("billing", "retry_schedule", vec!["100ms"]);
     site.application(&node).commit(&[NewEvent::asset("e1", "a", 1, "n")]).expect("commit");
@@ -628,13 +613,13 @@ fn damaged_webhook_deliveries_are_reported() {
     await_webhook(&node, "billing", "a failed event", |webhook| webhook["failed"] == 1);
     assert!(node.stop(s(30)).expect("stop daemon").success());
 
-    execute(&node.database(), "UPDATE outboxd_webhook_deliveries SET state = 'pending'");
+    execute(&node, "UPDATE outboxd_webhook_deliveries SET state = 'pending'");
     let report = DoctorReport::run(&node);
     report.assert_finding("webhook summary", "warn", "contradicts", "--webhook NAME");
     let fix = report.assert_finding("webhook queues", "fail", "stuck", "UPDATE");
-    execute(&node.database(), fix.split_once("then: ").expect("a statement").1);
+    execute(&node, fix.split_once("then: ").expect("a statement").1);
     DoctorReport::run(&node).assert_finding("webhook queues", "ok", "", "");
-    execute(&node.database(), "UPDATE outboxd_webhook_deliveries SET state = 'done'");
+    execute(&node, "UPDATE outboxd_webhook_deliveries SET state = 'done'");
     DoctorReport::run(&node).assert_finding("webhook deliveries", "fail", "invalid state", "db restore");
 }
 
@@ -685,10 +670,7 @@ fn daemon_that_waits_at_its_start_is_not_reported_as_absent() {
     let other = application::open(&node.database()).expect("open database");
     execute_on(&other, "PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT");
     node.spawn().expect("start daemon");
-    eventually("the daemon to wait", s(30), || match node.log() {
-        log if log.contains("waiting for another program") => Ok(()),
-        log => Err(log),
-    });
+    await_log(&node, "waiting for another program", s(30));
     DoctorReport::run(&node).assert_finding("daemon", "warn", "a daemon is starting", "log");
 
     // A killed daemon leaves its socket behind.

@@ -10,24 +10,22 @@ mod streams;
 
 use std::path::Path;
 
-use outboxd_lab::application;
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 use serde_json::{Value, json};
 
 use super::support::webhooks::await_webhook;
-use super::support::{World, assert_no_problems, await_published, count_by_status, eventually, s};
+use super::support::{
+    World, assert_no_problems, await_eq, await_i64, await_published, count_by_status, eventually, execute,
+    query_string, s, try_run,
+};
 
 const MARK: &str = "private-note";
-
-fn sql(database: &Path, sql: &str) {
-    application::open(database).expect("open database").execute_batch(sql).expect(sql);
-}
 
 /// Writes an event of `people/ID`, which has the marker if that is `p1`.
 fn emit_in(database: &Path, id: &str) {
     let note = if id == "p1" { MARK } else { "kept" };
-    sql(
+    execute(
         database,
         &format!(
             "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
@@ -44,13 +42,9 @@ fn publish(node: &mut Node, ids: &[&str]) {
     await_published(node, before + ids.len(), s(30));
 }
 
-fn cli(node: &Node, command: &str) -> CommandOutput {
-    node.cli(&Vec::from_iter(command.split_whitespace())).expect("command runs")
-}
-
 /// Erases `people/p1`, and returns the exit code and the report.
 fn erase(node: &Node, flags: &str) -> (i32, Value) {
-    let output = cli(node, &format!("erase --aggregate people/p1 --reason request --yes --json {flags}"));
+    let output = try_run(node, &format!("erase --aggregate people/p1 --reason request --yes --json {flags}"));
     let report = serde_json::from_str(&output.stdout).unwrap_or_else(|_| json!(output.stderr));
     (output.code.expect("an exit code"), report)
 }
@@ -83,11 +77,8 @@ fn files_with_mark(dir: &Path) -> Vec<String> {
 }
 
 fn vacuum(database: &Path) {
-    sql(database, "VACUUM");
-    eventually("an empty WAL", s(30), || match application::query_i64(database, "PRAGMA wal_checkpoint(TRUNCATE)") {
-        Ok(0) => Ok(()),
-        busy => Err(format!("{busy:?}")),
-    });
+    execute(database, "VACUUM");
+    await_i64(database, "PRAGMA wal_checkpoint(TRUNCATE)", 0..=0, s(30));
 }
 
 #[test]
@@ -97,21 +88,18 @@ fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
     let receiver = Receiver::start().expect("start receiver");
     node.add_webhook("crm", &receiver.url()).add_handler("*", "store", "").set("inbox.own_events", "apply");
     emit_in(&node.database(), "p1");
-    cli(&node, "events discard --pending --all --reason test").ok().expect("discarded");
+    try_run(&node, "events discard --pending --all --reason test").ok().expect("discarded");
     emit_in(&node.database(), "p1");
-    let id = application::query_string(&node.database(), "SELECT event_id FROM outbox_events").expect("an event");
-    cli(&node, &format!("events discard {id} --reason test")).ok().expect("discarded");
+    let id = query_string(&node, "SELECT event_id FROM outbox_events");
+    try_run(&node, &format!("events discard {id} --reason test")).ok().expect("discarded");
     publish(&mut node, &["p1", "p10", "p1"]);
     let report = eventually("every destination to be done", s(30), || match erase(&node, "--dry-run") {
         (0, report) if report["removed"]["inbox"] == 2 => Ok(report),
         (_, report) => Err(report),
     });
     assert_eq!((&report["removed"]["audit"], &report["removed"]["stream"]), (&json!(1), &json!(2)));
-    assert_eq!(cli(&node, "erase --aggregate people/p1 --reason request").code, Some(2), "it needs confirmation");
-    eventually("the marker in every file", s(30), || match files_with_mark(world.path()) {
-        files if files == ["1.blk", "app.db", "app.db-wal"] => Ok(()),
-        files => Err(format!("{files:?}")),
-    });
+    assert_eq!(try_run(&node, "erase --aggregate people/p1 --reason request").code, Some(2), "it needs confirmation");
+    await_eq("the marker in every file", ["1.blk", "app.db", "app.db-wal"], s(30), || files_with_mark(world.path()));
 
     assert_erases(&node, "", 2, 2);
     assert!(!files_with_mark(world.path()).contains(&"app.db-wal".into()));
@@ -119,9 +107,9 @@ fn no_byte_of_the_data_is_left_in_the_database_its_wal_or_the_servers_store() {
     assert_eq!(files_with_mark(world.path()), [""; 0]);
     assert_eq!(stored(&world), ["shop p10 1"]);
     assert_erases(&node, "", 0, 0);
-    let audit = cli(&node, "audit").ok().expect("audit");
+    let audit = try_run(&node, "audit").ok().expect("audit");
     assert!(audit.contains("erase") && audit.contains("people/p1") && audit.contains("request"), "{audit}");
-    cli(&node, "verify --repair").ok().expect("nothing is missing");
+    try_run(&node, "verify --repair").ok().expect("nothing is missing");
 
     // Neither the relay nor the inbox takes the stream for a restored one.
     node.stop(s(20)).expect("stopped");
@@ -141,8 +129,8 @@ fn referenced_event_is_sent_nowhere_and_a_quote_in_a_410_is_not_kept() {
     await_webhook(&node, "crm", "the pause", |webhook| webhook["pause_reason"] == "HTTP 410");
     node.stop(s(20)).expect("stopped");
     ["p1", "p1"].iter().for_each(|id| emit_in(&node.database(), id));
-    sql(
-        &node.database(),
+    execute(
+        &node,
         "CREATE TABLE mails (event REFERENCES outbox_events (event_id)); INSERT INTO mails SELECT event_id FROM outbox_events",
     );
     assert_erases(&node, "--force", 3, 1);
@@ -150,7 +138,7 @@ fn referenced_event_is_sent_nowhere_and_a_quote_in_a_410_is_not_kept() {
     assert_eq!(files_with_mark(node.dir()), [""; 0]);
 
     receiver.always(Response::ok());
-    cli(&node, "resume --webhook crm").ok().expect("resumed");
+    try_run(&node, "resume --webhook crm").ok().expect("resumed");
     publish(&mut node, &["p1"]);
     let requests = receiver.wait_for_requests(2, s(30)).expect("the next event");
     assert_eq!(requests[1].header("outboxd-aggregate-version"), "4");
@@ -209,7 +197,7 @@ fn http_erases_in_the_file_of_one_tenant() {
             messages => Err(format!("{messages:?}")),
         }
     });
-    cli(&node, "tenants remove core --yes").ok().expect("removed");
+    try_run(&node, "tenants remove core --yes").ok().expect("removed");
     assert_eq!(erase(&node, "--tenant cor").0, 69, "a misspelled name is no success");
     assert_erases(&node, "--tenant core", 0, 1);
     assert_eq!(stored(&world), [""; 0]);

@@ -5,7 +5,7 @@ use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::support::doctor::DoctorReport;
-use super::support::{World, assert_no_problems, await_published, await_status, problems, s};
+use super::support::{World, assert_no_problems, await_published, await_status, problems, run, s};
 
 /// Publishes events as another producer would.
 fn publish(world: &World, events: &mut EventGenerator, count: usize) {
@@ -63,7 +63,7 @@ fn status_reports_a_capture_record_that_cannot_be_read() {
     let mut node = world.node("shop");
     let conn = application::open(&node.database()).expect("open database");
     conn.execute_batch("CREATE TABLE notes (id INTEGER PRIMARY KEY)").expect("create table");
-    node.cli(&["capture", "add", "notes"]).expect("run command").ok().expect("exit code 0");
+    run(&node, "capture add notes");
     conn.execute_batch("UPDATE outboxd_captures SET spec = '{}'").expect("damage the record");
     node.start().expect("start daemon");
     await_problem(&node, "the stored options of the captured table notes cannot be read");

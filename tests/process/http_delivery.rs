@@ -4,13 +4,12 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::process::Command;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use outboxd_lab::server::unused_port;
 use serde_json::Value;
 
-use super::support::{World, eventually, s};
+use super::support::{World, await_eq, await_status, eventually, execute, query_i64, query_string, run, s};
 
 /// A running `application.py`, which can be killed and restarted on the same port.
 struct HttpApp {
@@ -100,7 +99,7 @@ fn node_and_app(world: &World) -> (Node, HttpApp) {
     const ENDLESS: &str = "event_type = \"order.endless\"\napply = \"sql\"\nsql = \"\"\"INSERT INTO stock
         WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n\"\"\"";
     let sql = "CREATE TABLE stock (n)";
-    application::open(&node.database()).expect("open").execute_batch(sql).expect("a table");
+    execute(&node, sql);
     let handler = format!(
         "event_type = \"*\"\napply = \"http\"\nurl = \"http://127.0.0.1:{}/outbox\"\nsecret_file = \"outbox.secret\"",
         app.port
@@ -125,12 +124,8 @@ fn publish_as(event_type: &str, world: &World, aggregate: &str, versions: std::o
     }
 }
 
-fn await_inbox(node: &Node, what: &str, mut predicate: impl FnMut(&Value) -> bool) -> Value {
-    eventually(what, s(60), || match node.status().map(|status| status["inbox"].clone()) {
-        Ok(inbox) if predicate(&inbox) => Ok(inbox),
-        Ok(inbox) => Err(inbox.to_string()),
-        Err(error) => Err(error.to_string()),
-    })
+fn await_inbox(node: &Node, what: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+    await_status(node, what, s(60), |status| predicate(&status["inbox"]))["inbox"].take()
 }
 
 /// Waits until the inbox has processed `processed` events and has nothing left to deliver.
@@ -189,7 +184,7 @@ fn events_arrive_in_order_across_application_and_daemon_crashes() {
         assert_eq!(received, (1..=4 * EVENTS_PER_ROUND).collect::<Vec<_>>());
     }
     await_idle(&node, 3 * 4 * EVENTS_PER_ROUND);
-    let dead = application::query_i64(&node.database(), "SELECT count(*) FROM inbox_events").expect("readable");
+    let dead = query_i64(&node, "SELECT count(*) FROM inbox_events");
     assert_eq!(dead, 0, "an application outage creates no dead letters");
 }
 
@@ -203,10 +198,10 @@ fn rejected_event_is_a_dead_letter_until_retried() {
     await_inbox(&node, "a dead letter", |inbox| inbox["dead"] == 1);
     assert_eq!(app.received("bad"), [1, 1], "max_deliver");
     let reason = "SELECT reason FROM inbox_events";
-    let reason = application::query_string(&node.database(), reason).expect("readable");
+    let reason = query_string(&node, reason);
     assert_eq!(reason, "gave up after 2 failures: the application responded with 500");
     app.fix();
-    node.cli(&["inbox", "retry", "1"]).expect("command runs").ok().expect("retried");
+    run(&node, "inbox retry 1");
     eventually("the redelivery", s(20), || if app.received("bad").len() == 3 { Ok(()) } else { Err("not yet") });
     await_idle(&node, 21);
 }
@@ -238,7 +233,7 @@ fn event_that_crashes_the_application_does_not_block_others() {
         if (1..=20).all(|version| received.contains(&version)) { Ok(()) } else { Err(format!("{received:?}")) }
     });
     let dead = "SELECT group_concat(event_id) FROM inbox_events WHERE state = 'dead'";
-    assert_eq!(application::query_string(&node.database(), dead).expect("readable"), "bad-1");
+    assert_eq!(query_string(&node, dead), "bad-1");
 }
 
 #[test]
@@ -256,7 +251,7 @@ fn run_of_refused_events_does_not_block_other_events() {
     });
     let counted = "SELECT (SELECT count(*) FROM inbox_events WHERE reason LIKE '%503')
         + (SELECT count(*) FROM outboxd_inbox_waiting WHERE reason LIKE '%503')";
-    assert_eq!(application::query_i64(&node.database(), counted).expect("readable"), 0);
+    assert_eq!(query_i64(&node, counted), 0);
 }
 
 #[test]
@@ -290,10 +285,7 @@ fn endless_sql_handler_and_its_retry_affect_no_other_event() {
     app.fix();
     let output = node.cli(&["inbox", "retry", "--all", "--json"]).expect("command runs");
     assert!(output.code == Some(3) && output.stdout.contains("was stopped after"), "{output:?}");
-    eventually("the other dead letters redelivered", s(20), || match app.received("bad").len() {
-        6 => Ok(()),
-        other => Err(other),
-    });
+    await_eq("the other dead letters redelivered", 6, s(20), || app.received("bad").len());
 }
 
 #[test]
@@ -303,7 +295,7 @@ fn reload_and_shutdown_wait_for_a_delivery_in_flight() {
     publish(&world, "slow", 1..=1, r#"{"takes":2}"#);
     app.await_version("slow", 1);
     node.set("inbox.batch", 99).write_config().expect("config.toml");
-    node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("accepted");
+    run(&node, "reload --wait");
     assert!(node.stop(s(20)).expect("stopped").success());
     node.start().expect("daemon starts");
     publish(&world, "slow", 2..=2, "{}");

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_in, await_published, query_string, s};
 
 const NDJSON: &str = "application/x-ndjson";
 
@@ -120,10 +120,7 @@ fn under_load(node: &mut Node, stop: impl FnOnce(&mut Node)) -> BTreeSet<String>
             let http = node.http_with_key().expect("connect");
             scope.spawn(move || produce(http, name, confirmed, responses));
         }
-        eventually("some responses", s(30), || match responses.load(Ordering::Relaxed) {
-            n @ 0..20 => Err(format!("{n} responses")),
-            _ => Ok(()),
-        });
+        await_in("some responses", 20.., s(30), || responses.load(Ordering::Relaxed));
         stop(node);
     });
     std::mem::take(&mut *confirmed.lock().expect("lock"))
@@ -131,7 +128,7 @@ fn under_load(node: &mut Node, stop: impl FnOnce(&mut Node)) -> BTreeSet<String>
 
 fn ids(node: &Node) -> BTreeSet<String> {
     let all = "SELECT group_concat(event_id) FROM outbox_events";
-    application::query_string(&node.database(), all).expect("query").split(',').map(str::to_owned).collect()
+    query_string(node, all).split(',').map(str::to_owned).collect()
 }
 
 #[test]

@@ -10,8 +10,7 @@ use super::support::{World, await_published, s};
 #[test]
 fn commit_by_another_process_wakes_the_relay() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 5);
     for n in 1..=40 {

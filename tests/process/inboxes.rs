@@ -6,7 +6,7 @@ mod schemas;
 use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_i64, await_published, await_status, await_string, query_string, run, s};
 
 const EVENTS: &str = r#"
 [[inbox]]
@@ -40,11 +40,7 @@ fn set_inboxes(node: &mut Node, text: &str) {
 
 fn await_effects(node: &Node, durable: &str, expected: i64) {
     let query = format!("SELECT count(*) FROM effects WHERE durable = '{durable}'");
-    eventually(&format!("effects of {durable}"), s(20), || match application::query_i64(&node.database(), &query) {
-        Ok(n) if n == expected => Ok(()),
-        Ok(n) => Err(format!("{n} of {expected}")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_i64(node, &query, expected..=expected, s(20));
 }
 
 fn publish(world: &World, subject: &str, ids: std::ops::Range<usize>) {
@@ -74,11 +70,7 @@ fn inboxes_deduplicate_separately_and_retries_use_current_handlers() {
     publish(&world, "events.x", 0..5);
     publish(&world, "orders.x", 0..5);
     await_effects(&node, "events", 5);
-    let inbox = eventually("dead letters", s(20), || match node.status() {
-        Ok(status) if status["inbox"]["dead"] == 5 => Ok(status["inbox"].clone()),
-        Ok(status) => Err(status["inbox"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    let inbox = await_status(&node, "dead letters", s(20), |status| status["inbox"]["dead"] == 5)["inbox"].take();
     let stats: Vec<_> = inbox["durables"]
         .as_array()
         .expect("JSON array")
@@ -93,12 +85,12 @@ fn inboxes_deduplicate_separately_and_retries_use_current_handlers() {
     let ids: Vec<String> = (1..=6).map(|id| id.to_string()).collect();
     let retry: Vec<&str> = ["inbox", "retry"].into_iter().chain(ids.iter().map(String::as_str)).collect();
     assert_eq!(node.cli(&retry).expect("run command").code, Some(1), "the old handler still fails");
-    node.cli(&["reload", "--wait"]).expect("run command").ok().expect("reload");
+    run(&node, "reload --wait");
     let retried = node.cli(&retry).expect("run command");
     assert_eq!(retried.code, Some(3), "five succeed and the sixth does not exist: {retried:?}");
     await_effects(&node, "orders", 5);
     let keys = "SELECT group_concat(event_id, ' ') FROM (SELECT event_id FROM processed_events ORDER BY event_id)";
-    let keys = application::query_string(&node.database(), keys).expect("query");
+    let keys = query_string(&node, keys);
     assert_eq!(keys, "e-0 e-1 e-2 e-3 e-4 orders/e-0 orders/e-1 orders/e-2 orders/e-3 orders/e-4");
 
     // Reordering the inboxes in the configuration does not affect their deduplication records.
@@ -168,19 +160,17 @@ fn dead_letter_blocks_its_aggregate_until_retried() {
         );
         client.publish("events.tank.t.filled", &[], body.as_bytes()).expect("publish");
     }
-    eventually("the later events to be blocked", s(20), || match node.status().map(|s| s["inbox"].clone()) {
-        // The count includes the dead letter and the two events behind it.
-        Ok(inbox) if inbox["dead"] == 1 && inbox["durables"][0]["waiting"] == 3 => Ok(()),
-        Ok(inbox) => Err(inbox.to_string()),
-        Err(e) => Err(e.to_string()),
+    // The count includes the dead letter and the two events behind it.
+    await_status(&node, "the later events to be blocked", s(20), |status| {
+        status["inbox"]["dead"] == 1 && status["inbox"]["durables"][0]["waiting"] == 3
     });
     await_effects(&node, "holding", 11);
     database.execute_batch("DROP TRIGGER picky").expect("apply fix");
-    node.cli(&["inbox", "retry", "1"]).expect("run command").ok().expect("execute");
+    run(&node, "inbox retry 1");
     await_effects(&node, "holding", 14);
     let order =
         "SELECT group_concat(event_id, ' ') FROM (SELECT event_id FROM effects WHERE event_id LIKE 'v%' ORDER BY n)";
-    assert_eq!(application::query_string(&node.database(), order).expect("query"), "v5 v3 v9 v4");
+    assert_eq!(query_string(&node, order), "v5 v3 v9 v4");
 }
 
 /// Runs the manual's raw socket producer and its multi-inbox configuration.
@@ -211,9 +201,5 @@ fn documented_socket_producer_and_inbox_list_work() {
     node.start().expect("start daemon");
     let stored = "SELECT group_concat(durable || ' ' || event_id || ' ' || state, ', ') FROM
         (SELECT * FROM inbox_events ORDER BY durable DESC)";
-    eventually("stored events", s(20), || match application::query_string(&node.database(), stored) {
-        Ok(text) if text == "outboxd ord-20 stored, orders e-0 stored" => Ok(()),
-        Ok(text) => Err(text),
-        Err(e) => Err(e.to_string()),
-    });
+    await_string(&node, stored, "outboxd ord-20 stored, orders e-0 stored", s(20));
 }

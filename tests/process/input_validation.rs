@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
-use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
+use super::support::{World, assert_delivered, await_containing, await_outbox, await_published, query_i64, run, s};
 
 const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
     schema_version, payload_json) VALUES (?1, ?2, ?3, 1, ?4, 1, '{}')";
@@ -55,9 +55,7 @@ fn any_id_or_type_yields_valid_subject() {
     insert_oversized_id(&mut application);
     node.start().expect("start daemon");
     await_published(&node, values.len() * 3, s(30));
-    eventually("the oversized id to fail", s(10), || {
-        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
-    });
+    await_outbox(&node, "failed", 1..=1, s(10));
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     assert!(reason.expect("read last_error").contains("subject"));
@@ -99,9 +97,7 @@ fn message_one_byte_over_max_payload_fails_until_limit_is_raised() {
         .commit(&[event(2, available), event(3, available + 1), event(4, 5 << 20), event(5, 0)])
         .expect("commit");
     await_published(&node, 3, s(20));
-    eventually("both oversized events to fail", s(20), || {
-        if count_by_status(&node, "failed") == 2 { Ok(()) } else { Err("not yet") }
-    });
+    await_outbox(&node, "failed", 2..=2, s(20));
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE event_id = 'evt-3'");
     let reason = reason.expect("read last_error");
@@ -109,10 +105,8 @@ fn message_one_byte_over_max_payload_fails_until_limit_is_raised() {
     assert_no_protocol_errors(&world, &node);
 
     world.nats.reconfigure("max_payload: 8MB").expect("reload");
-    eventually("the new limit", s(10), || {
-        if world.nats.log().contains("max_payload = ") { Ok(()) } else { Err("not yet") }
-    });
-    node.cli(&["events", "retry", "evt-3", "evt-4"]).expect("run command").ok().expect("retry");
+    await_containing("max_payload = ", s(10), || world.nats.log());
+    run(&node, "events retry evt-3 evt-4");
     await_published(&node, 5, s(20));
     assert_delivered(&world);
 }
@@ -129,9 +123,7 @@ fn message_over_stream_limit_fails_with_size_and_limit() {
     world.application(&node).commit(&events).expect("commit");
     node.start().expect("start daemon");
     await_published(&node, 1, s(20));
-    eventually("the large event to fail", s(20), || {
-        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
-    });
+    await_outbox(&node, "failed", 1..=1, s(20));
     let reason =
         application::query_string(&node.database(), "SELECT last_error FROM outbox_events WHERE status = 'failed'");
     let reason = reason.expect("read last_error");
@@ -153,7 +145,7 @@ fn invalid_rows_fail_once_and_do_not_block_others() {
     await_published(&node, 100, s(20));
     const FAILED_ONCE: &str =
         "SELECT count(*) FROM outbox_events WHERE status = 'failed' AND last_error <> '' AND attempt_count = 1";
-    assert_eq!(application::query_i64(&node.database(), FAILED_ONCE).expect("query"), 15);
+    assert_eq!(query_i64(&node, FAILED_ONCE), 15);
     // Repeated log lines with the same cause are suppressed after the first few and summarized later.
     let lines = node.log().matches("event failed").count();
     assert!((1..=6).contains(&lines), "{lines} lines: {}", node.log());

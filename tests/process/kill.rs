@@ -12,7 +12,9 @@ use outboxd_lab::wait;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::support::{World, assert_delivered, await_published, eventually, s};
+use super::support::{
+    World, assert_delivered, await_i64, await_in, await_outbox, await_published, eventually, execute, query_i64, s,
+};
 
 #[test]
 fn leases_of_killed_daemon_are_recovered_immediately() {
@@ -35,22 +37,14 @@ fn kill_with_leases(publishers: i64) {
     world.nats.freeze().expect("freeze");
     application.commit(&EventGenerator::new("asset", 50).take(500)).expect("commit");
     const LEASES: &str = "SELECT count(*) FROM outboxd_leases";
-    eventually("leases", s(10), || match application::query_i64(&node.database(), LEASES) {
-        Ok(n) if n > 0 => Ok(()),
-        Ok(n) => Err(format!("{n} leases")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_i64(&node, LEASES, 1.., s(10));
     node.kill().expect("kill");
     let backup = node.dir().join("backup.db");
     node.cli(&["db", "backup", &backup.display().to_string()]).expect("run command").ok().expect("back up");
     world.nats.thaw().expect("thaw");
     node.start().expect("restart daemon");
     await_published(&node, 505, s(60));
-    eventually("no lease left", s(10), || match application::query_i64(&node.database(), LEASES) {
-        Ok(0) => Ok(()),
-        Ok(n) => Err(format!("{n} leases")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_i64(&node, LEASES, 0..=0, s(10));
     assert_delivered(&world);
 
     // Another daemon that starts on a backup from the time of the crash must not publish any event twice.
@@ -58,11 +52,7 @@ fn kill_with_leases(publishers: i64) {
     let mut other = world.bare_node("copy");
     other.set("source", "plant-a").set("database.path", backup.display().to_string());
     other.start().expect("start daemon");
-    eventually("the second daemon to catch up", s(60), || match application::count_by_status(&backup, "published") {
-        Ok(505) => Ok(()),
-        Ok(n) => Err(format!("{n} published")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_outbox(&backup, "published", 505..=505, s(60));
     assert_delivered(&world);
 }
 
@@ -75,10 +65,7 @@ fn consumer(world: &World) -> Node {
     node.set("relay.enabled", false).set("inbox.ack_wait", "2s").add_handler("asset.*", "sql", EFFECT);
     node.write_config().expect("write config");
     node.init(&[]).expect("db init");
-    let database = application::open(&node.database()).expect("open database");
-    database
-        .execute_batch("CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate TEXT, version INTEGER)")
-        .expect("create table");
+    execute(&node, "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT, aggregate TEXT, version INTEGER)");
     node
 }
 
@@ -126,12 +113,7 @@ fn twenty_kills_under_load(publishers: i64) {
     for round in 0..20 {
         // Without this wait, on a slow machine each round would leave a larger backlog, take longer, and commit even
         // more events.
-        eventually("the backlog to shrink", s(60), || {
-            match application::count_by_status(&sender.database(), "pending") {
-                Ok(..1_000) => Ok(()),
-                other => Err(format!("{other:?} pending")),
-            }
-        });
+        await_outbox(&sender, "pending", ..1_000, s(60));
         // Kill the daemon at a random point while the producer keeps committing.
         let before = client.count("EVENTS").unwrap_or(0);
         let events = EventGenerator::new(&format!("round{round}"), 60);
@@ -168,20 +150,15 @@ fn twenty_kills_under_load(publishers: i64) {
     );
 
     await_published(&sender, committed, s(60));
-    eventually("all events to be applied", s(60), || {
-        if effects(&receiver) >= committed as i64 { Ok(()) } else { Err(effects(&receiver)) }
-    });
+    await_in("all events to be applied", committed as i64.., s(60), || effects(&receiver));
     // New events still flow afterwards.
     world.application(&sender).commit(&EventGenerator::new("fresh", 1).take(1)).expect("commit");
     await_published(&sender, committed + 1, s(20));
-    eventually("the new event to be applied", s(20), || {
-        if effects(&receiver) > committed as i64 { Ok(()) } else { Err(effects(&receiver)) }
-    });
+    await_in("the new event to be applied", committed as i64 + 1.., s(20), || effects(&receiver));
 
     assert_delivered(&world);
     assert_eq!(started_publishers(&sender), publishers);
-    let distinct =
-        application::query_i64(&receiver.database(), "SELECT count(DISTINCT event_id) FROM effects").expect("query");
+    let distinct = query_i64(&receiver, "SELECT count(DISTINCT event_id) FROM effects");
     assert_eq!(
         (effects(&receiver), distinct),
         (committed as i64 + 1, committed as i64 + 1),
@@ -189,11 +166,7 @@ fn twenty_kills_under_load(publishers: i64) {
     );
     const OUT_OF_ORDER: &str = "SELECT count(*) FROM effects x JOIN effects y ON x.aggregate = y.aggregate
                             WHERE x.n < y.n AND x.version > y.version";
-    assert_eq!(
-        application::query_i64(&receiver.database(), OUT_OF_ORDER).expect("query"),
-        0,
-        "events are applied in order"
-    );
+    assert_eq!(query_i64(&receiver, OUT_OF_ORDER), 0, "events are applied in order");
     for node in [&sender, &receiver] {
         assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("query"), "ok");
     }

@@ -15,7 +15,7 @@ use outboxd_lab::server::{NatsServer, ServerOptions, unused_port};
 use outboxd_lab::workdir::Workdir;
 
 use super::support::proxy::Proxy;
-use super::support::{eventually, executable, s};
+use super::support::{await_in, code_block, eventually, executable, s};
 
 const PAGE: &str = include_str!("../../docs/leaf-nodes.md");
 
@@ -24,13 +24,6 @@ const OUTAGES: usize = 10;
 
 /// Number of events that a site commits during each outage.
 const EVENTS_PER_OUTAGE: usize = 100;
-
-/// Returns the page's first code block in `language` that contains `word`.
-fn block(language: &str, word: &str) -> &'static str {
-    let fence = format!("```{language}\n");
-    let mut blocks = PAGE.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
-    blocks.find(|code| code.contains(word)).unwrap_or_else(|| panic!("no {language} block with {word}"))
-}
 
 /// A leaf node with a daemon and an application. The field order is the drop order.
 struct Site {
@@ -101,15 +94,10 @@ impl Hub {
             let Site { producer, link, .. } = &sites[outage % sites.len()];
             let committed = producer.committed();
             link.cut();
-            eventually("commits during the outage", s(60), || match producer.committed() - committed {
-                more if more >= EVENTS_PER_OUTAGE => Ok(()),
-                more => Err(more),
-            });
+            await_in("commits during the outage", EVENTS_PER_OUTAGE.., s(60), || producer.committed() - committed);
             let accepted_before = link.accepted();
             link.reset();
-            eventually("the leaf node to reconnect", s(60), || {
-                if link.accepted() > accepted_before { Ok(()) } else { Err("no connection") }
-            });
+            await_in("the leaf node to reconnect", accepted_before + 1.., s(60), || link.accepted());
         }
         // The servers must keep running until the hub has all events.
         let servers = sites.map(|site| {
@@ -127,9 +115,9 @@ impl Hub {
 #[test]
 fn hub_sourcing_from_site_streams_has_every_event_once_in_order() {
     let hub = Hub::start();
-    let settings = block("toml", "[relay]");
+    let settings = code_block(PAGE, "toml", "[relay]");
     let sites = ["north", "south"].map(|name| hub.site(name, &settings.replace("north", name)));
-    let mut all: serde_json::Value = serde_json::from_str(block("json", "\"sources\"")).expect("JSON");
+    let mut all: serde_json::Value = serde_json::from_str(code_block(PAGE, "json", "\"sources\"")).expect("JSON");
     let created = hub.client().create_stream("ALL", &[], |stream| {
         stream.sources = serde_json::from_value(all["sources"].take()).expect("sources");
     });
@@ -140,7 +128,7 @@ fn hub_sourcing_from_site_streams_has_every_event_once_in_order() {
 #[test]
 fn shared_hub_stream_has_every_event_once_in_order() {
     let hub = Hub::start();
-    let settings = block("toml", "domain = \"hub\"");
+    let settings = code_block(PAGE, "toml", "domain = \"hub\"");
     let sites = ["north", "south"].map(|name| hub.site(name, settings));
     hub.verify_with_outages("EVENTS", sites);
 }

@@ -13,12 +13,13 @@ use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
 use super::support::{
-    World, assert_delivered, await_published, await_status, count_by_status, eventually, http_get, processed_count, s,
+    World, assert_contains, assert_delivered, await_eq, await_in, await_log, await_outbox, await_published,
+    await_status, count_by_status, eventually, execute, http_get, processed_count, query_i64, s,
 };
 
 /// Returns the number of leases in the database.
 fn leases(node: &Node) -> i64 {
-    application::query_i64(&node.database(), "SELECT count(*) FROM outboxd_leases").expect("readable")
+    query_i64(node, "SELECT count(*) FROM outboxd_leases")
 }
 
 /// Returns the largest receive queue, in bytes, among the sockets on local `port`. It grows while the server is frozen.
@@ -67,17 +68,10 @@ fn hanging_drain() -> (World, Node) {
     application.commit(&EventGenerator::new("late", 5).take(10)).expect("committed");
     // An event that is only leased can be released at once, so wait until one is sent. Pings alone stay below 500
     // bytes.
-    eventually("an event in flight", s(10), || match unread_bytes(world.nats.port()) {
-        0..500 => Err("nothing has been sent"),
-        _ => Ok(()),
-    });
+    await_in("an event in flight", 500.., s(10), || unread_bytes(world.nats.port()));
 
     node.signal(Signal::TERM).expect("sent");
-    eventually("draining", s(10), || match node.state() {
-        Ok(state) if state == "draining" => Ok(()),
-        Ok(state) => Err(state),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(&node, "draining", s(10), |status| status["state"] == "draining");
     (world, node)
 }
 
@@ -176,9 +170,7 @@ fn invalid_config_exits_78_and_lists_every_problem() {
         let output = node.cli(command).expect("command runs");
         assert_eq!(output.code, Some(78), "{command:?}: {output:?}");
         let text = output.stdout + &output.stderr;
-        for word in ["config.toml", "publishd", "published", "processed"] {
-            assert!(text.contains(word), "{command:?} does not name {word:?}: {text}");
-        }
+        assert_contains(&text, &["config.toml", "publishd", "published", "processed"]);
     }
 }
 
@@ -220,7 +212,7 @@ fn uninitialized_database_exits_69_and_classic_outbox_exits_78() {
         attempt_count INTEGER NOT NULL DEFAULT 0, available_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP,
         created_at TEXT NOT NULL DEFAULT CURRENT_TIMESTAMP, published_at TEXT, last_error TEXT,
         UNIQUE (aggregate_type, aggregate_id, aggregate_version))";
-    application::open(&node.database()).expect("open").execute_batch(CLASSIC).expect("a classic table");
+    execute(&node, CLASSIC);
     let output = node.cli(&["run"]).expect("command runs");
     assert_eq!(output.code, Some(78), "{output:?}");
     assert!(output.stderr.contains("db migrate"), "{output:?}");
@@ -260,10 +252,7 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
         let progress = rng.random_range(0..EVENTS_PER_ROUND as i64);
         // The daemon may have published most of this round before the count is read.
         let target = (count_by_status(&node, "published") + progress).min((round + 1) * EVENTS_PER_ROUND as i64);
-        eventually("some events published", s(20), || match count_by_status(&node, "published") {
-            n if n >= target => Ok(()),
-            n => Err(n),
-        });
+        await_outbox(&node, "published", target.., s(20));
         if round % 4 == 3 {
             world.nats.freeze().expect("frozen");
         }
@@ -279,11 +268,7 @@ fn shutdown_at_random_points_loses_and_duplicates_nothing() {
     node.start().expect("daemon starts");
     await_published(&node, 40 * EVENTS_PER_ROUND, s(30));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(
-        application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"),
-        0,
-        "a shutdown was counted as an attempt"
-    );
+    assert_eq!(query_i64(&node, EXTRA_ATTEMPTS), 0, "a shutdown was counted as an attempt");
     assert_delivered(&world);
 }
 
@@ -352,10 +337,7 @@ fn startup_waits_for_a_locked_database() {
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").expect("locked");
     let await_lock_message = |node: &Node| {
-        eventually("the log message about the lock", s(20), || match node.log() {
-            log if log.contains("waiting for another program to unlock the database") => Ok(()),
-            log => Err(log),
-        });
+        await_log(&node, "waiting for another program to unlock the database", s(20));
     };
     node.spawn().expect("started");
     await_lock_message(&node);
@@ -396,11 +378,7 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     let await_status_text = |node: &Node, section: &str, expected: &str| {
-        eventually(expected, s(30), || match node.status() {
-            Ok(status) if status[section].to_string().contains(expected) => Ok(()),
-            Ok(status) => Err(status[section].to_string()),
-            Err(e) => Err(e.to_string()),
-        });
+        await_status(&node, expected, s(30), |status| status[section].to_string().contains(expected));
     };
     await_status_text(&node, "nats", "uthori");
     // The relay and the inbox each try twice more.
@@ -414,11 +392,7 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     assert_eq!(processed_count(&node), 0);
 
     world.nats.reconfigure(&users("")).expect("allowed");
-    eventually(
-        "all applied",
-        s(60),
-        || if processed_count(&node) == 30 { Ok(()) } else { Err(processed_count(&node)) },
-    );
+    await_eq("all applied", 30, s(60), || processed_count(&node));
     let (_, metrics) = http_get(&node.http_address().expect("an HTTP address"), "/metrics");
     let crashes = metrics.lines().filter(|l| l.starts_with("outboxd_actor_restarts_total") && !l.ends_with(" 0"));
     assert_eq!(crashes.count(), 0, "no actor was restarted: {metrics}");

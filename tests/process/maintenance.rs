@@ -12,7 +12,10 @@ use rusqlite::Connection;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::support::{World, assert_delivered, await_published, await_status, eventually, http_get, s, standby_node};
+use super::support::{
+    World, assert_delivered, await_eq, await_in, await_published, await_status, eventually, http_get, processed_count,
+    query_i64, run_args, s, standby_node,
+};
 
 /// A Prisma-style migration, which takes an exclusive lock and rebuilds the table.
 const MIGRATION: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA foreign_keys = OFF; BEGIN;
@@ -23,7 +26,7 @@ const MIGRATION: &str = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA foreign_keys = 
 fn node_with_orders(world: &World) -> Node {
     let node = world.node("shop");
     sql(&node, "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)").expect("created");
-    node.cli(&["capture", "add", "orders"]).expect("command runs").ok().expect("captured");
+    run_args(&node, &["capture", "add", "orders"]);
     sql(&node, "INSERT INTO orders VALUES (1, 'new'), (2, 'new'), (3, 'new')").expect("inserted");
     node
 }
@@ -145,7 +148,7 @@ fn daemon_stays_responsive_during_maintenance() {
     }
     assert!(node.cli(&["doctor"]).expect("command runs").stdout.contains(&holder));
     assert!(node.cli(&["reload"]).expect("command runs").stderr.contains("maintenance is in progress"));
-    node.cli(&["status", "--check"]).expect("command runs").ok().expect("healthy");
+    run_args(&node, &["status", "--check"]);
     node.set("relay.batch", 7).write_config().expect("config.toml");
     node.signal(Signal::HUP).expect("sent");
 
@@ -228,7 +231,7 @@ fn command_gets_a_complete_file_and_no_wal_if_checkpoints_are_off() {
     let copy = node.dir().join("copy.db");
     std::fs::copy(node.database(), &copy).expect("copied");
     session.finish_with(0);
-    assert_eq!(application::query_i64(&copy, "SELECT count(*) FROM orders").expect("readable"), 4);
+    assert_eq!(query_i64(&copy, "SELECT count(*) FROM orders"), 4);
 }
 
 #[test]
@@ -249,7 +252,7 @@ fn baseline_is_applied_only_to_its_own_database() {
         let world = World::new();
         let mut node = node_with_orders(&world);
         node.unset("source").write_config().expect("written");
-        let run = |args: &[&str]| node.cli(args).expect("command runs").ok().expect("succeeds");
+        let run = |args: &[&str]| run_args(&node, args);
         let mut session = Session::start(&node, &["--drop-triggers"]);
         session.process.kill().expect("killed");
         if is_of_earlier_release {
@@ -265,7 +268,7 @@ fn baseline_is_applied_only_to_its_own_database() {
         }
         run(&["maintenance", "--", "true"]);
         let query = "SELECT count(*) FROM outbox_events WHERE event_type = 'orders.deleted'";
-        let deletions = application::query_i64(&node.database(), query).expect("readable");
+        let deletions = query_i64(&node, query);
         assert_eq!(deletions, if is_replaced { 0 } else { 3 }, "earlier release: {is_of_earlier_release}");
     }
 }
@@ -305,15 +308,14 @@ fn signals_and_exit_code_are_forwarded() {
         6,
         "the triggers are restored"
     );
-    node.cli(&["db", "uninstall", "--yes", "--force"]).expect("command runs").ok().expect("uninstalled");
+    run_args(&node, &["db", "uninstall", "--yes", "--force"]);
     assert!(!node.dir().join("app.db.outboxd.maintenance").exists());
 }
 
 #[test]
 fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let mut node = world.started_node("plant-a");
     let fd_dir = format!("/proc/{}/fd", node.daemon().expect("started").id());
     let database = node.database().canonicalize().expect("database exists").display().to_string();
     let descriptors = || {
@@ -326,9 +328,7 @@ fn repeated_maintenance_under_load_loses_nothing_and_leaks_no_descriptor() {
         world.application(&node).commit(&events.take(2_000)).expect("committed");
         let session = Session::start(&node, &[]);
         sql(&node, "PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").expect("no connection is open");
-        eventually("one descriptor each of the database, -wal and -shm", s(10), || {
-            Some(descriptors()).filter(|n| *n <= 3).ok_or_else(descriptors)
-        });
+        await_in("one descriptor each of the database, -wal and -shm", ..=3, s(10), descriptors);
         session.finish_with(0);
         await_state(&node, "running");
     }
@@ -346,9 +346,7 @@ fn inbox_resumes_after_maintenance() {
     let mut application = world.application(&sender);
     let mut events = EventGenerator::new("asset", 3);
     let await_processed = |expected: i64| {
-        eventually("processed", s(30), || {
-            Some(super::support::processed_count(&receiver)).filter(|n| *n == expected).ok_or("not yet")
-        });
+        await_eq("processed", expected, s(30), || processed_count(&receiver));
     };
     application.commit(&events.take(10)).expect("committed");
     await_processed(10);

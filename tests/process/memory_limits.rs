@@ -4,7 +4,9 @@ use outboxd_lab::application::{self, EventGenerator};
 use outboxd_lab::node::Node;
 use outboxd_lab::wait;
 
-use super::support::{World, await_published, await_status, eventually, raw, s};
+use super::support::{
+    World, await_eq, await_in, await_log, await_published, await_status, eventually, query_i64, raw, s,
+};
 
 const MIB: u64 = 1 << 20;
 
@@ -16,10 +18,6 @@ const LARGE: usize = 1_000_000;
 
 const NO_HEADERS: &[u8] = b"NATS/1.0\r\n\r\n";
 
-fn query_count(node: &Node, sql: &str) -> i64 {
-    application::query_i64(&node.database(), sql).expect("query")
-}
-
 #[test]
 fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
     let world = World::new();
@@ -29,10 +27,7 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
     node.start().expect("start daemon");
     let client = world.client();
     let announcements = client.subscribe("_OUTBOXD.relay.>").expect("subscribe");
-    eventually("the daemon to announce itself", s(30), || match announcements.count() {
-        0 => Err("no announcement yet"),
-        _ => Ok(()),
-    });
+    await_in("the daemon to announce itself", 1.., s(30), || announcements.count());
     let before = node.resident_bytes().expect("read memory usage").1;
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("own", 3);
@@ -41,12 +36,8 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
         application.commit(&events.take(20)).expect("commit");
         committed += 20;
         await_published(node, committed, s(60));
-        eventually("the daemon's own events to be applied", s(120), || {
-            match query_count(node, "SELECT count(*) FROM inbox_events WHERE state = 'stored'") {
-                stored if stored == committed as i64 => Ok(()),
-                stored => Err(format!("{stored} of {committed}")),
-            }
-        });
+        let stored = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
+        await_eq("the daemon's own events to be applied", committed as i64, s(120), || query_i64(node, stored));
         let growth = node.resident_bytes().expect("read memory usage").1 - before;
         assert!(growth < MEMORY_LIMIT, "{flood}: {} MiB more", growth / MIB);
     };
@@ -86,7 +77,7 @@ fn message_flood_uses_bounded_memory_and_events_keep_flowing() {
     let last = || client.stream("EVENTS").expect("read stream").cached_info().state.last_sequence;
     assert!(last() > 100, "the server has dropped nearly all of them");
     eventually("the inbox to catch up", s(120), || {
-        match (query_count(&node, "SELECT settled_seq FROM outboxd_inbox_position").unsigned_abs(), last()) {
+        match (query_i64(&node, "SELECT settled_seq FROM outboxd_inbox_position").unsigned_abs(), last()) {
             (position, last) if position == last => Ok(()),
             (position, last) => Err(format!("{position} of {last}")),
         }
@@ -115,10 +106,7 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
     let requests = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("subscribe");
     node.set("stream.domain", "hub").set("stream.manage", "check");
     node.start().expect("start daemon");
-    eventually("the reads to time out", s(60), || match node.log() {
-        log if log.contains("cannot check whether the database is older") => Ok(()),
-        log => Err(log),
-    });
+    await_log(&node, "cannot check whether the database is older", s(60));
     assert_eq!(requests.count(), 2);
 }
 

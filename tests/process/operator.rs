@@ -2,9 +2,9 @@
 
 use outboxd_lab::application::{self, NewEvent};
 
-use super::support::{World, await_published, await_status, count_by_status, eventually, s};
+use super::support::{World, await_outbox, await_published, await_status, count_by_status, query_i64, s};
 
-fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
+pub(super) fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
     NewEvent::asset(&format!("{prefix}-{asset}-{version}"), &format!("{prefix}-{asset}"), version, &"n".repeat(bytes))
 }
 
@@ -21,9 +21,7 @@ fn failed_event_blocks_only_its_aggregate_until_discarded() {
     world.application(&node).commit(&events).expect("committed");
     node.start().expect("up");
     await_published(&node, 11, s(30));
-    eventually("the oversized event to fail", s(10), || {
-        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
-    });
+    await_outbox(&node, "failed", 1..=1, s(10));
     assert_eq!(count_by_status(&node, "pending"), 3, "its three successors are blocked");
     const REASON: &str = "SELECT last_error FROM outbox_events WHERE status = 'failed'";
     let reason = application::query_string(&node.database(), REASON).expect("a reason");
@@ -54,9 +52,7 @@ fn retried_event_is_published_before_its_successors() {
     let events = [event("r", "y", 1, 3), event("r", "y", 2, 90_000), event("r", "y", 3, 3)];
     world.application(&node).commit(&events).expect("committed");
     node.start().expect("up");
-    eventually("the oversized event to fail", s(20), || {
-        if count_by_status(&node, "failed") == 1 { Ok(()) } else { Err("not yet") }
-    });
+    await_outbox(&node, "failed", 1..=1, s(20));
     // Restart the server with a higher limit.
     drop(world.client());
     let mut world = world;
@@ -65,28 +61,19 @@ fn retried_event_is_published_before_its_successors() {
     await_status(&node, "disconnected", s(20), |status| status["nats"]["connected"] == false);
     world.nats.set_extra("max_payload: 1MB");
     world.nats.restart().expect("the server restarts");
-    eventually("connected again", s(20), || match node.status() {
-        Ok(status) if status["nats"]["connected"] == true => Ok(()),
-        Ok(status) => Err(status["nats"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(&node, "connected again", s(20), |status| status["nats"]["connected"] == true);
     node.cli(&["events", "retry", "r-y-2"]).expect("it ran").ok().expect("retried");
     await_published(&node, 3, s(20));
     let proof = world.check_delivery();
     assert!(proof.passed(), "{proof}");
     const ATTEMPTS: &str = "SELECT attempt_count FROM outbox_events WHERE event_id = 'r-y-2'";
-    assert_eq!(
-        application::query_i64(&node.database(), ATTEMPTS).expect("readable"),
-        1,
-        "a retry resets the attempt count"
-    );
+    assert_eq!(query_i64(&node, ATTEMPTS), 1, "a retry resets the attempt count");
 }
 
 #[test]
 fn uninstall_is_rejected_while_a_daemon_runs() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("up");
+    let mut node = world.started_node("plant-a");
     let output = node.cli(&["db", "uninstall", "--yes"]).expect("it ran");
     assert_eq!(output.code, Some(1));
     assert!(

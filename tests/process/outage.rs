@@ -5,20 +5,19 @@ mod routes;
 
 use std::time::Duration;
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, await_status, count_by_status, eventually, s};
+use super::support::{
+    World, assert_delivered, await_in, await_published, await_status, await_stored, count_by_status, eventually,
+    query_i64, query_string, s,
+};
 
 fn await_connected(node: &Node, expected: bool) {
-    eventually(&format!("nats.connected {expected}"), s(30), || match node.status() {
-        Ok(status) if status["nats"]["connected"] == expected => Ok(()),
-        Ok(status) => Err(status["nats"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(node, &format!("nats.connected {expected}"), s(30), |status| status["nats"]["connected"] == expected);
 }
 
 /// Asserts that no event has failed, and that the only attempts counted are the successful ones.
@@ -26,11 +25,7 @@ fn assert_no_failed_attempts(node: &Node) {
     assert_eq!(count_by_status(node, "failed"), 0);
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND attempt_count <> 1
                         OR status = 'pending' AND attempt_count <> 0";
-    assert_eq!(
-        application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"),
-        0,
-        "an outage was counted as an attempt"
-    );
+    assert_eq!(query_i64(node, EXTRA_ATTEMPTS), 0, "an outage was counted as an attempt");
 }
 
 /// Returns a node whose events fail after one counted attempt, and that detects a dead connection quickly.
@@ -74,16 +69,10 @@ fn restart_the_broker_under_load(publishers: i64) {
         Producer::start(world.application(&node), EventGenerator::new("asset", 30), 2, Duration::from_millis(5));
     for round in 0..6 {
         let before = producer.committed();
-        eventually("more events", s(30), || match producer.committed() {
-            n if n >= before + 150 => Ok(()),
-            n => Err(format!("{n} committed")),
-        });
+        await_in("more events", before + 150.., s(30), || producer.committed());
         if round % 2 == 0 { world.nats.kill() } else { world.nats.stop() }.expect("broker stops");
         let before = producer.committed();
-        eventually("events without a broker", s(30), || match producer.committed() {
-            n if n >= before + 100 => Ok(()),
-            n => Err(format!("{n} committed")),
-        });
+        await_in("events without a broker", before + 100.., s(30), || producer.committed());
         world.nats.restart().expect("broker restarts");
     }
     let committed = producer.stop().expect("every commit succeeds");
@@ -115,8 +104,7 @@ fn late_ack_causes_no_duplicate() {
 #[test]
 fn each_outage_of_a_frozen_server_is_reported_separately() {
     let mut world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 5);
     let mut recovered_at = String::new();
@@ -164,11 +152,7 @@ fn lost_acks_are_detected_and_cause_no_duplicates() {
     application.commit(&EventGenerator::new("asset", 20).take(60)).expect("committed");
     // The server stores the events, but the acks never arrive.
     let client = world.client();
-    eventually("events stored without an ack", s(20), || match client.count("EVENTS") {
-        Ok(n) if n > 2 => Ok(()),
-        Ok(n) => Err(format!("{n} stored")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_stored(&client, 3.., s(20));
     await_connected(&node, false);
     world.await_duplicate_window();
     proxy.reset();
@@ -207,11 +191,7 @@ fn deleted_stream_and_disabled_jetstream_are_outages() {
 
     client.delete_stream("EVENTS").expect("deleted");
     application.commit(&EventGenerator::new("second", 5).take(50)).expect("committed");
-    eventually("the missing stream in status", s(20), || match node.status() {
-        Ok(status) if status["nats"].to_string().contains("EVENTS") => Ok(()),
-        Ok(status) => Err(status["nats"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(&node, "the missing stream in status", s(20), |status| status["nats"].to_string().contains("EVENTS"));
     assert_eq!(count_by_status(&node, "pending"), 50);
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("recreated");
     await_published(&node, 60, s(20));
@@ -264,7 +244,7 @@ fn shutdown_during_an_outage_exits_0_promptly() {
         node.signal(Signal::TERM).expect("sent");
         let exit = node.daemon().expect("started").wait(s(25)).expect("daemon exits");
         assert_eq!(exit.code(), Some(0), "{outage}: {}", node.log());
-        assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
+        assert_eq!(query_string(&node, "PRAGMA integrity_check"), "ok");
         match outage {
             "down" => world.nats.restart().expect("restarted"),
             _ => world.nats.thaw().expect("thawed"),

@@ -2,13 +2,8 @@
 
 mod utf8;
 
-use outboxd_lab::application::NewEvent;
-
-use super::support::{World, await_published, count_by_status, eventually, s};
-
-fn event(prefix: &str, asset: &str, version: i64, bytes: usize) -> NewEvent {
-    NewEvent::asset(&format!("{prefix}-{asset}-{version}"), &format!("{prefix}-{asset}"), version, &"n".repeat(bytes))
-}
+use super::operator::event;
+use super::support::{World, await_outbox, await_published, count_by_status, s};
 
 #[test]
 fn on_failed_skip_publishes_the_successors_of_a_failed_event() {
@@ -39,9 +34,7 @@ fn invalid_headers_fail_their_event_and_keep_the_connection() {
     application.commit(&[event("good", "x", 1, 3)]).expect("committed");
     node.start().expect("daemon starts");
     await_published(&node, 1, s(20));
-    eventually("nothing pending", s(20), || {
-        if count_by_status(&node, "pending") == 0 { Ok(()) } else { Err(count_by_status(&node, "pending")) }
-    });
+    await_outbox(&node, "pending", 0..=0, s(20));
     let messages = world.client().messages("EVENTS").expect("read");
     assert_eq!(messages.len(), 1, "{messages:?}");
     assert_eq!(node.status().expect("status")["nats"]["connected"], true);

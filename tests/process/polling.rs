@@ -7,7 +7,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 
 use crate::support::webhooks::{Site, assert_received};
-use crate::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
+use crate::support::{World, assert_delivered, await_outbox, await_published, run, s};
 
 fn polling(mut node: Node) -> Node {
     node.set("database.watch", "poll");
@@ -35,16 +35,13 @@ fn events_are_published_in_order_across_a_kill_and_maintenance() {
     node.start().expect("daemon starts");
     let producer =
         Producer::start(world.application(&node), EventGenerator::new("asset", 10), 5, Duration::from_millis(10));
-    eventually("some published", s(20), || match count_by_status(&node, "published") {
-        n if n > 100 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&node, "published", 101.., s(20));
     node.kill().expect("killed");
     node.start().expect("daemon restarts");
     let committed = producer.stop().expect("every commit succeeds");
     await_published(&node, committed, s(30));
 
-    node.cli(&["maintenance", "--", "true"]).expect("command runs").ok().expect("maintenance succeeds");
+    run(&node, "maintenance -- true");
     world.application(&node).commit(&EventGenerator::new("later", 1).take(1)).expect("committed");
     await_published(&node, committed + 1, s(30));
     assert_delivered(&world);

@@ -5,7 +5,7 @@ use std::path::Path;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
-use super::support::{World, await_published, eventually, executable, s};
+use super::support::{World, await_i64, await_published, eventually, executable, query_string, s};
 
 /// Returns the first code block in `page` that is in `language` and contains all of `needles`.
 fn code_block(page: &str, language: &str, needles: &[&str]) -> String {
@@ -57,14 +57,8 @@ fn documented_insert_is_published_and_applied_by_documented_handler() {
         .execute_batch("CREATE TABLE stock (asset_id TEXT PRIMARY KEY, name TEXT, version INTEGER)")
         .expect("create the table");
     consumer.spawn().expect("start the consumer");
-    eventually("the event is applied", s(20), || {
-        let query = "SELECT coalesce(max(version), 0) FROM stock WHERE asset_id = 'asset-042'";
-        match application::query_i64(&consumer.database(), query) {
-            Ok(1) => Ok(()),
-            Ok(version) => Err(format!("version {version}; {}", consumer.log())),
-            Err(error) => Err(error.to_string()),
-        }
-    });
-    let name = application::query_string(&consumer.database(), "SELECT name FROM stock").expect("read the row");
+    let query = "SELECT coalesce(max(version), 0) FROM stock WHERE asset_id = 'asset-042'";
+    await_i64(&consumer, query, 1..=1, s(20));
+    let name = query_string(&consumer, "SELECT name FROM stock");
     assert_eq!(name, "Hydraulic unit A");
 }

@@ -3,17 +3,19 @@
 
 mod size_limits;
 
-use outboxd_lab::application::{self, EventGenerator, NewEvent};
+use outboxd_lab::application::{EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
+use super::support::{
+    World, assert_delivered, await_in, await_published, await_status, count_by_status, eventually, query_i64, s,
+};
 
 /// Returns the number of events that have failed or had a failed attempt counted.
 fn penalized_events(node: &Node) -> i64 {
     const PENALIZED: &str = "SELECT count(*) FROM outbox_events WHERE status = 'failed'
         OR status = 'published' AND attempt_count <> 1 OR status = 'pending' AND attempt_count <> 0";
-    application::query_i64(&node.database(), PENALIZED).expect("readable")
+    query_i64(node, PENALIZED)
 }
 
 /// Returns a server configuration in which the user `app` may not publish to `denied`. Anonymous clients are
@@ -71,10 +73,8 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
         node.start().expect("daemon starts");
         world.application(&node).commit(&EventGenerator::new("asset", 10).take(10)).expect("committed");
         let reason = |status: &serde_json::Value| status["nats"]["reason"].to_string();
-        eventually("the full stream in the status", s(20), || match node.status() {
-            Ok(status) if ["full", "exceeded"].iter().any(|word| reason(&status).contains(word)) => Ok(()),
-            Ok(status) => Err(status["nats"].to_string()),
-            Err(e) => Err(e.to_string()),
+        await_status(&node, "the full stream in the status", s(20), |status| {
+            ["full", "exceeded"].iter().any(|word| reason(&status).contains(word))
         });
         proxy.await_requests(16);
         let stored = client.count("EVENTS").expect("readable") as i64;
@@ -122,18 +122,12 @@ fn rejected_subjects_do_not_block_other_aggregates() {
     application.commit(&EventGenerator::new("full", 4).take(12)).expect("committed");
     application.commit(&["a", "b", "c", "d"].map(order)).expect("committed");
     await_published(&node, 8, s(20));
-    eventually("repeated rejections on an otherwise idle relay", s(30), || {
-        match world.nats.log().matches("Publish Violation").count() {
-            rejections if rejections >= 20 => Ok(()),
-            rejections => Err(rejections),
-        }
-    });
+    let rejections = || world.nats.log().matches("Publish Violation").count();
+    await_in("repeated rejections on an otherwise idle relay", 20.., s(30), rejections);
     application.commit(&EventGenerator::new("free", 200).take(200)).expect("committed");
     await_published(&node, 208, s(10));
-    eventually("the parked aggregates in the status", s(10), || match node.status() {
-        Ok(status) if status["outbox"]["parked_aggregates"] == 8 => Ok(()),
-        Ok(status) => Err(status["outbox"].to_string()),
-        Err(e) => Err(e.to_string()),
+    await_status(&node, "the parked aggregates in the status", s(10), |status| {
+        status["outbox"]["parked_aggregates"] == 8
     });
     assert_eq!(penalized_events(&node), 0);
 }

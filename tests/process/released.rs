@@ -24,8 +24,8 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::workdir::Workdir;
 
-use self::scenario::{json, publish, run, sql};
-use super::support::{World, eventually, executable, s};
+use self::scenario::publish;
+use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
 const RELEASES: [(&str, i64); 6] =
@@ -75,22 +75,12 @@ fn assert_recording_continues(part: &str, record: fn(&Path, &Path), assert_conti
     recordings(part).for_each(|released| interface::assert_kept(&released, &fixture));
 }
 
-/// Returns the rows of a query that has one text column.
-fn rows(database: &Path, query: &str) -> Vec<String> {
-    let conn = application::open(database).expect("open");
-    let mut statement = conn.prepare(query).expect(query);
-    statement.query_map([], |row| row.get(0)).expect(query).collect::<Result<_, _>>().expect(query)
-}
-
 fn await_rows(node: &Node, query: &str, expected: &[&str]) {
-    eventually(query, s(30), || match rows(&node.database(), query) {
-        actual if actual == expected => Ok(()),
-        actual => Err(format!("{actual:?} instead of {expected:?}")),
-    });
+    await_eq(query, expected, s(30), || query_column(node, query));
 }
 
 fn schema_version(database: &Path) -> i64 {
-    application::query_i64(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'").expect("a version")
+    query_i64(database, "SELECT value FROM outboxd_meta WHERE key = 'schema_version'")
 }
 
 /// Returns the data that an upgrade must not change.
@@ -107,7 +97,7 @@ fn stored_data(node: &Node) -> Vec<String> {
         "SELECT value FROM outboxd_meta WHERE key = 'source'",
     ]
     .iter()
-    .flat_map(|query| rows(&node.database(), query))
+    .flat_map(|query| query_column(node, query))
     .collect()
 }
 
@@ -121,7 +111,7 @@ fn assert_continues(world: &World, node: &mut Node) {
     // Events that were pending or in flight are published once. The failed and the scheduled one still wait.
     let unpublished = "SELECT event_id || ' ' || status FROM outbox_events WHERE status <> 'published' ORDER BY seq";
     await_rows(node, unpublished, &["too-large failed", "blocked pending", "scheduled pending"]);
-    let scheduled = rows(&node.database(), "SELECT available_at FROM outbox_events WHERE event_id = 'scheduled'");
+    let scheduled = query_column(node, "SELECT available_at FROM outbox_events WHERE event_id = 'scheduled'");
     assert_eq!(scheduled, ["2099-01-01 09:00:00"]);
     let stream = world.client().messages("EVENTS").expect("the stream");
     let own_messages = stream.iter().filter(|message| message.header("ce-source") == "shop");
@@ -129,24 +119,24 @@ fn assert_continues(world: &World, node: &mut Node) {
         own_messages.map(|message| format!("{} {}", message.sequence, message.header("ce-id"))).collect();
     let published =
         "SELECT stream_seq || ' ' || event_id FROM outbox_events WHERE status = 'published' ORDER BY stream_seq";
-    assert_eq!(stored, rows(&node.database(), published));
+    assert_eq!(stored, query_column(node, published));
 
     // The inbox applies the waiting event and a new one, and duplicates neither an effect nor a dead letter.
-    sql(node, "CREATE TABLE late (id TEXT)");
+    execute(node, "CREATE TABLE late (id TEXT)");
     publish(world, "r0", "remote.seen", None);
     publish(world, "r4", "remote.seen", None);
     await_rows(node, "SELECT id FROM late", &["waits"]);
     await_rows(node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3", "r4"]);
-    let dead = rows(&node.database(), "SELECT coalesce(event_id, subject) FROM inbox_events WHERE state = 'dead'");
+    let dead = query_column(node, "SELECT coalesce(event_id, subject) FROM inbox_events WHERE state = 'dead'");
     assert_eq!(dead, ["pump-old", "events.junk"]);
 
     // A dead letter that is retried does not overwrite a later version.
-    assert_eq!(json(node, "inbox retry 1")[0]["state"], "dead");
-    assert_eq!(rows(&node.database(), "SELECT name || version FROM assets WHERE asset_id = 'pump'"), ["new2"]);
+    assert_eq!(try_run_json(node, "inbox retry 1")[0]["state"], "dead");
+    assert_eq!(query_column(node, "SELECT name || version FROM assets WHERE asset_id = 'pump'"), ["new2"]);
 
     // Captures continue their version numbers. The column that was added before the upgrade is still reported as drift
     // and not published.
-    sql(node, "UPDATE orders SET state = 'sent'; DELETE FROM orders; UPDATE customers SET password = 'secret'");
+    execute(node, "UPDATE orders SET state = 'sent'; DELETE FROM orders; UPDATE customers SET password = 'secret'");
     let captured = "SELECT event_type || ' ' || aggregate_version || ' ' || (payload_json -> 'data') FROM outbox_events
         WHERE aggregate_type IN ('order', 'customers') AND status = 'published' ORDER BY seq";
     await_rows(
@@ -160,7 +150,7 @@ fn assert_continues(world: &World, node: &mut Node) {
             r#"customers.updated 2 {"id":1}"#,
         ],
     );
-    let captures = json(node, "capture list");
+    let captures = try_run_json(node, "capture list");
     assert_eq!([&captures[0]["state"], &captures[1]["state"]], ["drift", "ok"], "{captures}");
     assert!(captures[0]["detail"].as_str().is_some_and(|detail| detail.contains("password")), "{captures}");
     let conn = application::open(&node.database()).expect("open");
@@ -190,11 +180,11 @@ fn migration_keeps_every_row_and_column_and_is_idempotent() {
     const COLUMNS: &str = "SELECT t.name || '.' || c.name FROM sqlite_master t, pragma_table_info(t.name) c ORDER BY 1";
     for (release, version) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
-        sql(&node, "CREATE TABLE _prisma_migrations (id)");
+        execute(&node, "CREATE TABLE _prisma_migrations (id)");
         let backup = node.dir().join(format!("app.db.schema-{version}.bak"));
         std::fs::write(&backup, "left by an upgrade that was undone").expect("written");
         let data = stored_data(&node);
-        let columns = rows(&node.database(), COLUMNS);
+        let columns = query_column(&node, COLUMNS);
 
         let output = run(&node, "db migrate");
         assert!(output.contains(&format!("schema version {version} was upgraded to {}", ddl::VERSION)), "{output}");
@@ -203,14 +193,14 @@ fn migration_keeps_every_row_and_column_and_is_idempotent() {
         let unparseable = "SELECT name FROM sqlite_master WHERE sql LIKE '%DEFAULT (%'
             UNION SELECT t.name FROM sqlite_master t, pragma_table_info(t.name) c
             WHERE t.type = 'table' AND t.name LIKE 'outbox%' AND c.type = ''";
-        assert_eq!(rows(&node.database(), unparseable), [""; 0], "{release}");
-        let new_columns = rows(&node.database(), COLUMNS);
+        assert_eq!(query_column(&node, unparseable), [""; 0], "{release}");
+        let new_columns = query_column(&node, COLUMNS);
         assert_eq!(columns.iter().find(|column| !new_columns.contains(column)), None, "{release}");
-        assert_eq!(rows(&backup, COLUMNS), columns, "the stale backup was replaced");
+        assert_eq!(query_column(&backup, COLUMNS), columns, "the stale backup was replaced");
         assert!(run(&node, "db migrate").contains("nothing to do"));
 
         run(&node, "db uninstall --yes --force");
-        assert_eq!(rows(&node.database(), "SELECT name FROM sqlite_master WHERE name LIKE '%box%'"), [""; 0]);
+        assert_eq!(query_column(&node, "SELECT name FROM sqlite_master WHERE name LIKE '%box%'"), [""; 0]);
     }
 }
 
@@ -229,14 +219,14 @@ fn failed_migration_changes_nothing() {
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master";
     for (release, version) in older_schemas() {
         let (_world, node) = scenario::unpack(&fixture(release));
-        sql(
+        execute(
             &node,
             "CREATE TRIGGER last_step BEFORE INSERT ON outboxd_audit BEGIN SELECT RAISE(ABORT, 'injected'); END",
         );
-        let before = (stored_data(&node), rows(&node.database(), SCHEMA));
+        let before = (stored_data(&node), query_column(&node, SCHEMA));
         let failed = node.cli(&["db", "migrate"]).expect("command runs");
         assert!(failed.code != Some(0) && failed.stderr.contains("injected"), "{failed:?}");
-        assert_eq!((stored_data(&node), rows(&node.database(), SCHEMA)), before);
+        assert_eq!((stored_data(&node), query_column(&node, SCHEMA)), before);
         assert_eq!(schema_version(&node.database()), version);
     }
 }
@@ -249,16 +239,16 @@ fn commands_work_before_the_daemon_has_upgraded_the_database() {
         for command in ["db init", "db check", "db migrate --dry-run", "db uninstall", "events show blocked", "audit"] {
             run(&node, command);
         }
-        assert_eq!(json(&node, "status")["outbox"]["failed"], 1);
-        assert_eq!(json(&node, "events list --status failed")[0]["event_id"], "too-large");
-        assert_eq!(json(&node, "inbox list").as_array().map(Vec::len), Some(2));
-        let doctor = json(&node, "doctor").to_string();
+        assert_eq!(try_run_json(&node, "status")["outbox"]["failed"], 1);
+        assert_eq!(try_run_json(&node, "events list --status failed")[0]["event_id"], "too-large");
+        assert_eq!(try_run_json(&node, "inbox list").as_array().map(Vec::len), Some(2));
+        let doctor = try_run_json(&node, "doctor").to_string();
         assert!(doctor.contains(&format!("version {version}, ")), "{doctor}");
         assert!(!doctor.contains("no such table: outbox") && !doctor.contains("no such column"), "{doctor}");
         assert_eq!(schema_version(&node.database()), version, "read-only commands do not upgrade the schema");
 
         assert_eq!(
-            json(&node, "capture add orders --type order")[0]["state"],
+            try_run_json(&node, "capture add orders --type order")[0]["state"],
             if version == 5 { "unchanged" } else { "refreshed" }
         );
         run(&node, "pause");
@@ -280,7 +270,7 @@ fn database_of_each_release_can_be_restored() {
 #[test]
 fn unreleased_schema_version_is_rejected() {
     let (_world, node) = scenario::unpack(&fixture("1b53c8f"));
-    sql(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
+    execute(&node, "UPDATE outboxd_meta SET value = 3 WHERE key = 'schema_version'");
     let refused = node.cli(&["db", "migrate"]).expect("command runs");
     assert!(
         refused.code != Some(0) && refused.stderr.contains("schema version 3, which no release wrote"),

@@ -3,14 +3,17 @@
 use std::process::Stdio;
 use std::time::Instant;
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use rustix::process::Signal;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, count_by_status, eventually, executable, s};
+use super::support::{
+    World, assert_delivered, await_in, await_published, await_status, await_stored, count_by_status, eventually,
+    executable, publish_and_get_subject, query_i64, run, s,
+};
 
 const OLD_SUBJECT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
 const NEW_SUBJECT: &str = "events.v2.{aggregate_id}.{event}";
@@ -20,18 +23,7 @@ fn generation(node: &Node) -> i64 {
 }
 
 fn await_reload(node: &Node, expected: &str) {
-    eventually(&format!("the reload {expected}"), s(15), || match node.status() {
-        Ok(status) if status["config"]["last_reload"] == expected => Ok(()),
-        Ok(status) => Err(status["config"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
-}
-
-/// Commits one event, waits until `total` events are published, and returns the subject of the newest message.
-fn publish_and_get_subject(world: &World, node: &Node, prefix: &str, total: usize) -> String {
-    world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
-    await_published(node, total, s(20));
-    world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
+    await_status(node, &format!("the reload {expected}"), s(15), |status| status["config"]["last_reload"] == expected);
 }
 
 #[test]
@@ -173,8 +165,7 @@ fn changing_nats_urls_under_load_loses_and_resends_nothing() {
         let url = if round % 2 == 0 { world.nats.url() } else { proxy.url() };
         node.set("nats.urls", vec![url]);
         node.write_config().expect("written");
-        let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
-        assert_eq!(accepted.code, Some(0), "{accepted:?}");
+        run(&node, "reload --wait");
     }
     node.set("nats.urls", vec![world.nats.url()]);
     node.write_config().expect("written");
@@ -186,17 +177,14 @@ fn changing_nats_urls_under_load_loses_and_resends_nothing() {
     await_published(&node, 1_210, s(60));
     assert_eq!(count_by_status(&node, "failed"), 0);
     assert_delivered(&world);
-    eventually("all events received", s(10), || {
-        if subscription.count() >= 1_210 { Ok(()) } else { Err(subscription.count()) }
-    });
+    await_in("all events received", 1_210.., s(10), || subscription.count());
     assert_eq!(subscription.duplicates(), 0, "the old connection finished what it had in flight");
 }
 
 #[test]
 fn sighup_storm_under_load_loses_no_event() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let mut node = world.started_node("plant-a");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("pump", 40);
     let started = Instant::now();
@@ -215,8 +203,7 @@ fn sighup_storm_under_load_loses_no_event() {
     }
     await_published(&node, 1_000, s(60));
     assert_delivered(&world);
-    let last = node.cli(&["reload", "--wait"]).expect("command runs");
-    assert_eq!(last.code, Some(0), "{last:?}");
+    run(&node, "reload --wait");
     assert!(generation(&node) > 1, "at least one reload changed the configuration");
     let status = node.stop(s(30)).expect("daemon exits");
     assert!(status.success(), "{}", node.log());
@@ -270,11 +257,7 @@ fn node_with_in_doubt_events(world: &World, proxy: &Proxy, configure: impl FnOnc
     proxy.drop_responses();
     world.application(&node).commit(&EventGenerator::new("asset", 20).take(100)).expect("committed");
     let client = world.client();
-    eventually("events stored without an ack", s(20), || match client.count("EVENTS") {
-        Ok(n) if n >= 22 => Ok(()),
-        Ok(n) => Err(format!("{n} stored")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_stored(&client, 22.., s(20));
     node.set("relay.subject", NEW_SUBJECT).set("nats.urls", vec![world.nats.url()]);
     node
 }
@@ -288,8 +271,7 @@ fn assert_stored_once(world: &World, node: &Node) {
     let stored = world.client().messages("EVENTS").expect("read");
     let moved = stored.iter().filter(|message| message.subject.starts_with("events.v2.")).count();
     assert!((1..=80).contains(&moved), "{moved} events were published with the new subject");
-    let verified = node.cli(&["verify"]).expect("command runs");
-    assert_eq!(verified.code, Some(0), "{verified:?}");
+    run(node, "verify");
 }
 
 #[test]
@@ -298,8 +280,7 @@ fn subject_change_with_in_doubt_events_stores_each_once() {
     let proxy = Proxy::start(world.nats.port());
     let node = node_with_in_doubt_events(&world, &proxy, |_| ());
     node.write_config().expect("written");
-    let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
-    assert_eq!(accepted.code, Some(0), "{accepted:?}");
+    run(&node, "reload --wait");
     assert_stored_once(&world, &node);
 }
 
@@ -332,8 +313,7 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
         node.set("stream.name", name).set("stream.subjects", vec![format!("{prefix}.>")]);
         node.set("relay.subject", format!("{prefix}.{{aggregate_type}}.{{aggregate_id}}.{{event}}"));
         node.write_config().expect("written");
-        let accepted = node.cli(&["reload", "--wait"]).expect("command runs");
-        assert_eq!(accepted.code, Some(0), "{accepted:?}");
+        run(&node, "reload --wait");
     }
     await_published(&node, 9_000, s(60));
     assert!(!node.log().contains("no ack within"), "{}", node.log());
@@ -341,9 +321,8 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
     let database = node.database();
     for stream in ["EVENTS", "LATER"] {
         let recorded = format!("SELECT count(*) FROM outbox_events WHERE stream = '{stream}'");
-        let recorded = application::query_i64(&database, &recorded).expect("readable");
+        let recorded = query_i64(&database, &recorded);
         assert_eq!(recorded as u64, client.count(stream).expect("counted"), "{stream}");
     }
-    let verified = node.cli(&["verify"]).expect("command runs");
-    assert_eq!(verified.code, Some(0), "{verified:?}");
+    run(&node, "verify");
 }

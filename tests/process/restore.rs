@@ -12,7 +12,7 @@ use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 
 use super::support::proxy::Proxy;
-use super::support::{World, await_published, eventually, executable, s};
+use super::support::{World, await_log, await_published, await_string, eventually, executable, run, run_args, s};
 
 /// Two nodes on one stream. The producer has assets and a captured table, and the receiver replicates both.
 struct Pair {
@@ -33,7 +33,7 @@ impl Pair {
             node
         });
         receiver.add_handler("asset.*", "assets", "").add_handler("item.*", "sql", APPLY).set("relay.enabled", false);
-        command(&producer, &["capture", "add", "items", "--type", "item", "--exclude", "version"]);
+        run(&producer, "capture add items --type item --exclude version");
         producer.start().expect("daemon starts");
         receiver.start().expect("daemon starts");
         Self { world, producer, receiver }
@@ -80,10 +80,6 @@ impl Pair {
     }
 }
 
-fn command(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).expect("command runs").ok().expect("exit 0")
-}
-
 /// Runs a command that must fail in a new PID namespace, and returns its standard error. Returns `None` if this machine
 /// does not permit namespaces.
 fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
@@ -110,7 +106,7 @@ fn asset(node: &Node, subcommand: &str, id: &str, version: Option<i64>) {
     let name = format!("{id} {}", rand::random::<u32>());
     let mut arguments = vec!["asset", subcommand, id, "--name", &name, "--material", "S45C"];
     arguments.extend(version.iter().flat_map(|v| ["--expected-version", v]));
-    command(node, &arguments);
+    run_args(node, &arguments);
 }
 
 fn back_up_manually(node: &Node, file: &Path) {
@@ -129,7 +125,7 @@ fn restore_manually(node: &Node, backup: &Path) {
 fn receivers_apply_every_change_after_db_restore() {
     let mut pair = Pair::new();
     let backup =
-        pair.back_up_and_diverge(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
+        pair.back_up_and_diverge(|node, file| drop(run_args(node, &["db", "backup", &file.display().to_string()])));
     let restore = ["db", "restore", "copy.db"];
     let refused = pair.producer.cli(&restore).expect("command runs");
     assert!(refused.code == Some(1) && refused.stderr.contains("a daemon is running"), "{refused:?}");
@@ -143,7 +139,7 @@ fn receivers_apply_every_change_after_db_restore() {
     }
     drop(connection);
 
-    let output = command(&pair.producer, &restore);
+    let output = run_args(&pair.producer, &restore);
     // The backup lacks two updates of each of two items, one new item, two updates of an asset and one new asset.
     assert!(output.contains("the stream has 8 events from this outbox that are missing from the database"), "{output}");
     assert!(backup.exists() && items_before == 3);
@@ -167,7 +163,7 @@ fn manual_restore_is_detected_and_later_writes_are_delivered() {
         let mut pair = Pair::new();
         let backup = pair.back_up_and_diverge(|node, file| match manual {
             true => back_up_manually(node, file),
-            false => drop(command(node, &["db", "backup", &file.display().to_string()])),
+            false => drop(run_args(node, &["db", "backup", &file.display().to_string()])),
         });
         pair.producer.stop(s(20)).expect("stopped");
         restore_manually(&pair.producer, &backup);
@@ -193,10 +189,7 @@ fn in_place_restore_under_a_running_daemon_is_detected() {
     let backup = rusqlite::backup::Backup::new(&source, &mut live).expect("a backup");
     backup.run_to_completion(1_000, std::time::Duration::ZERO, None).expect("restored");
     drop(backup);
-    eventually("the restore in the log", s(20), || match pair.producer.log() {
-        log if log.contains("possibly restored from a backup") => Ok(()),
-        log => Err(log),
-    });
+    await_log(&pair.producer, "possibly restored from a backup", s(20));
     pair.change_everything();
     pair.await_equal();
 }
@@ -204,10 +197,10 @@ fn in_place_restore_under_a_running_daemon_is_detected() {
 #[test]
 fn daemon_completes_a_restore_made_without_nats() {
     let mut pair = Pair::new();
-    pair.back_up_and_diverge(|node, file| drop(command(node, &["db", "backup", &file.display().to_string()])));
+    pair.back_up_and_diverge(|node, file| drop(run_args(node, &["db", "backup", &file.display().to_string()])));
     pair.producer.stop(s(20)).expect("stopped");
     pair.world.nats.stop().expect("broker stops");
-    let output = command(&pair.producer, &["db", "restore", "copy.db"]);
+    let output = run(&pair.producer, "db restore copy.db");
     assert!(output.contains("not yet compared with the stream"), "{output}");
     pair.change_everything();
     pair.producer.start().expect("daemon starts");
@@ -218,14 +211,13 @@ fn daemon_completes_a_restore_made_without_nats() {
 #[test]
 fn reconciliation_works_over_a_slow_link() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let mut node = world.started_node("plant-a");
     let event = |n: i64| NewEvent::asset(&format!("e{n}"), &format!("a{n}"), 1, &"x".repeat(10_000));
     let mut application = world.application(&node);
     application.commit(&(0..32).map(event).collect::<Vec<_>>()).expect("committed");
     await_published(&node, 32, s(20));
     let backup = node.dir().join("copy.db");
-    command(&node, &["db", "backup", &backup.display().to_string()]);
+    run_args(&node, &["db", "backup", &backup.display().to_string()]);
     drop(application);
     node.stop(s(20)).expect("stopped");
     restore_manually(&node, &backup);
@@ -251,10 +243,5 @@ fn recreated_database_continues_above_the_published_versions() {
     pair.producer = recreated;
     const PUMP: &str = "SELECT name FROM assets WHERE asset_id = 'pump'";
     let expected = application::query_string(&pair.producer.database(), PUMP).expect("readable");
-    eventually("the receiver applied the event", s(20), || {
-        match application::query_string(&pair.receiver.database(), PUMP) {
-            Ok(actual) if actual == expected => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_string(&pair.receiver, PUMP, &expected, s(20));
 }

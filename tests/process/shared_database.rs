@@ -10,16 +10,12 @@ use outboxd_lab::producer::Producer;
 use rustix::process::Signal;
 
 use super::support::{
-    World, assert_delivered, await_locked_out, await_published, count_by_status, eventually,
-    freeze_outside_transaction, s, standby_node,
+    World, assert_delivered, await_in, await_locked_out, await_outbox, await_published, await_status, count_by_status,
+    eventually, freeze_outside_transaction, publish_and_get_subject, query_i64, run, s, standby_node,
 };
 
 fn await_role(node: &Node, expected: &str, timeout: Duration) {
-    eventually(&format!("role {expected}"), timeout, || match node.status() {
-        Ok(status) if status["relay"]["role"] == expected => Ok(()),
-        Ok(status) => Err(status["relay"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(node, &format!("role {expected}"), timeout, |status| status["relay"]["role"] == expected);
 }
 
 #[test]
@@ -37,16 +33,10 @@ fn standby_takes_over_when_the_leader_is_killed() {
 
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count_by_status(&first, "published") {
-        n if n > 200 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&first, "published", 201.., s(20));
     first.kill().expect("killed");
     let published = count_by_status(&first, "published");
-    eventually("the standby publishes", s(10), || match count_by_status(&first, "published") {
-        n if n > published + 50 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&first, "published", published + 51.., s(10));
     await_role(&standby, "active", s(10));
 
     // The former leader restarts as a standby.
@@ -69,20 +59,14 @@ fn pause_and_resume_apply_to_every_daemon_on_the_database() {
     await_role(&standby, "standby", s(10));
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count_by_status(&first, "published") {
-        n if n > 200 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&first, "published", 201.., s(20));
 
     let client = world.client();
     let stored = || client.count("EVENTS").expect("a stream");
-    standby.cli(&["pause"]).expect("command runs").ok().expect("paused");
+    run(&standby, "pause");
     let paused_at = stored();
     let before = producer.committed();
-    eventually("more events committed", s(20), || match producer.committed() {
-        n if n > before + 200 => Ok(()),
-        n => Err(n),
-    });
+    await_in("more events committed", before + 201.., s(20), || producer.committed());
     assert_eq!(stored(), paused_at, "nothing is published after `pause` returns");
     eventually("both daemons report the pause", s(30), || {
         let states = [&first, &standby].map(|node| node.state().expect("status"));
@@ -96,7 +80,7 @@ fn pause_and_resume_apply_to_every_daemon_on_the_database() {
     await_role(&first, "standby", s(10));
     assert_eq!(stored(), paused_at, "the new leader publishes nothing either");
 
-    first.cli(&["resume"]).expect("command runs").ok().expect("resumed");
+    run(&first, "resume");
     await_published(&first, committed, s(30));
     assert_delivered(&world);
 }
@@ -113,35 +97,19 @@ fn frozen_leader_loses_its_lease_and_is_fenced_when_it_resumes() {
     standby.start().expect("daemon starts");
     let producer =
         Producer::start(world.application(&first), EventGenerator::new("asset", 30), 5, Duration::from_millis(5));
-    eventually("some published", s(20), || match count_by_status(&first, "published") {
-        n if n > 200 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&first, "published", 201.., s(20));
     let database = first.database();
     freeze_outside_transaction(&mut first, &database);
     let published = count_by_status(&first, "published");
-    eventually("the standby publishes", s(30), || match count_by_status(&first, "published") {
-        n if n > published + 500 => Ok(()),
-        n => Err(n),
-    });
+    await_outbox(&first, "published", published + 501.., s(30));
     first.signal(Signal::CONT).expect("resumed");
     let before = producer.committed();
-    eventually("more commits with both daemons running", s(20), || match producer.committed() {
-        n if n > before + 500 => Ok(()),
-        n => Err(n),
-    });
+    await_in("more commits with both daemons running", before + 501.., s(20), || producer.committed());
     let committed = producer.stop().expect("every commit succeeds");
     await_published(&first, committed, s(30));
     assert_delivered(&world);
     await_role(&first, "standby", s(10));
     await_role(&standby, "active", s(10));
-}
-
-/// Commits one event, waits until `total` events are published, and returns the subject of the newest message.
-fn publish_and_get_subject(world: &World, node: &Node, prefix: &str, total: usize) -> String {
-    world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
-    await_published(node, total, s(20));
-    world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
 }
 
 #[test]
@@ -198,15 +166,14 @@ fn long_foreign_write_lock_counts_no_attempts() {
     locker.execute_batch("ROLLBACK").expect("released");
     await_published(&node, 205, s(20));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"), 0);
+    assert_eq!(query_i64(&node, EXTRA_ATTEMPTS), 0);
     assert_delivered(&world);
 }
 
 #[test]
 fn blocked_checkpoint_and_vacuum_count_no_attempts() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut application = world.application(&node);
     application.commit(&EventGenerator::new("first", 20).take(500)).expect("committed");
     await_published(&node, 500, s(20));
@@ -224,7 +191,7 @@ fn blocked_checkpoint_and_vacuum_count_no_attempts() {
     application.commit(&EventGenerator::new("third", 20).take(500)).expect("committed");
     await_published(&node, 1_500, s(20));
     const EXTRA_ATTEMPTS: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&node.database(), EXTRA_ATTEMPTS).expect("readable"), 0);
+    assert_eq!(query_i64(&node, EXTRA_ATTEMPTS), 0);
     assert_delivered(&world);
 }
 

@@ -11,7 +11,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::support::{
-    World, assert_delivered, await_published, await_status, count_by_status, eventually, executable, http_get, s,
+    World, assert_delivered, await_eq, await_in, await_log, await_published, await_status, count_by_status, eventually,
+    executable, execute, http_get, query_i64, query_string, run, run_args, s,
 };
 
 const MIB: u64 = 1 << 20;
@@ -33,8 +34,7 @@ fn await_in_copy(node: &Node, query: &str, expected: i64) {
 #[test]
 fn copy_of_an_idle_file_has_every_commit() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(10)).expect("committed");
     await_in_copy(&node, "SELECT count(*) FROM outbox_events WHERE status = 'published'", 10);
 
@@ -50,10 +50,10 @@ fn copy_of_an_idle_file_has_every_commit() {
 fn init_says_what_is_unsafe_and_warns_of_laravel() {
     let world = World::new();
     let node = world.node("plant-a");
-    let init = || node.cli(&["db", "init"]).expect("run").ok().expect("initialized");
+    let init = || run(&node, "db init");
     assert!(init().contains("a copy of the file lacks the commits") && !init().contains("migrate:fresh"), "{}", init());
     let tables = "CREATE TABLE migrations (id, migration, batch)";
-    application::open(&node.database()).expect("a connection").execute_batch(tables).expect(tables);
+    execute(&node, tables);
     assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());
 }
 
@@ -63,7 +63,7 @@ fn laravel_is_recognized_before_its_first_migration() {
     let node = world.node("plant-a");
     std::fs::create_dir(node.dir().join("database")).expect("created");
     let path = node.dir().join("database/database.sqlite").display().to_string();
-    let init = || node.cli(&["--database", &path, "db", "init"]).expect("run").ok().expect("initialized");
+    let init = || run_args(&node, &["--database", &path, "db", "init"]);
     assert!(!init().contains("migrate:fresh"), "{}", init());
     std::fs::write(node.dir().join("artisan"), "").expect("written");
     assert!(init().contains("before Laravel 12, `migrate:fresh`"), "{}", init());
@@ -72,8 +72,7 @@ fn laravel_is_recognized_before_its_first_migration() {
 #[test]
 fn reader_that_pins_the_wal_is_reported_and_the_wal_shrinks_afterwards() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("CREATE TABLE photos (id INTEGER PRIMARY KEY, data BLOB)").expect("a table");
     let write = |mib: usize| {
@@ -132,7 +131,7 @@ fn shutdown_is_quick_while_another_program_holds_the_write_lock() {
     assert!(exit.code() == Some(0) || exit.code() == Some(1), "{exit:?}: {}", node.log());
     assert!(!node.log().contains("the grace period ended"), "{}", node.log());
     locker.execute_batch("ROLLBACK").expect("released");
-    assert_eq!(application::query_string(&node.database(), "PRAGMA integrity_check").expect("readable"), "ok");
+    assert_eq!(query_string(&node, "PRAGMA integrity_check"), "ok");
     node.start().expect("daemon starts");
     await_published(&node, 40, s(20));
     assert_delivered(&world);
@@ -159,8 +158,8 @@ fn corrupt_page_halts_the_daemon_and_is_not_published() {
     // The page is a leaf in the middle of the table, with pending rows.
     const LEAF: &str = "SELECT pageno FROM dbstat WHERE name = 'outbox_events' AND pagetype = 'leaf'
                         ORDER BY pageno LIMIT 1 OFFSET 200";
-    let page = application::query_i64(&node.database(), LEAF).expect("a page").unsigned_abs();
-    let size = application::query_i64(&node.database(), "PRAGMA page_size").expect("the page size").unsigned_abs();
+    let page = query_i64(&node, LEAF).unsigned_abs();
+    let size = query_i64(&node, "PRAGMA page_size").unsigned_abs();
     overwrite(&node.database(), page, size);
 
     node.start().expect("daemon starts");
@@ -221,10 +220,7 @@ fn moving_the_directory_under_load_stops_the_daemon_and_loses_nothing() {
     }
     node.start().expect("daemon starts");
     let committed = producer.stop().expect("every commit succeeds");
-    eventually("all published", s(30), || match published() {
-        n if n == committed as i64 => Ok(()),
-        n => Err(n),
-    });
+    await_eq("all published", committed as i64, s(30), published);
     assert!(node.log().lines().count() < 200, "{}", node.log());
     assert_delivered(&world);
 }
@@ -232,17 +228,13 @@ fn moving_the_directory_under_load_stops_the_daemon_and_loses_nothing() {
 #[test]
 fn schema_changes_under_the_daemon_do_not_corrupt_events() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let mut node = world.started_node("plant-a");
     let producer =
         Producer::start(world.application(&node), EventGenerator::new("asset", 30), 3, Duration::from_millis(10));
     let other = application::open(&node.database()).expect("a connection");
     let await_progress = |what: &str| {
         let before = count_by_status(&node, "published");
-        eventually(what, s(20), || match count_by_status(&node, "published") {
-            n if n > before + 60 => Ok(()),
-            n => Err(n),
-        });
+        await_in(what, before + 61.., s(20), || count_by_status(&node, "published"));
     };
     await_progress("before any change");
     const CREATE_DELIVERY_INDEX: &str =
@@ -264,9 +256,7 @@ fn schema_changes_under_the_daemon_do_not_corrupt_events() {
     // Without the index the daemon logs the problem and publishes nothing. It resumes when the index is recreated.
     other.execute_batch("DROP INDEX idx_outbox_delivery").expect("dropped");
     world.application(&node).commit(&EventGenerator::new("late", 5).take(20)).expect("committed");
-    eventually("the missing index in the log", s(10), || {
-        if node.log().contains("idx_outbox_delivery") { Ok(()) } else { Err("nothing") }
-    });
+    await_log(&node, "idx_outbox_delivery", s(10));
     other.execute_batch(CREATE_DELIVERY_INDEX).expect("recreated");
     await_published(&node, committed + 20, s(20));
 
@@ -290,8 +280,7 @@ fn schema_changes_under_the_daemon_do_not_corrupt_events() {
 #[test]
 fn cloned_database_is_reported_by_both_daemons() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut copy = Node::new(&executable(), world.path(), "copy", &world.nats.url()).expect("a node");
     copy.set("source", "plant-a");
     let file = copy.database().display().to_string();

@@ -2,7 +2,6 @@
 
 mod restraint;
 
-use std::path::Path;
 use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
@@ -11,7 +10,9 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use outboxd_lab::tenants::{FLAT, Tenants};
 
-use super::support::{World, assert_delivered, assert_no_problems, await_published, await_status, eventually, s};
+use super::support::{
+    World, assert_delivered, assert_no_problems, await_published, await_status, await_stored, eventually, execute, s,
+};
 
 struct Site {
     node: Node,
@@ -61,10 +62,7 @@ impl Site {
 
 fn await_messages(world: &World, expected: usize) {
     let client = world.client();
-    eventually("all messages", s(120), || match client.count("EVENTS") {
-        Ok(count) if count >= expected as u64 => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_stored(&client, expected as u64.., s(120));
 }
 
 fn stop_and_lose_store(world: &mut World) {
@@ -82,10 +80,6 @@ fn replace_stream(world: &World) {
 fn with_operators_stream(world: World) -> Site {
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     Site::start(world, 20, |node| _ = node.set("stream.manage", "check"))
-}
-
-fn sql(database: &Path, statements: &str) {
-    application::open(database).expect("open database").execute_batch(statements).expect(statements);
 }
 
 #[test]
@@ -190,8 +184,8 @@ fn purged_events_are_not_published_again() {
 fn erased_pruned_and_expired_events_stay_out_of_a_refilled_stream() {
     let mut site = Site::start(World::new(), 5, |_| ());
     site.node.stop(s(30)).expect("stop daemon");
-    sql(
-        &site.node.database(),
+    execute(
+        &site.node,
         r#"DELETE FROM outbox_events WHERE seq = 1;
         UPDATE outbox_events SET published_at = datetime('now', '-2 hours') WHERE seq = 2;
         UPDATE outbox_events SET payload_json = '{"outboxd":"erased"}' WHERE seq = 3"#,
@@ -225,8 +219,8 @@ fn overtaken_events_are_reported_and_not_published_after_newer_ones() {
 fn loss_that_cannot_be_repaired_is_reported_and_does_not_stop_the_relay() {
     let mut site = Site::start(World::new(), 5, |_| ());
     site.node.stop(s(30)).expect("stop daemon");
-    sql(
-        &site.node.database(),
+    execute(
+        &site.node,
         "CREATE TRIGGER keep BEFORE UPDATE ON outbox_events WHEN OLD.status = 'published'
         BEGIN SELECT RAISE(ABORT, 'published rows are final'); END",
     );

@@ -3,7 +3,7 @@
 use outboxd_core::schema::ddl;
 use outboxd_lab::application::{self, EventGenerator};
 
-use super::support::{World, assert_delivered, await_published, s};
+use super::support::{World, assert_delivered, await_published, run_args, s};
 
 #[test]
 fn suggested_restore_command_rolls_back_an_upgrade() {
@@ -28,7 +28,7 @@ fn suggested_restore_command_rolls_back_an_upgrade() {
     );
     conn.execute_batch("UPDATE outboxd_meta SET value = value - 1 WHERE key = 'schema_version'").expect("undone");
 
-    node.cli(&["db", "backup", &backup]).expect("command runs").ok().expect("pre-upgrade backup");
+    run_args(&node, &["db", "backup", &backup]);
     conn.execute_batch(
         "DROP TABLE outboxd_leases; UPDATE outboxd_meta SET value = value + 1 WHERE key = 'schema_version'",
     )
@@ -41,7 +41,7 @@ fn suggested_restore_command_rolls_back_an_upgrade() {
     let command = format!("outboxd db restore {backup}");
     assert!(refused.code == Some(78) && refused.stderr.contains(&command), "{command}: {refused:?}");
     let arguments: Vec<&str> = command.split(' ').skip(1).collect();
-    node.cli(&arguments).expect("command runs").ok().expect("backup restored");
+    run_args(&node, &arguments);
     node.start().expect("previous version starts");
     await_published(&node, 30, s(20));
     world.application(&node).commit(&events.take(10)).expect("committed");

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::support::doctor::DoctorReport;
 use super::support::raw::publish_block;
-use super::support::{World, await_published, count_by_status, eventually, s};
+use super::support::{World, await_outbox, await_published, count_by_status, eventually, execute, run, s};
 
 /// Returns a stopped node that has published `total` events.
 fn node_with_published(world: &World, configure: impl FnOnce(&mut Node), total: usize) -> Node {
@@ -39,8 +39,7 @@ fn msg_ids(messages: &[StoredMessage], id: &str) -> Vec<String> {
 #[test]
 fn unparsable_messages_hide_nothing_from_verify_and_doctor() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("daemon starts");
+    let node = world.started_node("plant-a");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("v", 3);
     for (round, block) in (1..).zip([&b"NATS/1.0\r\nx: a\rb\r\n\r\n"[..], b"NATS/1.0\r\nno colon\r\n\r\n"]) {
@@ -97,7 +96,7 @@ fn lost_messages_are_found_and_republished_once() {
         let first = message.header("Nats-Msg-Id");
         assert_eq!(msg_ids(&all, message.header("ce-id")), [format!("{first}:r1")]);
     }
-    let audit = node.cli(&["audit", "--json"]).expect("command runs").ok().expect("the audit");
+    let audit = run(&node, "audit --json");
     assert!(audit.contains("verify --repair") && audit.contains("uid "), "{audit}");
 }
 
@@ -153,10 +152,7 @@ fn different_payload_is_reported_but_not_repaired() {
     let world = World::new();
     let node = node_with_published(&world, |node| _ = node.set("relay.format", "cloudevents"), 6);
     assert_eq!(verify(&node, &[]).0, Some(0), "a structured CloudEvent carries the payload");
-    application::open(&node.database())
-        .expect("open")
-        .execute_batch("UPDATE outbox_events SET payload_json = '{}' WHERE seq = 2")
-        .expect("changed");
+    execute(&node, "UPDATE outbox_events SET payload_json = '{}' WHERE seq = 2");
     let (code, report) = verify(&node, &["--repair"]);
     assert_eq!((code, counts(&report, &["differs", "missing", "repaired"])), (Some(3), vec![1, 0, 0]), "{report}");
     assert_eq!(count_by_status(&node, "published"), 6);
@@ -214,7 +210,7 @@ fn replay_after_the_duplicate_window_keeps_its_msg_id() {
         let output = node.cli(&["events", "replay", "--from", "1h", "--dry-run"]).expect("command runs");
         if output.code == Some(0) { Ok(()) } else { Err(output.stdout) }
     });
-    node.cli(&["events", "replay", "--from", "1h"]).expect("command runs").ok().expect("replayed");
+    run(&node, "events replay --from 1h");
     node.start().expect("daemon starts");
     await_published(&node, 4, s(30));
     let all = world.client().messages("EVENTS").expect("read");
@@ -229,9 +225,7 @@ fn failed_events_are_retried_and_discarded_by_filter() {
     let large = |asset: &str| application::NewEvent::asset(&format!("big-{asset}"), asset, 1, &"n".repeat(90_000));
     world.application(&node).commit(&[large("x"), large("y"), large("z")]).expect("committed");
     node.start().expect("daemon starts");
-    eventually("all failed", s(20), || {
-        if count_by_status(&node, "failed") == 3 { Ok(()) } else { Err(count_by_status(&node, "failed")) }
-    });
+    await_outbox(&node, "failed", 3..=3, s(20));
     node.stop(s(20)).expect("stopped");
     let rows = |arguments: &[&str]| -> Vec<Value> {
         let output = node.cli(arguments).expect("command runs");

@@ -1,11 +1,10 @@
 //! Tests of how waiting and skipped inbound events are shown, and of the commands that retry and discard them.
 
-use outboxd_lab::application;
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, problems, s};
+use crate::support::{World, assert_contains, await_status, execute, problems, query_string, s, try_run, try_run_json};
 
 const BEHIND: &str = "an earlier event of its aggregate is waiting";
 const LOG: &str = "CREATE TABLE log (event TEXT)";
@@ -49,28 +48,11 @@ fn stop(node: &mut Node) {
     assert!(node.stop(s(30)).expect("stop").success());
 }
 
-fn run(node: &Node, command: &str) -> CommandOutput {
-    node.cli(&Vec::from_iter(command.split(' '))).expect("run command")
-}
-
-fn json_of(node: &Node, command: &str) -> Value {
-    let output = run(node, &format!("{command} --json"));
-    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
-}
-
 /// Returns the values of some fields in each row of an array, as text.
 fn columns(rows: &Value, fields: &[&str]) -> Vec<String> {
     let cell = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let line = |row: &Value| Vec::from_iter(fields.iter().map(|field| cell(&row[field]))).join(" ");
     rows.as_array().unwrap_or_else(|| panic!("{rows}")).iter().map(line).collect()
-}
-
-fn execute(node: &Node, sql: &str) {
-    application::open(&node.database()).expect("open database").execute_batch(sql).expect(sql);
-}
-
-fn query(node: &Node, sql: &str) -> String {
-    application::query_string(&node.database(), sql).expect(sql)
 }
 
 #[test]
@@ -102,24 +84,24 @@ fn stall_on_circular_foreign_keys_is_shown_with_and_without_a_daemon() {
         );
         report.assert_finding("waiting inbound events", "warn", "3 events in all", "outboxd inbox list");
 
-        let list = run(&node, "inbox list").ok().expect("list");
+        let list = try_run(&node, "inbox list").ok().expect("list");
         let lines: Vec<&str> = list.lines().collect();
         assert_eq!(lines.len(), 4, "{list}");
         assert!(["w1", "store.created", "sql (store.*)", "FOREIGN KEY"].iter().all(|part| lines[1].contains(part)));
         assert!(lines[3].contains(BEHIND), "{list}");
-        let dead_letters = run(&node, "inbox list --json");
+        let dead_letters = try_run(&node, "inbox list --json");
         assert_eq!(dead_letters.stdout, "[]\n");
         assert!(dead_letters.stderr.contains("3 waiting events"), "{dead_letters:?}");
 
-        let rows = json_of(&node, "inbox list --state waiting");
+        let rows = try_run_json(&node, "inbox list --state waiting");
         let expected = ["w1 a1 handler null", "w2 b1 handler null", "w3 b2 earlier_event w2"];
         assert_eq!(columns(&rows, &["id", "event_id", "cause", "behind"]), expected);
         assert!(rows[0]["age_seconds"].as_f64().is_some_and(|age| age > 0.0 && age < 600.0), "{rows}");
-        let shown = json_of(&node, "inbox show w3");
+        let shown = try_run_json(&node, "inbox show w3");
         assert!(shown["payload"].as_str().is_some_and(|payload| payload.contains("staff.updated")), "{shown}");
         assert_eq!(shown["headers_json"], Value::Null);
 
-        let status = run(&node, "status").ok().expect("status");
+        let status = try_run(&node, "status").ok().expect("status");
         assert!(["3 inbound messages are waiting", "FOREIGN KEY", "the oldest for"].iter().all(|s| status.contains(s)));
         if is_running {
             stop(&mut node);
@@ -132,27 +114,27 @@ fn retry_and_discard_without_a_daemon_keep_the_order_and_are_audited() {
     let world = World::new();
     let mut node = stalled(&world, &["a1", "b1", "a2", "a3", "b2", "a4"]);
     stop(&mut node);
-    let results = |command: &str| columns(&json_of(&node, command), &["id", "state", "detail"]);
+    let results = |command: &str| columns(&try_run_json(&node, command), &["id", "state", "detail"]);
     assert_eq!(results("inbox retry w1"), ["w1 left no such table: log"]);
-    assert_eq!(run(&node, "inbox retry w1").code, Some(1));
+    assert_eq!(try_run(&node, "inbox retry w1").code, Some(1));
     execute(&node, LOG);
     assert!(results("inbox retry w3")[0].starts_with("w3 left it is behind w1"));
     assert_eq!(results("inbox discard --state waiting --all --dry-run").len(), 6);
     assert!(results("inbox discard --all").is_empty(), "without --state, only dead letters are selected");
     assert_eq!(results("inbox discard w2 w4 --reason spam"), ["w4 discarded spam", "w2 discarded spam"]);
-    assert_eq!(query(&node, LOGGED), "");
+    assert_eq!(query_string(&node, LOGGED), "");
 
     assert_eq!(results("inbox retry w3 w1"), ["w1 done applied", "w3 done applied"]);
     assert_eq!(results("inbox retry --state waiting --type thing.made").len(), 2);
-    assert_eq!(query(&node, LOGGED), "a1 a2 b2 a4");
+    assert_eq!(query_string(&node, LOGGED), "a1 a2 b2 a4");
     assert_eq!(results("inbox retry w1"), ["w1 gone it is no longer waiting"]);
     let inbox = &node.status().expect("status")["inbox"];
     assert_eq!((&inbox["processed"], &inbox["waiting"]), (&json!(4), &json!(0)));
 
     let audit = "SELECT verb || ' ' || (detail ->> '$.message.payload' ->> 'event_id') FROM outboxd_audit
         WHERE target = 'w4'";
-    assert_eq!(query(&node, audit), "inbox discard a3");
-    assert_eq!(query(&node, "SELECT detail FROM outboxd_audit WHERE target = 'w6'"), "done: applied");
+    assert_eq!(query_string(&node, audit), "inbox discard a3");
+    assert_eq!(query_string(&node, "SELECT detail FROM outboxd_audit WHERE target = 'w6'"), "done: applied");
     for (command, code) in [
         ("inbox retry w99", 1),
         ("inbox show w1", 1),
@@ -163,7 +145,7 @@ fn retry_and_discard_without_a_daemon_keep_the_order_and_are_audited() {
         ("inbox discard --state waiting", 2),
         ("inbox list --database absent.db", 69),
     ] {
-        assert_eq!(run(&node, command).code, Some(code), "{command}");
+        assert_eq!(try_run(&node, command).code, Some(code), "{command}");
     }
 }
 
@@ -173,16 +155,16 @@ fn retry_isolates_an_event_that_fails_at_commit_and_keeps_one_without_a_handler(
     let mut node = stalled(&world, &["a1", "b1", "c1"]);
     stop(&mut node);
     node.write_config_text(&node.config_text().replace("thing.*", "other.*")).expect("write config");
-    assert_eq!(json_of(&node, "inbox retry w1")[0]["detail"], "no handler for type \"thing.made\"");
+    assert_eq!(try_run_json(&node, "inbox retry w1")[0]["detail"], "no handler for type \"thing.made\"");
     node.write_config().expect("write config");
     execute(
         &node,
         "CREATE TABLE known (event TEXT PRIMARY KEY); INSERT INTO known VALUES ('a1'), ('c1');
          CREATE TABLE log (event TEXT REFERENCES known DEFERRABLE INITIALLY DEFERRED)",
     );
-    let rows = json_of(&node, "inbox retry --state waiting --all");
+    let rows = try_run_json(&node, "inbox retry --state waiting --all");
     assert_eq!(columns(&rows, &["id", "state"]), ["w1 done", "w2 left", "w3 done"]);
-    assert_eq!(query(&node, LOGGED), "a1 c1");
+    assert_eq!(query_string(&node, LOGGED), "a1 c1");
 }
 
 #[test]
@@ -210,12 +192,12 @@ fn running_daemon_serves_and_changes_waiting_events() {
     assert_eq!(columns(&retried, &["id", "state"]), ["w1 left", "w2 left"]);
     let (_, discarded) = call("/v1/operate", Some(json!({"verb": "waiting_discard", "ids": ["w1"], "reason": "old"})));
     assert_eq!(columns(&discarded, &["id", "state"]), ["w1 discarded"]);
-    run(&node, "inbox discard w5").ok().expect("discard");
+    try_run(&node, "inbox discard w5").ok().expect("discard");
     execute(&node, LOG);
-    run(&node, "inbox retry --state waiting --all").ok().expect("retry");
+    try_run(&node, "inbox retry --state waiting --all").ok().expect("retry");
     await_status(&node, "no problem", s(30), |status| status["inbox"]["waiting"] == 0 && problems(status).is_empty());
-    assert_eq!(query(&node, LOGGED).replace("b1", "").split_whitespace().collect::<Vec<_>>(), ["a2", "a3"]);
-    assert_eq!(query(&node, "SELECT count(*) || '' FROM log"), "3");
+    assert_eq!(query_string(&node, LOGGED).replace("b1", "").split_whitespace().collect::<Vec<_>>(), ["a2", "a3"]);
+    assert_eq!(query_string(&node, "SELECT count(*) || '' FROM log"), "3");
 }
 
 #[test]
@@ -234,15 +216,15 @@ fn many_events_of_an_earlier_release_are_grouped_and_changed_in_bulk() {
                 i, 'events.thing', json_object('ce-id', 'e' || i, 'ce-type', 'thing.made'), '{{}}', 2 FROM n"
         ),
     );
-    let list = run(&node, "inbox list");
+    let list = try_run(&node, "inbox list");
     assert_eq!(list.stdout.lines().count(), 51);
     assert!(list.stdout.contains("unknown  thing.made"), "{list:?}");
     assert!(list.stderr.contains("1150 events in other groups") && list.stderr.contains("1200 waiting events"));
-    assert_eq!(columns(&json_of(&node, "inbox discard --state waiting --matching 100"), &["id"]), ["w100"]);
-    let retried = run(&node, "inbox retry --state waiting --all");
+    assert_eq!(columns(&try_run_json(&node, "inbox discard --state waiting --matching 100"), &["id"]), ["w100"]);
+    let retried = try_run(&node, "inbox retry --state waiting --all");
     assert!(retried.code == Some(0) && retried.stderr.contains("1199 done"), "{retried:?}");
     let expected = Vec::from_iter((1..=1200).filter(|i| *i != 100).map(|i| format!("e{i}"))).join(" ");
-    assert_eq!(query(&node, LOGGED), expected);
+    assert_eq!(query_string(&node, LOGGED), expected);
 }
 
 #[test]
@@ -253,12 +235,12 @@ fn events_behind_a_dead_letter_name_it() {
     publish(&world, &[("thing.made", "a1"), ("thing.made", "a2")]);
     await_waiting(&node, 1);
     assert_eq!(
-        columns(&json_of(&node, "inbox list --state waiting"), &["id", "cause", "behind"]),
+        columns(&try_run_json(&node, "inbox list --state waiting"), &["id", "cause", "behind"]),
         ["w2 dead_letter 1"]
     );
-    let list = run(&node, "inbox list").ok().expect("list");
+    let list = try_run(&node, "inbox list").ok().expect("list");
     assert!(list.contains("malformed JSON") && list.contains("a dead letter blocks its aggregate"), "{list}");
-    assert_eq!(run(&node, "inbox discard w1").code, Some(1), "that row represents the dead letter");
+    assert_eq!(try_run(&node, "inbox discard w1").code, Some(1), "that row represents the dead letter");
 }
 
 #[test]
@@ -275,10 +257,8 @@ fn skipped_events_are_counted_across_restarts_with_a_hint_until_one_is_applied()
     publish(&world, &[("other.made", "a2")]);
     let status = await_status(&node, "two skipped events", s(30), |status| status["inbox"]["skipped_unmatched"] == 2);
     assert_eq!(status["inbox"]["durables"][0]["skipped_own"], 1);
-    let text = run(&node, "status").ok().expect("status");
-    for part in ["1 skipped as our own, 2 skipped as unmatched", "inbox.own_events", "[[inbox.handler]]"] {
-        assert!(text.contains(part), "{text}");
-    }
+    let text = try_run(&node, "status").ok().expect("status");
+    assert_contains(&text, &["1 skipped as our own, 2 skipped as unmatched", "inbox.own_events", "[[inbox.handler]]"]);
     DoctorReport::run(&node).assert_finding("skipped inbound events", "ok", "every event so far was skipped", "");
     publish(&world, &[("thing.made", "a3")]);
     await_status(&node, "no hint", s(30), |status| status["inbox"]["processed"] == 1 && status["inbox"]["hint"] == "");

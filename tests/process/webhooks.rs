@@ -21,4 +21,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request, Response};
 
 use crate::support::webhooks::*;
-use crate::support::{World, await_status, eventually, s};
+use crate::support::{
+    World, assert_contains, await_containing, await_i64, await_log, await_status, code_block, emit_event, eventually,
+    execute, query_i64, run, run_args, run_expecting, run_json, s,
+};

@@ -4,28 +4,35 @@
 //! conditions with [`eventually`]. Each test crate includes this module and uses only part of it.
 #![allow(dead_code, unreachable_pub)]
 
+mod cli;
 pub mod doctor;
 pub mod fake_systemd;
 pub mod latency;
+mod markdown;
 pub mod orders;
 pub mod proxy;
 pub mod raw;
+mod sql;
+mod wait;
 pub mod webhooks;
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use outboxd_lab::application::{self, Application, ExpectedEvents};
+use outboxd_lab::application::{self, Application, EventGenerator, ExpectedEvents};
 use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::http::HttpClient;
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
 use outboxd_lab::server::{NatsServer, ServerOptions};
-use outboxd_lab::wait;
+use outboxd_lab::tenants::Tenants;
 use outboxd_lab::workdir::Workdir;
 use rustix::process::Signal;
 use serde_json::Value;
+
+#[allow(unused_imports)]
+pub use self::{cli::*, markdown::*, sql::*, wait::*};
 
 /// Returns the path of the executable under test.
 pub fn executable() -> PathBuf {
@@ -34,7 +41,7 @@ pub fn executable() -> PathBuf {
 
 /// Polls until `poll` succeeds. On timeout, panics with the last error.
 pub fn eventually<T, E: Display>(what: &str, timeout: Duration, poll: impl FnMut() -> Result<T, E>) -> T {
-    wait::until(what, timeout, poll).unwrap_or_else(|error| panic!("{error}"))
+    outboxd_lab::wait::until(what, timeout, poll).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Waits until the node's status satisfies `predicate`, and returns that status.
@@ -50,6 +57,11 @@ pub fn await_status(node: &Node, what: &str, timeout: Duration, predicate: impl 
 pub fn problems(status: &Value) -> Vec<&Value> {
     let all = status["troubles"].as_array().expect("a list");
     all.iter().filter(|problem| problem["about"] != "disk").collect()
+}
+
+/// Returns whether a status lists a problem of this kind.
+pub fn has_problem(status: &Value, kind: &str) -> bool {
+    status["troubles"].as_array().expect("a list").iter().any(|problem| problem["kind"] == kind)
 }
 
 #[track_caller]
@@ -114,6 +126,13 @@ impl World {
         node
     }
 
+    /// Creates a node with an initialized database, and starts its daemon.
+    pub fn started_node(&self, name: &str) -> Node {
+        let mut node = self.node(name);
+        node.start().expect("start daemon");
+        node
+    }
+
     /// Creates a node without a database. Its lease and ack timeout are short to keep tests fast.
     pub fn bare_node(&self, name: &str) -> Node {
         let mut node = Node::new(&executable(), self.path(), name, &self.nats.url()).expect("create node");
@@ -170,7 +189,7 @@ pub fn count_by_status(node: &Node, status: &str) -> i64 {
 
 /// Returns the number of events that the inbox has processed.
 pub fn processed_count(node: &Node) -> i64 {
-    application::query_i64(&node.database(), "SELECT count(*) FROM processed_events").expect("query")
+    query_i64(node, "SELECT count(*) FROM processed_events")
 }
 
 /// Sends a GET request to the daemon and returns the status code and body.
@@ -185,6 +204,13 @@ pub fn assert_delivered(world: &World) -> DeliveryReport {
     let report = world.check_delivery();
     assert!(report.passed(), "{report}");
     report
+}
+
+/// Commits one event, waits until `total` events are published, and returns the subject of the newest message.
+pub fn publish_and_get_subject(world: &World, node: &Node, prefix: &str, total: usize) -> String {
+    world.application(node).commit(&EventGenerator::new(prefix, 1).take(1)).expect("committed");
+    await_published(node, total, s(20));
+    world.client().messages("EVENTS").expect("read").pop().expect("a message").subject
 }
 
 /// Creates a second node on the database of `first`, with its own configuration, socket and log.
@@ -215,4 +241,13 @@ pub fn freeze_outside_transaction(node: &mut Node, database: &Path) {
             }
         }
     });
+}
+
+/// Configures the node for a directory of tenants, and creates a file for each name.
+pub fn create_tenants(node: &mut Node, pattern: &str, names: &[&str]) -> Tenants {
+    let tenants = Tenants::configure(node, pattern).expect("configure tenants");
+    for name in names {
+        tenants.create(name).expect("create tenant");
+    }
+    tenants
 }

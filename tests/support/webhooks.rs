@@ -31,6 +31,8 @@ pub const NEXT_SECRET: &str = "whsec_b3RoZXItc2VjcmV0LW9mLXRoZS10ZXN0cy0wMDAy";
 /// How long to wait for a delivery or a status, allowing for a busy machine.
 pub const TIMEOUT: Duration = s(60);
 
+pub const RECIPES: &str = include_str!("../../docs/recipes.md");
+
 /// A temporary directory for nodes that have no broker.
 pub struct Site {
     pub expected: ExpectedEvents,
@@ -42,6 +44,14 @@ impl Site {
     pub fn new() -> Self {
         let dir = Workdir::new("test").expect("create temp dir");
         Self { expected: ExpectedEvents::default(), ca: Authority::new(), dir }
+    }
+
+    /// Creates a site with one node, which is not started, and the receiver of its webhook.
+    pub fn with_webhook(node_name: &str, webhook: &str) -> (Self, Node, Receiver) {
+        let site = Self::new();
+        let mut node = site.node(node_name);
+        let receiver = site.webhook(&mut node, webhook);
+        (site, node, receiver)
     }
 
     pub fn path(&self) -> &Path {
@@ -69,15 +79,14 @@ impl Site {
     /// Creates a node with the configuration of docs/recipes.md that has this webhook, whose endpoint is moved to
     /// `origin`. Returns it with a connection to the application's file, in which the recipe's table is created.
     pub fn recipe(&self, webhook: &str, origin: &str) -> (Node, Connection) {
-        const PAGE: &str = include_str!("../../docs/recipes.md");
         let block = |text: &'static str, language: &str| {
             let (_, rest) = text.split_once(&format!("```{language}\n")).expect("a block");
             rest.split_once("```").expect("its end").0
         };
         let section =
-            PAGE.split("\n## ").find(|text| text.contains(&format!("name = \"{webhook}\""))).expect("a recipe");
+            RECIPES.split("\n## ").find(|text| text.contains(&format!("name = \"{webhook}\""))).expect("a recipe");
         let mut recipe: toml::Table =
-            [PAGE, section].map(|text| block(text, "toml")).concat().parse().expect("valid TOML");
+            [RECIPES, section].map(|text| block(text, "toml")).concat().parse().expect("valid TOML");
         let mut node = self.bare_node("shop");
         let mut settings = recipe.remove("webhook").expect("a webhook");
         if let Some(toml::Value::String(url)) = settings[0].get_mut("url") {
@@ -85,7 +94,10 @@ impl Site {
         }
         node.set("webhook", settings).set("capture", recipe["capture"].clone());
         let application = Connection::open(node.dir().join("shop.db")).expect("open");
-        application.busy_timeout(TIMEOUT).and_then(|()| application.execute_batch(block(PAGE, "sql"))).expect("tables");
+        application
+            .busy_timeout(TIMEOUT)
+            .and_then(|()| application.execute_batch(block(RECIPES, "sql")))
+            .expect("tables");
         (node, application)
     }
 

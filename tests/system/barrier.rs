@@ -14,7 +14,7 @@ use rusqlite::TransactionBehavior;
 use rustix::process::Signal;
 
 use super::support::webhooks::Site;
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_published, eventually, query_i64, s};
 
 /// Traces every thread of a process until it is dropped.
 pub(super) struct Trace {
@@ -180,5 +180,5 @@ fn failed_sync_stops_the_daemon_before_it_sends() {
     node.start().expect("restarted");
     await_published(&node, 2, s(20));
     const ONCE: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count = 1";
-    assert_eq!(application::query_i64(&node.database(), ONCE).expect("readable"), 2);
+    assert_eq!(query_i64(&node, ONCE), 2);
 }

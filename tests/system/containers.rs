@@ -15,7 +15,7 @@ use outboxd_lab::server_binary;
 use super::examples::packages;
 use super::http::combined_output;
 use super::network_namespace::NetworkNamespace;
-use super::support::{eventually, executable, s};
+use super::support::{await_eq, eventually, executable, s};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -200,10 +200,7 @@ fn compose_publishes_orders_and_stops_cleanly() {
     let mut http = HttpClient::connect(http_address.trim()).unwrap().with_key(token.trim());
     assert_eq!(http.send("GET", "/v1/status", &[], b"").unwrap().status, 200);
     let probe = ["exec", &container("outboxd"), "outboxd", "status", "--check"];
-    eventually("both destinations to be available", s(30), || match engine.podman(&probe) {
-        summary if summary == "running; connected to NATS\n" => Ok(()),
-        summary => Err(summary),
-    });
+    await_eq("both destinations to be available", "running; connected to NATS\n", s(30), || engine.podman(&probe));
 
     let dashboard = engine.podman(&["exec", &container("outboxd"), "outboxd", "dashboard"]);
     assert!(dashboard.starts_with("http://127.0.0.1:8787/#key="), "{dashboard}");

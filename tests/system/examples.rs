@@ -17,7 +17,7 @@ use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::server::unused_port;
 
 use super::support::orders::{assert_published, example, run_producer};
-use super::support::{World, await_published, eventually, executable, s};
+use super::support::{World, await_i64, await_published, await_string, eventually, executable, query_i64, s};
 
 /// Dependencies of the Python examples, pinned so that upgrades are deliberate.
 const PYTHON_PACKAGES: [&str; 2] = ["nats-py==2.17.0", "SQLAlchemy==2.1.10"];
@@ -160,20 +160,13 @@ impl Consumer {
 
 /// Waits until Ann's sales in `database` add up to `cents`.
 fn await_sales(database: &Path, cents: i64) {
-    eventually(&format!("{cents} cents in {}", database.display()), s(30), || {
-        match application::query_i64(database, "SELECT cents FROM sales WHERE customer = 'Ann'") {
-            Ok(sum) if sum == cents => Ok(()),
-            Ok(sum) => Err(format!("{sum} cents")),
-            Err(error) => Err(error.to_string()),
-        }
-    });
+    await_i64(database, "SELECT cents FROM sales WHERE customer = 'Ann'", cents..=cents, s(30));
 }
 
 #[test]
 fn example_producers_publish_and_consumers_apply_once() {
     let world = World::new();
-    let mut shop = world.node("shop");
-    shop.start().expect("start the daemon");
+    let shop = world.started_node("shop");
     let database = shop.database();
     let orders = [
         run_producer(Command::new("python3").arg(example("python/orders.py")), &database),
@@ -259,7 +252,7 @@ fn consumers_skip_events_that_are_not_sales() {
     let programs = clients.iter().chain([&receiver]).map(|consumer| consumer.database.clone());
     for database in programs.chain([sql_node.database(), rust_database]) {
         await_sales(&database, 5);
-        assert_eq!(application::query_i64(&database, "SELECT count(*) FROM sales").expect("count the rows"), 1);
+        assert_eq!(query_i64(&database, "SELECT count(*) FROM sales"), 1);
     }
 }
 
@@ -284,9 +277,5 @@ fn inbox_stores_events_of_other_producers() {
     let query =
         "SELECT group_concat(source || ':' || event_id || ' ' || coalesce(aggregate_id, '-') || ' ' || state, ', ')
         FROM (SELECT * FROM inbox_events ORDER BY event_id)";
-    eventually("stored events", s(30), || match application::query_string(&hub.database(), query) {
-        Ok(text) if text == ":ord-18 18 stored, shop:ord-19 - stored" => Ok(()),
-        Ok(text) => Err(text),
-        Err(error) => Err(error.to_string()),
-    });
+    await_string(&hub, query, ":ord-18 18 stored, shop:ord-19 - stored", s(30));
 }

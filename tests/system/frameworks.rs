@@ -15,7 +15,7 @@ use outboxd_lab::workdir::Workdir;
 
 use super::examples::{go, link_packages, node_programs, packages, python_with};
 use super::support::orders::example;
-use super::support::{World, eventually, executable, s};
+use super::support::{World, await_string, eventually, executable, execute, page, s};
 
 /// The webhook in the guides. The tests replace it with their receiver.
 const ENDPOINT: &str = "https://example.com/events";
@@ -144,10 +144,6 @@ impl Shell {
     }
 }
 
-fn page(name: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(name)).expect(name)
-}
-
 #[track_caller]
 fn assert_contains(output: &str, expected: &str) {
     assert!(output.contains(expected), "no {expected:?} in {output}");
@@ -170,7 +166,7 @@ impl Shell {
     fn assert_has_outbox(&mut self, file: &str) {
         let emit =
             "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('a', 1, 'b', '{}')";
-        application::open(&self.home().join(file)).expect("open the database").execute_batch(emit).expect("emit");
+        execute(&self.home().join(file), emit);
         self.run(&format!("outboxd db check --database {file}"));
     }
 }
@@ -481,12 +477,6 @@ fn rails_migration_creates_an_outbox_and_the_worker_consumes_events() {
     let insert = "INSERT INTO inbox_events (event_id, event_type, aggregate_id, subject, payload, state)
         VALUES ('p1', 'payment.received', '9', 's', '', 'stored'), ('p2', 'payment.received', '1', 's', '', 'stored')";
     let database = shell.home().join("storage/development.sqlite3");
-    application::open(&database).expect("open the database").execute_batch(insert).expect("insert the events");
-    eventually("the worker processes the event", s(30), || {
-        match application::query_string(&database, "SELECT group_concat(state) FROM inbox_events") {
-            Ok(state) if state == "done,done" => Ok(()),
-            Ok(state) => Err(state),
-            Err(error) => Err(error.to_string()),
-        }
-    });
+    execute(&database, insert);
+    await_string(&database, "SELECT group_concat(state) FROM inbox_events", "done,done", s(30));
 }

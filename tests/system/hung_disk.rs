@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use outboxd_lab::application::{self, Application, EventGenerator};
 
 use super::support::fake_systemd::FakeSystemd;
-use super::support::{World, assert_delivered, eventually, http_get, s};
+use super::support::{World, assert_delivered, await_eq, eventually, http_get, s};
 
 fn run(command: &str, arguments: &[&Path]) {
     let mut words = command.split(' ');
@@ -90,10 +90,7 @@ fn hung_disk_fails_liveness_until_it_recovers() {
 
     drop(frozen);
     let application = blocked_commit.join().expect("no panic").expect("committed");
-    eventually("/livez succeeds again", s(30), || match http_get(&address, "/livez") {
-        (200, _) => Ok(()),
-        (status, body) => Err(format!("{status} {body}")),
-    });
+    await_eq("/livez succeeds again", 200, s(30), || http_get(&address, "/livez").0);
     eventually("all published", s(30), || if published() == 200 { Ok(()) } else { Err(published()) });
     systemd.await_pings(1);
     assert!(node.daemon().expect("started").try_wait().is_none(), "the daemon exited");

@@ -9,7 +9,6 @@ use std::process::{Command, Stdio};
 use outboxd_lab::LabError;
 use outboxd_lab::application::query_i64;
 use outboxd_lab::http::HttpClient;
-use outboxd_lab::node::CommandOutput;
 use outboxd_lab::process::Process;
 use outboxd_lab::server::unused_port;
 use rand::rngs::StdRng;
@@ -18,8 +17,9 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use super::applications::conda_program;
-use super::support::eventually;
 use super::support::webhooks::{Site, TIMEOUT, await_webhook, write_file};
+use super::support::{code_block, eventually, run};
+use crate::support::webhooks::RECIPES;
 
 const KEY: &str = "master-key-of-the-test";
 
@@ -76,7 +76,7 @@ impl Meilisearch {
 
     /// Runs the commands of the recipe that create the index, and waits for their tasks.
     fn create_index(&self, index: &Index) {
-        let script = code_block("sh", index.uid).replace("127.0.0.1:7700", &self.address);
+        let script = code_block(RECIPES, "sh", index.uid).replace("127.0.0.1:7700", &self.address);
         let output = Command::new("sh").args(["-e", "-c", &script]).env("KEY", KEY).output().expect("sh");
         assert!(output.status.success(), "{output:?}");
         eventually("the index", TIMEOUT, || match self.get("/tasks?statuses=succeeded").expect("the tasks") {
@@ -114,13 +114,6 @@ impl Meilisearch {
     }
 }
 
-/// Returns the first code block of the recipes that is in `language` and contains `text`.
-fn code_block(language: &str, text: &str) -> &'static str {
-    let fenced = include_str!("../../docs/recipes.md").split("```").skip(1).step_by(2);
-    let mut blocks = fenced.filter_map(|block| block.strip_prefix(language));
-    blocks.find(|block| block.contains(text)).expect("a block")
-}
-
 /// Changes random rows. Meilisearch would not accept their IDs as they are.
 fn write_randomly(application: &Connection, rng: &mut StdRng) {
     const UPSERT: &str = "REPLACE INTO products (id, name, price) VALUES (?1, 'Product ' || ?2, ?2 + 0.5)";
@@ -150,7 +143,7 @@ fn index_equals_its_table_after_writes_deletions_a_rebuild_and_kills() {
 
     // Every id starts with these digits, which are "sku" in hexadecimal.
     assert_eq!(server.get("/indexes/products/search?q=736B75").expect("a search")["hits"], json!([]));
-    let log = node.cli(&["webhook", "log", "search"]).and_then(CommandOutput::ok).expect("the log");
+    let log = run(&node, "webhook log search");
     assert!(log.contains(r#""indexUid":"products""#) && log.contains("documentAdditionOrUpdate"), "{log}");
 
     let last_task = || server.get("/tasks?limit=1").expect("the tasks")["results"][0]["uid"].clone();
@@ -198,7 +191,7 @@ fn index_equals_its_query_after_a_renamed_category_rebuilds_and_a_kill() {
     server.create_index(&LISTINGS);
     let (mut node, application) = site.recipe("listings", &format!("http://{}", server.address));
     write_file(&node, "listings.headers", &format!("Authorization: Bearer {KEY}\n"));
-    application.execute_batch(code_block("sql", "TABLE categories")).expect("the tables");
+    application.execute_batch(code_block(RECIPES, "sql", "TABLE categories")).expect("the tables");
     write_randomly(&application, rng);
     application.execute_batch(CATEGORIZE).expect("the categories");
     // A verification would hide a missed change.

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_lab::application;
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 
 use super::frameworks::python;
 use super::http::console_commands;
-use super::support::{World, await_published, eventually, s};
+use super::support::{World, await_published, await_status, eventually, query_string, run_args, s};
 
 const MODELS: &str = "
 from sqlalchemy import Column, Integer, MetaData, Table, Text
@@ -57,12 +57,12 @@ fn replace_in_file(node: &Node, name: &str, from: &str, to: &str) {
 fn tables(node: &Node) -> String {
     let sql = "SELECT group_concat(name, ' ') FROM (SELECT name FROM sqlite_master WHERE type = 'table'
         AND (name LIKE 'outbox%' OR name IN ('inbox_events', 'processed_events')) ORDER BY name)";
-    application::query_string(&node.database(), sql).expect("readable")
+    query_string(node, sql)
 }
 
 /// Returns the advice that `db init` prints for `tool`.
 fn advice(node: &Node, tool: &str) -> String {
-    let output = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
+    let output = run_args(node, &["db", "init"]);
     let line = output.lines().find_map(|line| line.strip_prefix(&format!("{tool}: ")));
     line.unwrap_or_else(|| panic!("no line for {tool} in {output}")).to_owned()
 }
@@ -94,7 +94,7 @@ fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     create_with_alembic(&node);
     let advice = advice(&node, "Alembic");
     let outboxd_tables = tables(&node);
-    node.cli(&["capture", "add", "orders", "--type", "order"]).and_then(CommandOutput::ok).expect("captured");
+    run_args(&node, &["capture", "add", "orders", "--type", "order"]);
     node.start().expect("up");
     let database = node.database();
     let sql = |sql: &str| application::open(&database).expect("open").execute_batch(sql);
@@ -105,12 +105,10 @@ fn tables_dropped_by_alembic_are_restored_and_the_advice_prevents_it() {
     alembic(&node, &["revision", "--autogenerate", "-m", "second"]);
     alembic(&node, &["upgrade", "head"]);
     assert!(sql("UPDATE orders SET state = 'paid'").is_err(), "writes to the captured table should fail");
-    eventually("the status reports the dropped tables", s(30), || match node.status() {
-        Ok(status) if status["troubles"][0]["about"] == "dropped" => Ok(()),
-        Ok(status) => Err(status["troubles"].to_string()),
-        Err(error) => Err(error.to_string()),
+    await_status(&node, "the status reports the dropped tables", s(30), |status| {
+        status["troubles"][0]["about"] == "dropped"
     });
-    let output = node.cli(&["db", "init"]).and_then(CommandOutput::ok).expect("db init");
+    let output = run_args(&node, &["db", "init"]);
     assert!(output.contains("orders is captured as before"), "{output}");
     assert_eq!(tables(&node), outboxd_tables);
     sql("UPDATE orders SET state = 'shipped'").expect("writes succeed again");

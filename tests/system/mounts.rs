@@ -11,11 +11,11 @@ use outboxd_core::sqlite::orphaned_wal;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
-use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_lab::tenants::FLAT;
 use rusqlite::Connection;
 
 use super::support::webhooks::{Site, TIMEOUT};
-use super::support::{await_status, eventually};
+use super::support::{await_log, await_status, create_tenants, eventually, run};
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT);";
 const TEN_NOTES: &str = "INSERT INTO notes (body) SELECT hex(randomblob(2000)) FROM generate_series(1, 10);";
@@ -107,8 +107,7 @@ impl Host {
     fn tenants() -> Self {
         Self::new("wal", |site| {
             let mut node = site.bare_node("saas");
-            let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-            tenants.create("acme").expect("create tenant");
+            let tenants = create_tenants(&mut node, FLAT, &["acme"]);
             (node, tenants.path("acme"))
         })
     }
@@ -161,10 +160,7 @@ impl Host {
     }
 
     fn await_log(&self, text: &str) {
-        eventually(text, TIMEOUT, || match self.node.log() {
-            log if log.contains(text) => Ok(()),
-            log => Err(log),
-        });
+        await_log(&self.node, text, TIMEOUT);
     }
 
     fn await_events(&self, count: usize) {
@@ -450,7 +446,7 @@ fn commands_keep_the_wal_of_an_inline_application_that_has_lost_its_locks() {
     let host = Host::inline();
     let mut application = host.start_application(Mount::Directory);
     application.run(&format!("{TEN_NOTES} SELECT length(readfile('app.db'));"));
-    host.node.cli(&["db", "prune"]).expect("run command").ok().expect("the -shm file is still locked");
+    run(&host.node, "db prune");
     application.run(&format!("{TEN_NOTES} SELECT length(readfile('app.db-shm'));"));
     for command in ["db prune", "db init", "events list", "maintenance -- true"] {
         host.assert_refused(command, "restart the application");

@@ -1,36 +1,16 @@
 //! The NATS server's disk fills up. Needs root to mount a small file system.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
-
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::server::ServerOptions;
 
+use super::storage::Tmpfs;
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, count_by_status, eventually, s};
-
-/// A small tmpfs that is unmounted on drop.
-struct Tmpfs(PathBuf);
-
-impl Tmpfs {
-    fn mount(path: &Path) -> Self {
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "outboxd-test"]).arg(path).status();
-        assert!(mounted.is_ok_and(|status| status.success()), "cannot mount a file system at {}", path.display());
-        Self(path.to_owned())
-    }
-}
-
-impl Drop for Tmpfs {
-    fn drop(&mut self) {
-        // Unmount lazily, because the server may still have files open.
-        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-    }
-}
+use super::support::{World, assert_delivered, await_published, await_status, count_by_status, query_i64, s};
 
 #[test]
 fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     let mut disk = None;
-    let mut world = World::with_setup(ServerOptions::default(), |dir| disk = Some(Tmpfs::mount(dir)));
+    let mut world = World::with_setup(ServerOptions::default(), |dir| disk = Some(Tmpfs::mount(dir.to_owned(), "16m")));
     let disk = disk.expect("mounted");
     let mut node = world.node("plant-a");
     node.set("relay.max_attempts", 1).set("relay.min_failing_for", "100ms").set("nats.ping_interval", "1s");
@@ -44,11 +24,7 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     // This write is meant to fail, after it has filled the disk.
     let _ = std::fs::write(&ballast, vec![1; 32 << 20]);
     application.commit(&EventGenerator::new("second", 10).with_payload_size(20_000).take(200)).expect("committed");
-    eventually("the status reports why the relay waits", s(30), || match node.status() {
-        Ok(status) if status["nats"]["reason"] != "" => Ok(()),
-        Ok(status) => Err(status["nats"].to_string()),
-        Err(e) => Err(e.to_string()),
-    });
+    await_status(&node, "the status reports why the relay waits", s(30), |status| status["nats"]["reason"] != "");
     // The reason must stay set while the relay probes for free space.
     for _ in 0..25 {
         proxy.await_requests(1);
@@ -66,7 +42,7 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     world.nats.restart().expect("restarted");
     await_published(&node, 250, s(60));
     const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&node.database(), RETRIED).expect("readable"), 0);
+    assert_eq!(query_i64(&node, RETRIED), 0);
     assert_delivered(&world);
     drop(world);
 }

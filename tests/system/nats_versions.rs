@@ -10,7 +10,7 @@ use outboxd_lab::server_binary;
 use outboxd_lab::workdir::Workdir;
 
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, eventually, s};
+use super::support::{World, assert_delivered, await_published, await_stored, s};
 
 /// pip requirements, one paragraph per version.
 const PINNED_SERVERS: &str = include_str!("../../lab/nats-older.txt");
@@ -41,11 +41,7 @@ fn run_scenario(executable: PathBuf, atomic: bool) {
     proxy.drop_responses();
     application.commit(&EventGenerator::new("late", 20).take(60)).expect("committed");
     let client = world.client();
-    eventually("events are stored without an ack", s(20), || match client.count("EVENTS") {
-        Ok(n) if n > 2_500 => Ok(()),
-        Ok(n) => Err(format!("{n} stored")),
-        Err(e) => Err(e.to_string()),
-    });
+    await_stored(&client, 2_501.., s(20));
     node.kill().expect("killed");
     world.await_duplicate_window();
     proxy.reset();

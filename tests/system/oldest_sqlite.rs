@@ -14,7 +14,7 @@ use rusqlite::Connection;
 
 use super::examples::packages;
 use super::support::webhooks::Site;
-use super::support::{eventually, s};
+use super::support::{eventually, query_string, s};
 
 const PACKAGE: &str = "sqlite=3.35.*";
 
@@ -115,7 +115,7 @@ fn assert_captured(cases: &[Case], outbox: &str, image: &str) {
             "SELECT coalesce(group_concat(substr(event_type, -7), ' ' ORDER BY seq), '') FROM outbox_events
              WHERE aggregate_type = '{table}' AND aggregate_id = '{id}'"
         );
-        application::query_string(&outbox, &sql).expect("read events")
+        query_string(&outbox, &sql)
     };
     eventually("the last event", s(600), || match history(&cases[cases.len() - 1].table, 2) {
         events if events.ends_with("deleted") => Ok(()),

@@ -11,6 +11,7 @@ use outboxd_lab::server::NatsServer;
 
 use super::http::combined_output;
 use super::machine::{DATABASE, Machine};
+use crate::support::{assert_contains, code_block};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 const PAGE: &str = include_str!("../../docs/install.md");
@@ -37,16 +38,9 @@ fn stdout_of(program: &str, arguments: &[&str], file: &Path) -> String {
     String::from_utf8_lossy(&result.stdout).into_owned()
 }
 
-/// Returns the page's first code block in `language` that contains `needle`.
-fn block(language: &str, needle: &str) -> &'static str {
-    let fence = format!("```{language}\n");
-    let mut blocks = PAGE.split(&fence).skip(1).filter_map(|rest| rest.split("\n```").next());
-    blocks.find(|block| block.contains(needle)).unwrap_or_else(|| panic!("no block with {needle}"))
-}
-
 /// Returns the commands of the block that contains `needle`.
 fn commands(needle: &str) -> Vec<&'static str> {
-    block("console", needle).lines().filter_map(|line| line.strip_prefix("$ ")).collect()
+    code_block(PAGE, "console", needle).lines().filter_map(|line| line.strip_prefix("$ ")).collect()
 }
 
 /// Runs documented commands in the machine, where the user is already root. Returns their output.
@@ -74,12 +68,14 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     let machine = Machine::boot_bare();
     let [first, next] = ["outboxd.deb", "outboxd-next.deb"].map(|name| build_package(directory.path(), name));
     let listed = stdout_of("dpkg-deb", &["--contents"], &first);
-    for file in ["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"] {
-        assert!(listed.contains(file), "no {file} in {listed}");
-    }
-    for file in ["/bash-completion/completions/outboxd", "/vendor-completions/_outboxd", "/outboxd.fish"] {
-        assert!(listed.contains(file), "no {file} in {listed}");
-    }
+    assert_contains(
+        &listed,
+        &["/usr/bin/outboxd", "/outboxd.service", "/man1/outboxd.1.gz", "/man1/outboxd-events-retry.1.gz"],
+    );
+    assert_contains(
+        &listed,
+        &["/bash-completion/completions/outboxd", "/vendor-completions/_outboxd", "/outboxd.fish"],
+    );
     for example in fs::read_dir(Path::new(REPOSITORY).join("systemd/outboxd.service.d")).unwrap() {
         let file = Path::new("/usr/share/doc/outboxd/examples").join(example.unwrap().path().file_stem().unwrap());
         assert!(listed.contains(file.to_str().unwrap()), "no {} in {listed}", file.display());
@@ -129,7 +125,7 @@ fn every_block_of_the_install_page_is_run() {
     let tests = [include_str!("package.rs"), include_str!("package/application.rs")].concat();
     let calls = tests.split("machine, \"").skip(1).chain(tests.split("commands(\"").skip(1));
     let needles = calls.filter_map(|rest| rest.split('"').next());
-    let pasted: Vec<&str> = needles.map(|needle| block("console", needle)).collect();
+    let pasted: Vec<&str> = needles.map(|needle| code_block(PAGE, "console", needle)).collect();
     for rest in PAGE.split("```console\n").skip(1) {
         let block = rest.split("\n```").next().unwrap();
         assert!(pasted.contains(&block), "no test runs this block:\n{block}");

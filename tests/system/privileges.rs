@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 
-use super::support::{World, await_published, await_status, eventually, s};
+use super::support::{World, await_published, await_status, eventually, run, s};
 
 const NOBODY: u32 = 65_534;
 
@@ -117,8 +117,7 @@ fn daemon_drops_root_but_keeps_its_secrets_socket_and_low_port() {
         let fixed = std::process::Command::new("sh").args(["-c", &fix]).status().expect("sh");
         assert!(fixed.success());
     }
-    let accepted = node.cli(&["reload", "--wait"]).expect("reload");
-    assert_eq!(accepted.code, Some(0), "{accepted:?}");
+    run(&node, "reload --wait");
     assert_eq!(node.http_address().expect("an HTTP address"), format!("127.0.0.1:{low_port}"));
     world.application(&node).commit(&events.take(20)).expect("committed");
     await_published(&node, 60, s(30));
@@ -185,7 +184,6 @@ fn another_users_file_is_opened_only_if_its_sidecars_stay_writable() {
 #[test]
 fn daemon_stays_root_if_root_owns_the_database() {
     let world = World::new();
-    let mut node = world.node("plant-a");
-    node.start().expect("up");
+    let mut node = world.started_node("plant-a");
     assert_eq!(proc_status(&mut node, "Uid:"), "0 0 0 0");
 }

@@ -3,14 +3,13 @@
 use std::process::Command;
 
 use outboxd_lab::http::HttpClient;
-use outboxd_lab::node::CommandOutput;
 use outboxd_lab::process::Process;
 use outboxd_lab::server::unused_port;
 use serde_json::{Value, json};
 
 use super::examples::python_with;
-use super::support::eventually;
 use super::support::webhooks::{Site, TIMEOUT, write_file};
+use super::support::{eventually, run};
 
 #[test]
 fn collection_equals_its_table_and_each_other_row_is_reported() {
@@ -45,7 +44,7 @@ fn collection_equals_its_table_and_each_other_row_is_reported() {
     node.start().expect("restart");
     await_collection(json!({"p1": {"name": "Hat", "price": 8.5}, "é ?#%": cap}));
 
-    let listed = node.cli(&["events", "list", "--webhook", "catalog"]).and_then(CommandOutput::ok).expect("a list");
+    let listed = run(&node, "events list --webhook catalog");
     for (row, reason) in [("AB/12", "HTTP 404"), ("../users/1", "segment 1"), ("nameless", "HTTP 422")] {
         let line = listed.lines().find(|line| line.contains(row)).expect("an event");
         assert!(line.contains(reason) && !line.contains("delivered"), "{listed}");

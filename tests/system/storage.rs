@@ -18,14 +18,14 @@ use super::fixture;
 use super::http::combined_output;
 use super::machine::DATABASE;
 use super::support::fake_systemd::FakeSystemd;
-use super::support::{World, assert_delivered, eventually, http_get, s};
+use super::support::{World, assert_delivered, await_eq, eventually, http_get, query_i64, s};
 
 /// A small tmpfs that is unmounted on drop.
 pub(super) struct Tmpfs(pub(super) PathBuf);
 
 impl Tmpfs {
     pub(super) fn mount(path: PathBuf, size: &str) -> Self {
-        std::fs::create_dir(&path).expect("a directory");
+        std::fs::create_dir_all(&path).expect("a directory");
         let options = format!("size={size}");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&path).status();
         assert!(mounted.expect("mount runs").success(), "cannot mount a tmpfs at {}", path.display());
@@ -35,6 +35,7 @@ impl Tmpfs {
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
+        // Unmount lazily, because a process may still have files open.
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
 }
@@ -116,12 +117,9 @@ fn full_disk_pauses_publishing_and_counts_no_attempts() {
 
     drop(filler);
     eventually("all published", s(30), || if published() == committed { Ok(()) } else { Err(published()) });
-    eventually("ready again", s(10), || match ready() {
-        (200, _) => Ok(()),
-        (_, body) => Err(body),
-    });
+    await_eq("ready again", 200, s(10), || ready().0);
     const RETRIED: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count <> 1";
-    assert_eq!(application::query_i64(&database, RETRIED).expect("readable"), 0, "the full disk counted as an attempt");
+    assert_eq!(query_i64(&database, RETRIED), 0, "the full disk counted as an attempt");
     assert_delivered(&world);
     // Close the database before the disk is unmounted.
     drop(application);

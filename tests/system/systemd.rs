@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 
 use super::machine::{DATABASE, config};
-use super::support::{eventually, s};
+use super::support::{await_eq, s};
 use super::{fixture, unreachable_nats};
 
 #[test]
@@ -275,10 +275,7 @@ fn read_only_drop_in_needs_only_the_groups_read_permission() {
 
     // The last connection deletes the WAL only if no other process holds a lock.
     drop(statements);
-    eventually("the WAL to be deleted", s(60), || match machine.run(&["ls", "/srv/shop/data"]) {
-        names if names == "app.db\n" => Ok(()),
-        names => Err(names),
-    });
+    await_eq("the WAL to be deleted", "app.db\n", s(60), || machine.run(&["ls", "/srv/shop/data"]));
     // The shell may not have released its own lock yet.
     execute("PRAGMA busy_timeout = 30000; DELETE FROM orders WHERE id = 1");
     machine.await_published(DATABASE, 5);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
 use outboxd_core::event::AggregateKey;
 use outboxd_core::example::idempotency::{self, StoredResponse};
+use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::maintenance::{self, direct};
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_core::outbox::{audit, operations, subjects};
 use outboxd_core::sqlite::error::Result;
@@ -16,6 +16,8 @@ use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{operations as webhook_operations, store};
 use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
+
+use crate::support::{in_transaction, new_outbox, texts};
 
 const MARK: &str = "private-note";
 
@@ -44,19 +46,14 @@ fn contains_mark(file: &Path) -> bool {
 
 impl TestDb {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch("PRAGMA synchronous = OFF").unwrap();
         Self { conn, path, _dir: dir }
     }
 
     fn write<T>(&self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
-        let tx = self.conn.unchecked_transaction().unwrap();
-        let result = job(&tx).unwrap();
-        tx.commit().unwrap();
-        result
+        in_transaction(&self.conn, job).unwrap()
     }
 
     fn run(&self, sql: &str) {
@@ -64,7 +61,7 @@ impl TestDb {
     }
 
     fn texts(&self, sql: &str) -> Vec<String> {
-        self.conn.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(|text| text.unwrap()).collect()
+        texts(&self.conn, sql)
     }
 
     /// Inserts an event without the version counter.

@@ -2,13 +2,14 @@
 
 use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::store;
-use outboxd_core::maintenance;
 use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::{reconcile, rows};
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::{Connection, Transaction};
+
+use crate::support::{in_transaction, new_outbox};
 
 const NOW: Millis = 1_800_000_000_000;
 
@@ -19,9 +20,7 @@ struct Db {
 
 impl Db {
     fn with_rows(rows: usize) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         for i in 1..=rows {
             insert(&conn, &format!("e{i}"), &format!("a{}", i % 3), i as i64);
@@ -30,10 +29,7 @@ impl Db {
     }
 
     fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
-        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let value = job(&tx).unwrap();
-        tx.commit().unwrap();
-        value
+        in_transaction(&self.conn, job).unwrap()
     }
 
     fn take_over(&mut self) -> i64 {

@@ -12,6 +12,7 @@ mod operations;
 mod ordering;
 mod publisher;
 mod replay;
+mod support;
 mod table_copy;
 mod tenants;
 mod validation;

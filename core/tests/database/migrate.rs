@@ -13,6 +13,8 @@ use outboxd_core::sqlite::error::StoreError;
 use proptest::prelude::*;
 use rusqlite::{Connection, params};
 
+use crate::support::texts;
+
 const CLASSIC: &str = "
 CREATE TABLE outbox_events (
     event_id          TEXT PRIMARY KEY NOT NULL,
@@ -45,16 +47,18 @@ struct ClassicDb {
 
 /// Creates a classic database in rollback-journal mode, as Python's sqlite3 does.
 fn old(more: &str) -> ClassicDb {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    let conn = Connection::open(&path).unwrap();
-    conn.execute_batch("PRAGMA foreign_keys = OFF").unwrap();
-    conn.execute_batch(CLASSIC).unwrap();
-    conn.execute_batch(more).unwrap();
-    ClassicDb { _dir: dir, path, conn }
+    ClassicDb::with_schema(&format!("PRAGMA foreign_keys = OFF; {CLASSIC} {more}"))
 }
 
 impl ClassicDb {
+    fn with_schema(sql: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("app.db");
+        let conn = Connection::open(&path).unwrap();
+        conn.execute_batch(sql).unwrap();
+        Self { _dir: dir, path, conn }
+    }
+
     fn insert(&self, id: &str, aggregate: &str, version: i64) {
         self.conn.execute(INSERT, params![id, aggregate, version, format!("{{\"event_id\":\"{id}\"}}")]).unwrap();
     }
@@ -103,11 +107,6 @@ fn number(conn: &Connection, sql: &str) -> i64 {
     conn.query_row(sql, [], |r| r.get(0)).unwrap_or_else(|e| panic!("{sql}: {e}"))
 }
 
-fn list(conn: &Connection, sql: &str) -> Vec<String> {
-    let mut statement = conn.prepare(sql).unwrap();
-    statement.query_map([], |r| r.get::<_, String>(0)).unwrap().map(Result::unwrap).collect()
-}
-
 #[test]
 fn rows_in_every_state_are_kept() {
     let old = old("");
@@ -123,7 +122,7 @@ fn rows_in_every_state_are_kept() {
          INSERT INTO processed_events (event_id) VALUES ('x');",
     );
     let (new, migration) = old.migrate();
-    let rows = list(
+    let rows = texts(
         &new.conn,
         "SELECT event_id || '|' || status || '|' || attempt_count || '|' || coalesce(last_error, '-') || '|' ||
             coalesce(published_at, '-') || '|' || typeof(payload_json) || '|' || coalesce(stream_seq, '-') || '|' || holds
@@ -185,7 +184,7 @@ fn seq_follows_insertion_order_and_version_order_within_an_aggregate() {
     }
     let (new, migration) = old.migrate();
     assert_eq!(
-        list(&new.conn, "SELECT event_id FROM outbox_events ORDER BY seq"),
+        texts(&new.conn, "SELECT event_id FROM outbox_events ORDER BY seq"),
         ["a1", "b1", "b2", "a2", "b3", "c1"]
     );
     assert_eq!(migration.plan.unwrap().reordered_aggregates, 1);
@@ -210,7 +209,7 @@ proptest! {
         }
         old.run("COMMIT");
         let (new, _) = old.migrate();
-        let aggregates = list(&new.conn, "SELECT aggregate_id FROM outbox_events ORDER BY seq");
+        let aggregates = texts(&new.conn, "SELECT aggregate_id FROM outbox_events ORDER BY seq");
         prop_assert_eq!(aggregates, rows.iter().map(|(a, _)| a.to_string()).collect::<Vec<_>>());
         prop_assert_eq!(number(&new.conn, "SELECT count(*) FROM outbox_events a JOIN outbox_events b
             ON a.aggregate_id = b.aggregate_id AND a.aggregate_version < b.aggregate_version AND a.seq > b.seq"), 0);
@@ -225,21 +224,17 @@ fn table_without_usable_rowids_is_renumbered() {
     old.insert("e1", "a", 1);
     old.run("UPDATE outbox_events SET rowid = rowid - 5");
     let (new, _) = old.migrate();
-    assert_eq!(list(&new.conn, "SELECT event_id || seq FROM outbox_events ORDER BY seq"), ["e11", "e22"]);
+    assert_eq!(texts(&new.conn, "SELECT event_id || seq FROM outbox_events ORDER BY seq"), ["e11", "e22"]);
 
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    let conn = Connection::open(&path).unwrap();
     let sql = CLASSIC.replace("aggregate_version)\n);", "aggregate_version)\n) WITHOUT ROWID;");
     assert_ne!(sql, CLASSIC);
-    conn.execute_batch(&sql).unwrap();
-    let old = ClassicDb { _dir: dir, path, conn };
+    let old = ClassicDb::with_schema(&sql);
     old.insert("x2", "a", 2);
     old.insert("x1", "a", 1);
     old.insert("w", "b", 1);
     old.run("UPDATE outbox_events SET created_at = '2020-01-01 00:00:00' WHERE event_id = 'w'");
     let (new, _) = old.migrate();
-    assert_eq!(list(&new.conn, "SELECT event_id || seq FROM outbox_events ORDER BY seq"), ["w1", "x12", "x23"]);
+    assert_eq!(texts(&new.conn, "SELECT event_id || seq FROM outbox_events ORDER BY seq"), ["w1", "x12", "x23"]);
 }
 
 #[test]
@@ -332,7 +327,7 @@ fn columns_and_keys_of_the_application_are_kept() {
     );
     let (new, _) = old.migrate();
     assert_eq!(
-        list(
+        texts(
             &new.conn,
             "SELECT coalesce(\"tenant id\", '-') || weight || coalesce(headers_json, '-') FROM outbox_events ORDER BY seq"
         ),
@@ -341,7 +336,7 @@ fn columns_and_keys_of_the_application_are_kept() {
     new.conn.execute(INSERT, params!["e3", "a", 3, "{}"]).unwrap();
     assert_eq!(number(&new.conn, "SELECT weight FROM outbox_events WHERE event_id = 'e3'"), 7);
     new.conn.execute_batch("PRAGMA foreign_keys = ON; DELETE FROM tenants").unwrap();
-    assert_eq!(list(&new.conn, "SELECT event_id FROM outbox_events"), ["e2", "e3"]);
+    assert_eq!(texts(&new.conn, "SELECT event_id FROM outbox_events"), ["e2", "e3"]);
 }
 
 #[test]
@@ -354,7 +349,7 @@ fn application_column_may_have_any_name() {
     }
     let (new, _) = old.migrate();
     let rows = format!("SELECT seq || event_id || status || {} FROM outbox_events ORDER BY seq", names.join(" || "));
-    assert_eq!(list(&new.conn, &rows), ["1e1pending777777", "2e2pending777777", "3failed777777"]);
+    assert_eq!(texts(&new.conn, &rows), ["1e1pending777777", "2e2pending777777", "3failed777777"]);
 }
 
 #[test]
@@ -381,7 +376,7 @@ fn nonstandard_times_are_normalized_and_invalid_ones_reported() {
     }
     let (new, migration) = old.migrate();
     assert_eq!(
-        list(&new.conn, "SELECT created_at || ' / ' || available_at FROM outbox_events ORDER BY seq"),
+        texts(&new.conn, "SELECT created_at || ' / ' || available_at FROM outbox_events ORDER BY seq"),
         [
             "2026-01-02 03:04:05 / 2026-01-02 03:04:05",
             "2026-01-02 03:04:05.000 / 2020-01-01 00:00:00.000",
@@ -415,7 +410,7 @@ fn no_scheduled_event_becomes_due() {
         old.run(&format!("UPDATE outbox_events SET available_at = {value} WHERE event_id = 'e{i}'"));
     }
     let (new, migration) = old.migrate();
-    let rows = list(
+    let rows = texts(
         &new.conn,
         "SELECT status || ' ' || iif(available_at = created_at, 'due', available_at) FROM outbox_events",
     );
@@ -488,18 +483,13 @@ fn rejected_migration_leaves_the_file_unchanged() {
     sent.insert("e1", "a", 1);
     sent.run("UPDATE outbox_events SET status = 'sent'");
     sent.assert_rejected("status other than");
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    let conn = Connection::open(&path).unwrap();
-    conn.execute_batch(
+    let loose = ClassicDb::with_schema(
         &CLASSIC
             .replace("UNIQUE (", "CHECK (1 OR (")
             .replace("aggregate_version)\n", "aggregate_version) IS NULL)\n")
             .replace("(1 OR (aggregate_type, aggregate_id, aggregate_version)", "(1 OR (1, 2, 3)")
             .replace("(1, 2, 3) IS NULL", "1"),
-    )
-    .unwrap();
-    let loose = ClassicDb { _dir: dir, path, conn };
+    );
     loose.insert("e1", "a", 1);
     loose.insert("e2", "a", 1);
     loose.assert_rejected("more than once");
@@ -507,12 +497,8 @@ fn rejected_migration_leaves_the_file_unchanged() {
 
 #[test]
 fn unique_constraints_of_the_application_are_kept() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    let conn = Connection::open(&path).unwrap();
     let own = "\"order\" TEXT, UNIQUE (event_type, \"order\"), UNIQUE (aggregate_type";
-    conn.execute_batch(&CLASSIC.replace("UNIQUE (aggregate_type", own)).unwrap();
-    let (new, _) = ClassicDb { _dir: dir, path, conn }.migrate();
+    let (new, _) = ClassicDb::with_schema(&CLASSIC.replace("UNIQUE (aggregate_type", own)).migrate();
     let insert = |id: &str| {
         new.conn.execute(
             &INSERT.replace("payload_json)", "payload_json, \"order\")").replace("?4)", "?4, 7)"),
@@ -529,10 +515,8 @@ fn unique_constraints_of_the_application_are_kept() {
 
 #[test]
 fn foreign_table_and_newer_schema_get_distinct_errors() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    let conn = Connection::open(&path).unwrap();
-    conn.execute_batch("CREATE TABLE outbox_events (id INTEGER PRIMARY KEY, body)").unwrap();
+    let ClassicDb { _dir, path, conn } =
+        ClassicDb::with_schema("CREATE TABLE outbox_events (id INTEGER PRIMARY KEY, body)");
     let error = migrate::migrate(&path, &MigrateOptions::default()).unwrap_err();
     assert!(matches!(error, StoreError::Foreign { .. }), "{error:?}");
     conn.execute_batch("DROP TABLE outbox_events").unwrap();
@@ -544,7 +528,7 @@ fn foreign_table_and_newer_schema_get_distinct_errors() {
         .execute_batch("UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'")
         .unwrap();
     assert!(matches!(migrate::migrate(&path, &MigrateOptions::default()), Err(StoreError::Newer { found: 99, .. })));
-    let missing = migrate::migrate(&dir.path().join("no.db"), &MigrateOptions::default()).unwrap_err();
+    let missing = migrate::migrate(&path.with_file_name("no.db"), &MigrateOptions::default()).unwrap_err();
     assert!(matches!(missing, StoreError::NoFile { .. }), "{missing:?}");
 }
 
@@ -566,7 +550,7 @@ fn debezium_applications_write_through_the_view() {
     }
     assert!(put("2", "a", "{\"other\":1}").unwrap_err().to_string().contains("different event"));
     assert!(put("9", "a", "no json").is_err());
-    let rows = || list(&conn, "SELECT event_id || aggregate_id || aggregate_version FROM outbox_events ORDER BY seq");
+    let rows = || texts(&conn, "SELECT event_id || aggregate_id || aggregate_version FROM outbox_events ORDER BY seq");
     assert_eq!(rows(), ["1a1", "2a2", "3b1"]);
     // Versions continue after a purge.
     conn.execute_batch("DELETE FROM outbox_events").unwrap();
@@ -654,7 +638,7 @@ const UNPARSEABLE: &str = "SELECT name FROM sqlite_master WHERE sql LIKE '%DEFAU
 #[test]
 fn conversion_writes_defaults_that_orms_can_parse() {
     let (new, _) = old("ALTER TABLE outbox_events ADD COLUMN note TEXT DEFAULT 'none (yet)'").migrate();
-    assert_eq!(list(&new.conn, UNPARSEABLE), [""; 0]);
+    assert_eq!(texts(&new.conn, UNPARSEABLE), [""; 0]);
     new.conn.execute(INSERT, params!["e1", "a", 1, "{}"]).unwrap();
     assert_eq!(text(&new.conn, "SELECT note || length(created_at) FROM outbox_events"), "none (yet)23");
 }
@@ -673,18 +657,18 @@ fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
         let old = old("ALTER TABLE outbox_events ADD COLUMN tenant TEXT DEFAULT 'main'");
         old.insert("e1", "a", 1);
         let (new, _) = old.migrate();
-        let current = list(&new.conn, SCHEMA);
+        let current = texts(&new.conn, SCHEMA);
         new.conn.execute_batch(OUTDATE).unwrap();
-        assert_eq!(list(&new.conn, UNPARSEABLE), ["inbox_events", "outbox_events", "outboxd_captures"]);
+        assert_eq!(texts(&new.conn, UNPARSEABLE), ["inbox_events", "outbox_events", "outboxd_captures"]);
         assert_eq!(text(&new.conn, META_TYPE), "");
         assert_eq!(schema::differences(&new.conn).unwrap().len(), 5);
         let mut prepared = new.conn.prepare(INSERT).unwrap();
 
         assert_eq!(update(&new.path).len(), 5);
-        assert_eq!(list(&new.conn, SCHEMA), current, "same root pages, so no table was rebuilt");
+        assert_eq!(texts(&new.conn, SCHEMA), current, "same root pages, so no table was rebuilt");
         assert_eq!(text(&new.conn, META_TYPE), "BLOB", "the open connection has reloaded the schema");
         prepared.execute(params!["e2", "a", 2, "{}"]).unwrap();
-        assert_eq!(list(&new.conn, "SELECT event_id || tenant FROM outbox_events ORDER BY seq"), ["e1main", "e2main"]);
+        assert_eq!(texts(&new.conn, "SELECT event_id || tenant FROM outbox_events ORDER BY seq"), ["e1main", "e2main"]);
         assert_eq!(text(&new.conn, "PRAGMA integrity_check"), "ok");
         assert_eq!(update(&new.path), [""; 0]);
     }
@@ -694,7 +678,7 @@ fn outdated_definitions_are_updated_in_place_beside_an_open_connection() {
 fn every_dropped_view_trigger_and_index_is_reported_and_restored() {
     let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
     const SCHEMA: &str = "SELECT coalesce(sql, name) FROM sqlite_master ORDER BY name";
-    let complete = list(&new.conn, SCHEMA);
+    let complete = texts(&new.conn, SCHEMA);
     for object in schema::ddl::objects().chain(schema::ddl::DEBEZIUM).filter(|object| object.kind != "table") {
         new.conn.execute_batch(&format!("DROP {} {}", object.kind, object.name)).unwrap();
         assert_eq!(schema::repair::missing(&new.conn).unwrap()[0].name, object.name);
@@ -703,7 +687,7 @@ fn every_dropped_view_trigger_and_index_is_reported_and_restored() {
             format!("the {} {} is missing", object.kind, object.name)
         );
         maintenance::init(&new.path, "", false).unwrap();
-        assert_eq!(list(&new.conn, SCHEMA), complete, "{}", object.name);
+        assert_eq!(texts(&new.conn, SCHEMA), complete, "{}", object.name);
     }
 }
 
@@ -754,12 +738,12 @@ fn views_of_an_earlier_release_are_replaced() {
     let migrate = |path: &Path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap());
     for update in [init, migrate] {
         let (new, _) = old("").migrate_with(&MigrateOptions { debezium: true, ..MigrateOptions::default() });
-        let current = list(&new.conn, SCHEMA);
+        let current = texts(&new.conn, SCHEMA);
         new.conn.execute_batch(OUTDATE).unwrap();
         assert_eq!(schema::differences(&new.conn).unwrap().len(), 2);
         let removes = uninstall::uninstall(&new.path, false, false).unwrap().removes;
         assert!(removes.contains(&("view".into(), "outbox".into())), "{removes:?}");
         update(&new.path);
-        assert_eq!(list(&new.conn, SCHEMA), current);
+        assert_eq!(texts(&new.conn, SCHEMA), current);
     }
 }

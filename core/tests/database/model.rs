@@ -4,14 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::event::{Millis, Seq};
-use outboxd_core::maintenance;
 use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_core::outbox::operations;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
 use proptest::prelude::*;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::{Connection, Transaction};
+
+use crate::support::{in_transaction, new_outbox};
 
 const NOW: Millis = 1_800_000_000_000;
 
@@ -69,9 +70,7 @@ struct Model {
 
 impl Model {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let mut world = Self {
             path,
             conn: None,
@@ -96,10 +95,7 @@ impl Model {
     }
 
     fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
-        let tx = self.conn.as_mut().unwrap().transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let value = job(&tx).unwrap();
-        tx.commit().unwrap();
-        value
+        in_transaction(self.conn.as_ref().unwrap(), job).unwrap()
     }
 
     fn insert(&mut self, commit: bool) {

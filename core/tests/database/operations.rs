@@ -7,14 +7,16 @@ use std::time::Duration;
 use outboxd_core::event::time;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::maintenance::{self, backup, migrate, uninstall};
+use outboxd_core::maintenance::{backup, migrate, uninstall};
 use outboxd_core::outbox::{lease, operations, pause};
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
 use outboxd_core::reports::statistics;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
-use rusqlite::{Connection, Transaction, TransactionBehavior, params};
+use rusqlite::{Connection, Transaction, params};
+
+use crate::support::{ids, in_transaction, new_outbox};
 
 /// 2026-10-07 01:20:00 UTC.
 const NOW: i64 = 1_791_336_000_000;
@@ -26,9 +28,7 @@ struct TestDb {
 }
 
 fn new_database() -> TestDb {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    let (dir, path) = new_outbox();
     let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
     TestDb { dir, path, conn }
 }
@@ -62,10 +62,7 @@ impl TestDb {
     }
 
     fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let answer = job(&tx)?;
-        tx.commit().unwrap();
-        Ok(answer)
+        in_transaction(&self.conn, job)
     }
 
     fn text(&self, sql: &str) -> String {
@@ -75,10 +72,6 @@ impl TestDb {
     fn number(&self, sql: &str) -> i64 {
         self.conn.query_row(sql, [], |r| r.get(0)).unwrap_or_else(|e| panic!("{sql}: {e}"))
     }
-}
-
-fn ids(ids: &[&str]) -> Vec<String> {
-    ids.iter().map(|s| (*s).to_owned()).collect()
 }
 
 #[test]

@@ -12,7 +12,6 @@ use outboxd_core::jetstream::types::{
     ConnectionState, DuplicateStatus, ErrorClass, LookupResponse, LookupResult, PublishCompletion, PublishRequest,
     PublishResult, RequestId, StreamCapabilities,
 };
-use outboxd_core::maintenance;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Epoch};
 use outboxd_core::outbox::rows;
@@ -24,7 +23,9 @@ use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::wire::body::BodyFormat;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::{Connection, Transaction};
+
+use crate::support::{in_transaction, new_outbox};
 
 const T: Millis = 1_800_000_000_000;
 
@@ -109,10 +110,7 @@ fn write<T>(
     if let Some(error) = write_error {
         return Err(error.clone());
     }
-    let tx = conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-    let value = job(&tx)?;
-    tx.commit().unwrap();
-    Ok(value)
+    in_transaction(conn, job)
 }
 
 impl Harness {
@@ -122,9 +120,7 @@ impl Harness {
     }
 
     fn with_settings(settings: Arc<RelaySettings>, events: usize) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let mut conn = connection::open(&path, Access::Write, &connection::ConnectionSettings::default()).unwrap().conn;
         let epoch: Epoch = write(&mut conn, None, |tx| lease::take_over(tx, false)).unwrap();
         for event in 1..=events {

@@ -1,11 +1,8 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
-use std::path::PathBuf;
-
 use bytes::Bytes;
 use outboxd_core::event::SearchLimit;
 use outboxd_core::event::{Seq, time};
-use outboxd_core::maintenance;
 use outboxd_core::outbox::checked_stream::CheckedStream;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
 use outboxd_core::outbox::lost_events::{self, Loss, LostAck, Remedy};
@@ -16,7 +13,9 @@ use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckSettings
 use outboxd_core::refill::stream::StreamHead;
 use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use rusqlite::{Connection, Transaction, TransactionBehavior, params};
+use rusqlite::{Connection, Transaction, params};
+
+use crate::support::{ids, in_transaction, new_outbox};
 
 /// 2026-10-07 01:20:00 UTC.
 const NOW: i64 = 1_791_336_000_000;
@@ -32,9 +31,7 @@ impl TestDb {
     /// Creates `e1` to `e4` of one aggregate, published 400, 300, 200 and 100 seconds ago. Their stream sequences equal
     /// their `seq`.
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path: PathBuf = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let db = Self { _dir: dir, conn };
         for n in 1..=4 {
@@ -65,10 +62,7 @@ impl TestDb {
     }
 
     fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> T) -> T {
-        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let answer = job(&tx);
-        tx.commit().unwrap();
-        answer
+        in_transaction(&self.conn, |tx| Ok(job(tx))).unwrap()
     }
 
     fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operations::OperationResult {
@@ -109,10 +103,6 @@ impl TestDb {
         };
         assert_eq!(self.write(|tx| lease::record_results(tx, &request).unwrap()), Fenced::Applied(1));
     }
-}
-
-fn ids(names: &[&str]) -> Vec<String> {
-    names.iter().map(|n| (*n).to_owned()).collect()
 }
 
 #[test]

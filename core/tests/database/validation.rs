@@ -5,18 +5,17 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use outboxd_core::limits;
-use outboxd_core::maintenance;
 use outboxd_core::schema::{self, ddl};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
+
+use crate::support::{new_outbox, texts};
 
 mod released;
 mod times;
 
 fn new_database() -> (tempfile::TempDir, Connection) {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    let (dir, path) = new_outbox();
     let conn = Connection::open(&path).unwrap();
     (dir, conn)
 }
@@ -343,13 +342,19 @@ const SCRIPT: [(&str, bool); 9] = [
 
 fn check_script_results(path: &Path, who: &str) {
     let conn = Connection::open(path).unwrap();
-    let found: String = conn
-        .query_row("SELECT group_concat(event_id) FROM (SELECT event_id FROM outbox_events ORDER BY seq)", [], |r| {
-            r.get(0)
-        })
-        .unwrap();
-    assert_eq!(found, "s1,s4", "{who}");
+    assert_eq!(texts(&conn, "SELECT event_id FROM outbox_events ORDER BY seq"), ["s1", "s4"], "{who}");
     assert_eq!(conn.query_row("PRAGMA integrity_check", [], |r| r.get::<_, String>(0)).unwrap(), "ok", "{who}");
+}
+
+/// Pipes the script that `db schema` prints into `program`, whose last argument becomes a new file in `dir`.
+fn assert_script_creates_the_schema(program: &mut Command, dir: &Path) {
+    let made = dir.join("made.db");
+    let mut child = program.arg(&made).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(schema::script().as_bytes()).unwrap();
+    assert!(child.wait().unwrap().success());
+    let conn = Connection::open(&made).unwrap();
+    assert_eq!(schema::inspect(&conn).unwrap(), schema::SchemaLayout::Ours { version: ddl::VERSION });
+    assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
 }
 
 #[test]
@@ -358,24 +363,14 @@ fn schema_works_with_the_sqlite_shell() {
         eprintln!("sqlite3 is not installed; the Python test covers the same library");
         return;
     };
-    let (dir, conn) = new_database();
-    drop(conn);
-    let path = dir.path().join("app.db");
+    let (dir, path) = new_outbox();
     for (sql, passes) in SCRIPT {
         let run = Command::new("sqlite3").arg("-bail").arg(&path).arg(sql).output().unwrap();
         assert_eq!(run.status.success(), passes, "{sql}: {}", String::from_utf8_lossy(&run.stderr));
     }
     check_script_results(&path, &String::from_utf8_lossy(&version.stdout));
 
-    // The script that `db schema` prints creates the same schema.
-    let made = dir.path().join("made.db");
-    let mut child =
-        Command::new("sqlite3").arg("-bail").arg(&made).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(schema::script().as_bytes()).unwrap();
-    assert!(child.wait().unwrap().success());
-    let conn = Connection::open(&made).unwrap();
-    assert_eq!(schema::inspect(&conn).unwrap(), schema::SchemaLayout::Ours { version: ddl::VERSION });
-    assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
+    assert_script_creates_the_schema(Command::new("sqlite3").arg("-bail"), dir.path());
 }
 
 #[test]
@@ -390,24 +385,15 @@ for sql, passes in json.load(sys.stdin):
     except sqlite3.IntegrityError as e:
         assert not passes, sql + ': ' + str(e)
 ";
-    let (dir, conn) = new_database();
-    drop(conn);
-    let path = dir.path().join("app.db");
+    let (dir, path) = new_outbox();
     let mut child = Command::new("python3").args(["-c", PLAY]).arg(&path).stdin(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(serde_json::to_string(&SCRIPT).unwrap().as_bytes()).unwrap();
     assert!(child.wait().unwrap().success());
     check_script_results(&path, "python");
 
-    // The script that `db schema` prints creates the same schema.
-    let made = dir.path().join("made.db");
     let play =
         "import sqlite3, sys; sqlite3.connect(sys.argv[1], isolation_level=None).executescript(sys.stdin.read())";
-    let mut child = Command::new("python3").args(["-c", play]).arg(&made).stdin(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(schema::script().as_bytes()).unwrap();
-    assert!(child.wait().unwrap().success());
-    let conn = Connection::open(&made).unwrap();
-    assert_eq!(schema::inspect(&conn).unwrap(), schema::SchemaLayout::Ours { version: ddl::VERSION });
-    assert_eq!(schema::differences(&conn).unwrap(), [] as [String; 0]);
+    assert_script_creates_the_schema(Command::new("python3").args(["-c", play]), dir.path());
 }
 
 /// With `trusted_schema` off, triggers may call only functions that SQLite marks as innocuous. The JSON functions are

@@ -20,6 +20,8 @@ use outboxd_core::webhook::{store, summary};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
+use crate::support::new_outbox;
+
 /// 2026-10-07 01:20:00 UTC.
 const NOW: Millis = 1_791_336_000_000;
 
@@ -34,9 +36,7 @@ struct TestDb {
 
 impl TestDb {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         Self { dir, path }
     }
 

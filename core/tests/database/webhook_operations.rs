@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::event::{AggregateKey, Millis, Seq, time};
-use outboxd_core::maintenance;
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
@@ -19,6 +18,8 @@ use outboxd_core::webhook::store::outcomes::{Changes, Entry};
 use outboxd_core::webhook::{operations, store, summary};
 use rusqlite::{Connection, Transaction};
 
+use crate::support::{ids, in_transaction, new_outbox};
+
 const NOW: Millis = 1_791_336_000_000;
 
 struct TestDb {
@@ -28,16 +29,10 @@ struct TestDb {
     has_stream: bool,
 }
 
-fn ids(ids: &[&str]) -> Vec<String> {
-    ids.iter().map(|id| (*id).to_owned()).collect()
-}
-
 impl TestDb {
     /// Creates the webhooks `easy`, which takes every event, and `picky`, which takes `order.*`.
     fn new(has_stream: bool) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("app.db");
-        maintenance::init(&path, "test", false).unwrap();
+        let (dir, path) = new_outbox();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let mut db = Self { _dir: dir, path, conn, has_stream };
         db.configure(&["easy", "picky"]);
@@ -135,10 +130,7 @@ impl TestDb {
     }
 
     fn try_write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        let tx = self.conn.transaction().unwrap();
-        let result = job(&tx)?;
-        tx.commit().unwrap();
-        Ok(result)
+        in_transaction(&self.conn, job)
     }
 
     fn write<T>(&mut self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {

@@ -6,7 +6,8 @@ use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::{CommandOutput, Node};
 use serde_json::json;
 
-use super::{World, count_events, open, run, run_json, s};
+use super::{World, count_events, s};
+use crate::support::{open, run, run_json};
 
 /// Each connection parses the triggers of all tables, so one per table would take quadratic time.
 #[test]
@@ -68,7 +69,7 @@ fn backfill_all_reports_skipped_tables() {
 
     run(&node, "capture remove rebuilt");
     assert_eq!(
-        run_json(&node, "capture backfill --all --json")[1],
+        run_json(&node, "capture backfill --all")[1],
         json!({"table": "z", "event_type": "z.snapshot", "rows": 2, "finished": true, "skipped": false, "detail": ""})
     );
     for invalid in [&["a", "--all"][..], &["--all", "--missed"], &[]] {

@@ -7,8 +7,8 @@ use outboxd_lab::tenants::{FLAT, Tenants};
 use rusqlite::Connection;
 use serde_json::json;
 
-use super::{World, application, eventually, last_row, open, run, run_json, s};
-use crate::support::await_status;
+use super::{World, eventually, last_row, s};
+use crate::support::{await_status, open, query_i64, query_string, run, run_json};
 
 pub(super) fn execute(file: &Path, sql: &str) {
     let conn = Connection::open(file).expect("open database");
@@ -27,7 +27,7 @@ fn await_subjects(world: &World, node: &Node, expected: &[&str]) {
 
 pub(super) fn await_captured(node: &Node, expected: &[&str]) {
     eventually("the captures", s(60), || {
-        let listed = run_json(node, "capture list --json");
+        let listed = run_json(node, "capture list");
         let tables = Vec::from_iter(listed.as_array().into_iter().flatten().map(|capture| &capture["table"]));
         if tables == expected.iter().collect::<Vec<_>>() { Ok(()) } else { Err(listed) }
     });
@@ -60,7 +60,7 @@ fn daemon_applies_declarations_and_leaves_other_captures_alone() {
     run(&node, "reload");
     await_captured(&node, &["later", "manual"]);
     const TRIGGERS: &str = "SELECT count(*) FROM sqlite_master WHERE type = 'trigger' AND tbl_name = 'orders'";
-    assert_eq!(application::query_i64(&file, TRIGGERS).expect("query"), 0);
+    assert_eq!(query_i64(&file, TRIGGERS), 0);
 }
 
 #[test]
@@ -157,6 +157,6 @@ fn unique_constraint_is_a_key_only_for_a_table_that_is_named() {
     await_captured(&node, &["orders"]);
     run(&node, "capture add members");
     conn.execute_batch("INSERT INTO members VALUES ('a', 'b')").expect("insert");
-    let id = application::query_string(&node.database(), "SELECT aggregate_id FROM outbox_events").expect("query");
+    let id = query_string(&node, "SELECT aggregate_id FROM outbox_events");
     assert_eq!(id, "a/b");
 }

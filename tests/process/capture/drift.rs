@@ -3,9 +3,9 @@
 use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
-use super::{World, application, count_events, eventually, last_row, open, run, run_json, s};
+use super::{World, count_events, eventually, last_row, s};
 use crate::support::doctor::DoctorReport;
-use crate::support::{await_status, problems};
+use crate::support::{await_status, open, problems, query_string, run, run_json};
 
 fn await_log(node: &Node, expected: &str) {
     eventually(expected, s(20), || Some(node.log()).filter(|log| !log.contains(expected)).map_or(Ok(()), Err));
@@ -135,7 +135,7 @@ fn drift_is_only_reported_when_restore_is_disabled() {
     let application = open(&node);
     application.execute_batch("CREATE TABLE people (id INTEGER PRIMARY KEY)").expect("create table");
     run(&node, "capture add people");
-    let triggers = application::query_string(&node.database(), TRIGGERS).expect("query");
+    let triggers = query_string(&node, TRIGGERS);
     application.execute_batch("ALTER TABLE people ADD COLUMN phone TEXT").expect("migrate");
     node.set("capture.restore", false).start().expect("start daemon");
     let status = await_status(&node, "the drift", s(20), |status| status["database"]["capture_drift"] != "");
@@ -143,8 +143,8 @@ fn drift_is_only_reported_when_restore_is_disabled() {
     assert_eq!((&problem["about"], &problem["level"]), (&json!("capture"), &json!("warn")), "{status}");
     assert!(problem["detail"].to_string().contains("people: columns added: phone"), "{status}");
     await_log(&node, "a capture is out of date");
-    assert_eq!(application::query_string(&node.database(), TRIGGERS).expect("query"), triggers);
-    assert_eq!(run_json(&node, "capture list --json")[0]["state"], "drift");
+    assert_eq!(query_string(&node, TRIGGERS), triggers);
+    assert_eq!(run_json(&node, "capture list")[0]["state"], "drift");
     run(&node, "capture refresh");
     await_status(&node, "no drift", s(20), |status| status["database"]["capture_drift"] == "");
 }

@@ -19,15 +19,13 @@ mod verification;
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::run;
 use crate::support::webhooks::{Site, TIMEOUT};
-use crate::support::{await_status, eventually};
+use crate::support::{await_status, eventually, query_string, run};
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT)";
 
@@ -159,7 +157,7 @@ impl Shop {
     /// Waits until replaying the events gives the table `notes`, and asserts that each row's versions are consecutive.
     fn assert_replay_equals_table(&self) {
         const ROWS: &str = "SELECT json_group_object(id, body) FROM notes";
-        let table = application::query_string(&self.node.database(), ROWS).expect("read table");
+        let table = query_string(&self.node, ROWS);
         let table: BTreeMap<String, Value> = serde_json::from_str(&table).expect("parse JSON");
         eventually("the events to give the table", TIMEOUT, || {
             let mut rows = BTreeMap::new();

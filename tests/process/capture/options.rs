@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{World, count_events, last_row, open, run, run_json, s};
+use super::{World, count_events, last_row, s};
+use crate::support::{open, run, run_json};
 
 const SCHEMA: &str = "CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT, town TEXT, password_hash TEXT);
     CREATE TABLE orders (id TEXT PRIMARY KEY, total REAL);
@@ -25,7 +26,7 @@ fn add_all_reports_skipped_tables() {
         }
         let script = run(&node, "capture add --all --dry-run");
         assert!(script.ends_with("\n-- 4 tables: 2 would be captured, 2 would be skipped\n"), "{script}");
-        assert_eq!(run_json(&node, "capture list --json"), json!([]));
+        assert_eq!(run_json(&node, "capture list"), json!([]));
         application.execute_batch(&format!("BEGIN; {script} ROLLBACK")).expect("the output is valid SQL");
 
         run(&node, "capture add orders --type order");
@@ -37,7 +38,7 @@ fn add_all_reports_skipped_tables() {
         assert_eq!(lines[2], "4 tables: 1 captured, 1 unchanged, 2 skipped");
         assert!(output.stderr.contains("warning: users: ") && output.stderr.contains("password_hash"), "{output:?}");
 
-        let again = run_json(&node, "capture add --all --skip-unchanged --refresh --json");
+        let again = run_json(&node, "capture add --all --skip-unchanged --refresh");
         let states: Vec<&Value> = again.as_array().expect("JSON array").iter().map(|table| &table["state"]).collect();
         assert_eq!(states, ["skipped", "refreshed", "skipped", "refreshed"]);
         application.execute_batch("INSERT INTO orders VALUES ('o1', 1); UPDATE orders SET total = 1").expect("execute");
@@ -67,7 +68,7 @@ fn options_can_be_set_listed_and_cleared() {
         last_row(&node)
     };
     let options = || {
-        let listed = &run_json(&node, "capture list --json")[0];
+        let listed = &run_json(&node, "capture list")[0];
         json!(["columns", "follow", "skip_unchanged", "by_name", "withheld"].map(|field| listed[field].clone()))
     };
 

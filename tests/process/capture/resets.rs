@@ -7,9 +7,9 @@ use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::{Value, json};
 
-use super::{World, application, eventually, open, run, s};
-use crate::support::await_status;
-use crate::support::http_get;
+use super::{World, application, eventually, s};
+use crate::support::{await_status, open, run};
+use crate::support::{http_get, query_i64, query_string};
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT, pin TEXT);";
 const CAPTURE: &str = "capture add notes --exclude pin";
@@ -49,7 +49,7 @@ impl Scenario {
             "SELECT group_concat('{statement} ' || name, ';') || ';' FROM sqlite_master
             WHERE type = 'table' AND name <> 'sqlite_sequence'"
         );
-        application::query_string(&self.file, &sql).expect("list the tables")
+        query_string(&self.file, &sql)
     }
 
     /// Waits until a query returns `expected`. `meanwhile` runs before each attempt.
@@ -71,9 +71,8 @@ impl Scenario {
     fn assert_captured(&self) {
         const LAST: &str = "SELECT payload_json -> '$.data' FROM outbox_events ORDER BY seq DESC LIMIT 1";
         self.execute("INSERT INTO notes (body, pin) VALUES ('hello', '1234')");
-        let id = application::query_i64(&self.file, "SELECT max(id) FROM notes").expect("query");
-        let data: Value =
-            serde_json::from_str(&application::query_string(&self.file, LAST).expect("an event")).expect("JSON");
+        let id = query_i64(&self.file, "SELECT max(id) FROM notes");
+        let data: Value = serde_json::from_str(&query_string(&self.file, LAST)).expect("JSON");
         assert_eq!(data, json!({"id": id, "body": "hello"}));
         self.await_count("SELECT count(*) FROM outbox_events WHERE status <> 'published'", 0, "");
     }
@@ -188,11 +187,11 @@ fn changes_that_a_newer_trigger_may_have_suppressed_are_reported() {
 fn full_reset_is_in_the_status_over_http_and_keeps_the_source_of_the_running_daemon() {
     const SOURCE: &str = "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = 'source'";
     let scenario = Scenario::start(false);
-    let source = application::query_string(&scenario.file, SOURCE).expect("query");
+    let source = query_string(&scenario.file, SOURCE);
     scenario.execute(&format!("DROP VIEW outboxd_emit; {}", scenario.for_all_tables("DROP TABLE")));
     scenario.await_report("tables_dropped");
     let (code, status) = http_get(&scenario.node.http_address().expect("an HTTP address"), "/v1/status");
     assert!(code == 200 && status.contains("tables_dropped"), "{code} {status}");
     outboxd_core::maintenance::init(&scenario.file, "", false).expect("init");
-    assert_eq!(application::query_string(&scenario.file, SOURCE).expect("query"), source);
+    assert_eq!(query_string(&scenario.file, SOURCE), source);
 }

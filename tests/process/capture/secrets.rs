@@ -4,8 +4,8 @@ use outboxd_lab::receiver::Receiver;
 use serde_json::json;
 
 use super::declared::{await_captured, execute};
-use super::{World, eventually, run, s};
-use crate::support::await_status;
+use super::{World, eventually, s};
+use crate::support::{await_status, run};
 
 const TABLES: &str = "CREATE TABLE settings (id INTEGER PRIMARY KEY, name, value);
     CREATE TABLE zones (id INTEGER PRIMARY KEY, content)";

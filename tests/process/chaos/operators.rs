@@ -10,7 +10,7 @@ use outboxd_lab::node::Node;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-use super::super::support::{eventually, s};
+use super::super::support::{eventually, execute, query_string, run_args, s};
 use super::{Action, Chaos, receivers};
 
 pub(super) const ALL: &[(&str, Action)] = &[
@@ -100,7 +100,7 @@ fn discard(chaos: &mut Chaos) -> Option<String> {
     const SAMPLE: &str = "SELECT coalesce(group_concat(event_id, ' '), '') FROM
         (SELECT event_id FROM outbox_events WHERE status <> 'published' ORDER BY random() LIMIT 8)";
     chaos.commit(100);
-    let found = application::query_string(&chaos.nodes[0].database(), SAMPLE).expect("query");
+    let found = query_string(&chaos.nodes[0].database(), SAMPLE);
     let ids: Vec<&str> = found.split_whitespace().collect();
     if ids.is_empty() {
         return None;
@@ -175,7 +175,7 @@ fn replay(chaos: &mut Chaos) -> Option<String> {
 /// Restores the producing database with `db restore`.
 fn restore(chaos: &mut Chaos) -> Option<String> {
     restore_with(chaos, |node, backup| {
-        node.cli(&["db", "restore", backup]).expect("run command").ok().expect("restore");
+        run_args(&node, &["db", "restore", backup]);
     })
 }
 
@@ -242,7 +242,7 @@ fn migrate(chaos: &mut Chaos) -> Option<String> {
         INSERT INTO parts_new SELECT id, n FROM parts; DROP TABLE parts; ALTER TABLE parts_new RENAME TO parts; COMMIT";
     change_parts(chaos);
     let path = chaos.nodes[0].database();
-    application::open(&path).expect("open database").execute_batch(REBUILD).expect("migrate");
+    execute(&path, REBUILD);
     eventually("the capture to be refreshed", s(30), || {
         // One of the daemons may be frozen.
         let outputs = chaos.nodes.iter().map(|node| node.cli(&["capture", "refresh", "parts"]).expect("run command"));
@@ -277,7 +277,7 @@ fn purge(chaos: &mut Chaos) -> Option<String> {
 /// Updates every captured row and asserts that each update creates one event.
 pub(super) fn change_parts(chaos: &mut Chaos) {
     let path = chaos.nodes[0].database();
-    application::open(&path).expect("open database").execute_batch("UPDATE parts SET n = n + 1").expect("update");
+    execute(&path, "UPDATE parts SET n = n + 1");
     assert_eq!(import_part_events(chaos), [1, 1, 1], "each changed row has one new event");
 }
 

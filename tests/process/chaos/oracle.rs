@@ -8,6 +8,8 @@ use outboxd_lab::application::{self, ExpectedEvents};
 use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::nats_client::StoredMessage;
 
+use crate::support::query_column;
+
 /// The operator actions that change which messages are expected. Times are nanoseconds since the Unix epoch.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
@@ -171,14 +173,6 @@ impl fmt::Display for Oracle {
         let pauses = self.pauses.len();
         write!(f, "{discarded} discarded, {in_doubt} in doubt, {} replayed, {pauses} pauses", self.replayed.len())
     }
-}
-
-/// Runs a query and returns its first column.
-pub(super) fn query_column(database: &Path, query: &str) -> Vec<String> {
-    let connection = application::open(database).expect("open database");
-    let mut statement = connection.prepare(query).expect("query");
-    let rows = statement.query_map([], |row| row.get(0)).expect("query");
-    rows.map(|id| id.expect("text column")).collect()
 }
 
 /// Returns the application's JSON, which is the message body or the `data` of a structured CloudEvent.

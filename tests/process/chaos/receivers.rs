@@ -13,10 +13,9 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use super::super::support::{World, eventually, s, standby_node};
+use super::super::support::{World, eventually, query_column, s, standby_node};
 use super::Chaos;
 use super::operators::start_after_restore;
-use super::oracle::query_column;
 
 /// Both inboxes use `on_failed = "hold"`, because the test checks the order in which events are applied.
 const INBOXES: &str = r#"

@@ -30,15 +30,15 @@ fn assert_selects_alike(node: &Node, command: &str, field: &str) {
         ("--to 1h", ""),
         ("--older-than 1h", ""),
     ] {
-        let rows = run_json(node, &format!("events {command} {selector}"));
+        let rows = try_run_json(node, &format!("events {command} {selector}"));
         let ids = Vec::from_iter(rows.as_array().unwrap().iter().map(|row| row[field].as_str().unwrap()));
         assert_eq!(ids.join(" "), expected, "{command} {selector}");
     }
-    let misspelled = run(node, &format!("events {command} --type order.payed"), 0);
+    let misspelled = run_expecting(node, &format!("events {command} --type order.payed"), 0);
     assert!(misspelled.contains(r#"did you mean "order.paid"?"#), "{command}: {misspelled}");
-    let unknown = run(node, &format!("events {command} --all --webhook hok"), 1);
+    let unknown = run_expecting(node, &format!("events {command} --all --webhook hok"), 1);
     assert!(unknown.contains(r#"did you mean "hook"?"#), "{command}: {unknown}");
-    run(node, &format!("events {command} o1 --type order.paid"), 2);
+    run_expecting(node, &format!("events {command} o1 --type order.paid"), 2);
 }
 
 #[test]
@@ -53,11 +53,11 @@ fn list_retry_discard_and_replay_select_the_same_events() {
     assert_selects_alike(&node, "discard --dry-run --reason test", "id");
 
     receiver.always(Response::ok());
-    run(&node, "events retry --all", 0);
+    run_expecting(&node, "events retry --all", 0);
     await_webhook(&node, "hook", "an empty backlog", |webhook| webhook["failed"] == 0 && webhook["pending"] == 0);
     assert_selects_alike(&node, "replay --dry-run", "id");
     for command in ["retry", "discard --reason test", "replay --webhook hook"] {
-        run(&node, &format!("events {command}"), 2);
+        run_expecting(&node, &format!("events {command}"), 2);
     }
 }
 
@@ -65,16 +65,16 @@ fn list_retry_discard_and_replay_select_the_same_events() {
 fn limit_of_a_list_counts_only_the_events_with_the_subject() {
     let site = Site::new();
     let command = "events list --subject events.user.> --limit 1";
-    assert_eq!(run_json(&shop(&site).0, command)[0]["event_id"], "u1");
+    assert_eq!(try_run_json(&shop(&site).0, command)[0]["event_id"], "u1");
 }
 
 #[test]
 fn show_takes_the_number_from_a_list() {
     let site = Site::new();
     let (node, _receiver) = shop(&site);
-    let seq = &run_json(&node, "events list u1")[0]["seq"];
-    assert_eq!(run(&node, &format!("events show --seq {seq}"), 0), run(&node, "events show u1", 0));
-    assert!(run(&node, "events show --seq 99", 1).contains("seq 99 not found"));
+    let seq = &try_run_json(&node, "events list u1")[0]["seq"];
+    assert_eq!(run_expecting(&node, &format!("events show --seq {seq}"), 0), run_expecting(&node, "events show u1", 0));
+    assert!(run_expecting(&node, "events show --seq 99", 1).contains("seq 99 not found"));
 }
 
 #[test]
@@ -104,10 +104,7 @@ fn tail_with_a_cursor_reports_events_that_were_removed() {
     let mut command = node.command(&["events", "tail", "--after", "1"]);
     command.stdout(std::process::Stdio::null()).stderr(File::create(&file).unwrap());
     let _tail = Process::spawn(&mut command, "outboxd events tail").unwrap();
-    eventually("the warning", TIMEOUT, || {
-        let text = std::fs::read_to_string(&file).unwrap();
-        if text.contains("skipped 1 event between 1 and 3") { Ok(()) } else { Err(text) }
-    });
+    await_containing("skipped 1 event between 1 and 3", TIMEOUT, || std::fs::read_to_string(&file).unwrap());
 }
 
 #[test]
@@ -117,9 +114,9 @@ fn event_that_a_filter_skipped_is_not_shown_as_delivered() {
     node.set_webhook("hook", "filter", ":event_type = 'order.paid'").start().unwrap();
     crate::support::await_published(&node, 3, TIMEOUT);
     for command in ["events show", "events list --webhook hook"] {
-        let is_filtered = |id| run(&node, &format!("{command} {id}"), 0).contains("filtered");
+        let is_filtered = |id| run_expecting(&node, &format!("{command} {id}"), 0).contains("filtered");
         assert_eq!(["o1", "u1"].map(is_filtered), [false, true], "{command}");
     }
-    let at_webhook = &run_json(&node, "events show u1")["webhooks"][0];
+    let at_webhook = &try_run_json(&node, "events show u1")["webhooks"][0];
     assert_eq!((&at_webhook["status"], &at_webhook["filtered"]), (&"published".into(), &true.into()));
 }

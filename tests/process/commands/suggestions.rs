@@ -80,7 +80,7 @@ fn single_file(options: &'static str) {
     let site = Site::new();
     let mut node = site.node("my shop");
     let database = node.database();
-    sql(&database, USERS);
+    execute(&database, USERS);
     let _receiver = start(&site, &mut node, &[database]);
     with_and_without_daemon(&mut node, &Shell::new(site.path(), options));
 }
@@ -98,7 +98,7 @@ fn advice_names_the_configuration() {
 /// Returns a running daemon with the tenants `acme` and `globex`.
 fn tenants(site: &Site) -> (Node, Tenants, Receiver) {
     let mut node = site.node("saas");
-    sql(&node.database(), USERS);
+    execute(&node, USERS);
     let tenants = Tenants::configure(&mut node, FLAT).expect("configured");
     let files = ["acme", "globex"].map(|name| tenants.create(name).expect("created"));
     let receiver = start(site, &mut node, &files);
@@ -109,9 +109,9 @@ fn tenants(site: &Site) -> (Node, Tenants, Receiver) {
 fn advice_names_the_tenant_and_leaves_the_others_alone() {
     let site = Site::new();
     let (mut node, _tenants, _receiver) = tenants(&site);
-    run(&node, "pause --webhook hook --tenant globex", 0);
+    run_expecting(&node, "pause --webhook hook --tenant globex", 0);
     with_and_without_daemon(&mut node, &Shell::new(site.path(), "--config ../saas/config.toml --tenant acme"));
-    assert_eq!(run(&node, "resume --webhook hook --tenant globex", 0), "resumed\n");
+    assert_eq!(run_expecting(&node, "resume --webhook hook --tenant globex", 0), "resumed\n");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn merged_output_suggests_commands_for_the_tenants_that_it_is_about() {
     assert_eq!(shell.follow("resume"), "resumed\n");
 
     // Without --tenant, this advice would end the capture of the tenant that still has the table.
-    sql(&tenants.path("acme"), "DROP TABLE users");
+    execute(&tenants.path("acme"), "DROP TABLE users");
     let listed = shell.outboxd("capture list");
     assert!(listed.contains("`outboxd capture remove --tenant "), "{listed}");
 }
@@ -140,7 +140,7 @@ fn advice_of_a_comparison_names_the_source() {
     let source = shop.database();
     let shell = Shell::new(world.path(), "");
     assert!(shell.outboxd("copy init ../shop/app.db copy.db").contains("--database ../shop/app.db`"));
-    sql(&source, "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
+    execute(&source, "CREATE TABLE orders (id INTEGER PRIMARY KEY); INSERT INTO orders VALUES (1)");
     shell.outboxd("capture add orders --database ../shop/app.db");
     assert!(shell.follow("copy compare ../shop/app.db copy.db").contains("ready to receive 1 table"));
     shop.start().expect("the daemon starts");

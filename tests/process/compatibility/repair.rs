@@ -3,8 +3,8 @@
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
-use super::{DEBEZIUM, EMIT, error, run};
-use crate::support::{World, await_published, eventually, s};
+use super::{DEBEZIUM, EMIT, error};
+use crate::support::{World, await_log, await_published, eventually, query_string, run, s};
 
 const SCHEMA: &str = "SELECT group_concat(sql, ';') FROM (SELECT sql FROM sqlite_master ORDER BY name)";
 const VIEWS: &str = "SELECT group_concat(sql, ';') FROM sqlite_master WHERE type = 'view'";
@@ -14,22 +14,20 @@ const DROP_VIEWS: &str = "DROP VIEW outboxd_emit; DROP VIEW outbox";
 fn node_with_views(world: &World) -> (Node, String) {
     let node = world.node("shop");
     run(&node, "db migrate --compat debezium");
-    let schema = query(&node, SCHEMA);
+    let schema = query_string(&node, SCHEMA);
     (node, schema)
-}
-
-fn query(node: &Node, sql: &str) -> String {
-    application::query_string(&node.database(), sql).expect(sql)
 }
 
 /// Waits for the repair, and checks that both views work.
 fn assert_restored(node: &Node, schema: &str) {
-    eventually("the complete schema", s(30), || if query(node, SCHEMA) == schema { Ok(()) } else { Err(node.log()) });
+    eventually("the complete schema", s(30), || {
+        if query_string(node, SCHEMA) == schema { Ok(()) } else { Err(node.log()) }
+    });
     let conn = application::open(&node.database()).expect("open database");
     conn.execute_batch(&format!("{EMIT}; {DEBEZIUM}")).expect("insert");
     await_published(node, 2, s(30));
     run(node, "db check");
-    assert_eq!(query(node, "SELECT group_concat(actor) FROM outboxd_audit WHERE verb = 'restore'"), "outboxd");
+    assert_eq!(query_string(node, "SELECT group_concat(actor) FROM outboxd_audit WHERE verb = 'restore'"), "outboxd");
 }
 
 #[test]
@@ -38,7 +36,8 @@ fn triggers_are_restored_on_recreated_views() {
     let (mut node, schema) = node_with_views(&world);
     node.start().expect("start daemon");
     let conn = application::open(&node.database()).expect("open database");
-    conn.execute_batch(&format!("BEGIN IMMEDIATE; {DROP_VIEWS}; {}; COMMIT", query(&node, VIEWS))).expect("migrate");
+    conn.execute_batch(&format!("BEGIN IMMEDIATE; {DROP_VIEWS}; {}; COMMIT", query_string(&node, VIEWS)))
+        .expect("migrate");
     assert_restored(&node, &schema);
 }
 
@@ -48,12 +47,9 @@ fn non_transactional_migration_can_recreate_views() {
     let (mut node, schema) = node_with_views(&world);
     node.start().expect("start daemon");
     let conn = application::open(&node.database()).expect("open database");
-    let views = query(&node, VIEWS);
+    let views = query_string(&node, VIEWS);
     conn.execute_batch(DROP_VIEWS).expect("drop");
-    eventually("the missing view in the log", s(20), || match node.log() {
-        log if log.contains("view outboxd_emit") => Ok(()),
-        log => Err(log),
-    });
+    await_log(&node, "view outboxd_emit", s(20));
     let status = node.status().expect("get status");
     conn.execute_batch(&views).expect("the names are still free");
     assert!(status["troubles"].as_array().expect("JSON array").iter().any(|t| t["about"] == "schema"), "{status}");
@@ -65,7 +61,7 @@ fn objects_missing_at_startup_are_reported_and_restored() {
     let world = World::new();
     let (mut node, schema) = node_with_views(&world);
     let conn = application::open(&node.database()).expect("open database");
-    conn.execute_batch(&format!("{DROP_VIEWS}; {}", query(&node, VIEWS))).expect("migrate");
+    conn.execute_batch(&format!("{DROP_VIEWS}; {}", query_string(&node, VIEWS))).expect("migrate");
     assert_eq!(error(&conn, DEBEZIUM), "cannot modify outbox because it is a view");
     for command in [&["db", "check"][..], &["doctor"]] {
         let output = node.cli(command).expect("run command");

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{assert_applied_once_and_drained, await_effects, consumer, publish};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, eventually, s};
+use crate::support::{World, await_status, eventually, query_i64, s};
 
 const SECOND: u64 = 1_000_000_000;
 const PULLS: &str = "$JS.API.CONSUMER.MSG.NEXT.>";
@@ -31,6 +31,15 @@ fn merged(mut config: Value, settings: &Value) -> Value {
 
 fn create_stream(client: &Client, settings: &Value) {
     api(client, "STREAM.CREATE.EVENTS", &merged(json!({ "name": "EVENTS", "subjects": ["events.>"] }), settings));
+}
+
+/// Creates a stream with these settings, and a consuming node that is not started.
+fn stream_with_consumer(settings: &Value) -> (World, Client, Node) {
+    let world = World::new();
+    let client = world.client();
+    let node = consumer(&world);
+    create_stream(&client, settings);
+    (world, client, node)
 }
 
 fn put_consumer(client: &Client, config: &Value) {
@@ -71,7 +80,7 @@ fn assert_consumed(world: &World, node: &Node, events: i64) {
     assert_applied_once_and_drained(world, node, events);
     let out_of_order = "SELECT count(*) FROM (SELECT event_id, lag(event_id) OVER (ORDER BY n) AS before FROM effects)
         WHERE before > event_id";
-    assert_eq!(application::query_i64(&node.database(), out_of_order).expect("query"), 0);
+    assert_eq!(query_i64(node, out_of_order), 0);
     assert!(!node.log().contains("not pulling"), "{}", node.log());
 }
 
@@ -98,10 +107,7 @@ fn lowest_of_server_account_and_stream_limits_applies() {
 
 #[test]
 fn waiting_events_do_not_count_against_max_ack_pending() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({ "consumer_limits": { "max_ack_pending": 2 } }));
+    let (world, _client, mut node) = stream_with_consumer(&json!({ "consumer_limits": { "max_ack_pending": 2 } }));
     let database = application::open(&node.database()).expect("open database");
     database.execute_batch("ALTER TABLE effects RENAME TO later").expect("rename table");
     publish(&world, &mut EventGenerator::new("asset", 1), 30);
@@ -113,10 +119,7 @@ fn waiting_events_do_not_count_against_max_ack_pending() {
 
 #[test]
 fn consumer_limits_survive_update_and_recreation() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (world, client, mut node) = stream_with_consumer(&json!({}));
     let limits = json!({
         "max_ack_pending": 20, "max_batch": 10, "max_bytes": 2_000, "max_expires": SECOND, "max_waiting": 1,
         "inactive_threshold": 600 * SECOND, "mem_storage": true,
@@ -150,10 +153,7 @@ fn consumer_limits_survive_update_and_recreation() {
 
 #[test]
 fn max_waiting_of_one_does_not_stall_a_backlog() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (world, client, mut node) = stream_with_consumer(&json!({}));
     create_consumer(&client, &json!({ "max_waiting": 1, "max_ack_pending": 3 }));
     publish(&world, &mut EventGenerator::new("asset", 3), 100);
     node.set("inbox.batch", 10).start().expect("start daemon");
@@ -162,10 +162,7 @@ fn max_waiting_of_one_does_not_stall_a_backlog() {
 
 #[test]
 fn limits_lowered_during_session_apply_to_next_pull() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (world, client, mut node) = stream_with_consumer(&json!({}));
     node.set("inbox.batch", 10).start().expect("start daemon");
     await_pulling(&node);
     let pulls = client.subscribe(PULLS).expect("subscribe");
@@ -183,10 +180,7 @@ fn limits_lowered_during_session_apply_to_next_pull() {
 
 #[test]
 fn tiny_max_expires_does_not_cause_busy_loop() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (world, client, mut node) = stream_with_consumer(&json!({}));
     create_consumer(&client, &json!({ "max_expires": SECOND / 100 }));
     let pulls = client.subscribe(PULLS).expect("subscribe");
     let start = Instant::now();
@@ -199,10 +193,7 @@ fn tiny_max_expires_does_not_cause_busy_loop() {
 
 #[test]
 fn unexplained_pull_rejection_is_logged_and_consumer_is_updated() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (world, client, mut node) = stream_with_consumer(&json!({}));
     node.set("inbox.batch", 2).start().expect("start daemon");
     await_pulling(&node);
     edit_consumer(&client, &json!({ "priority_groups": ["a"], "priority_policy": "overflow" }));
@@ -250,7 +241,7 @@ fn consumer_pause_is_reported_and_survives_restarts() {
         let status = await_status(node, "the pause", s(20), |status| status["troubles"].to_string().contains(&paused));
         assert_eq!(status["inbox"]["connected"], false);
         DoctorReport::run(node).assert_finding("inbox", "warn", &paused, "nats consumer resume EVENTS outboxd");
-        await_effects(node, 5, "nothing is applied during the pause");
+        await_effects(node, 5);
     };
     assert_paused(&node);
 
@@ -278,10 +269,7 @@ fn consumer_pause_is_reported_and_survives_restarts() {
 
 #[test]
 fn consumer_resume_is_detected_without_messages() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({}));
+    let (_world, client, mut node) = stream_with_consumer(&json!({}));
     create_consumer(&client, &json!({ "pause_until": "2999-01-01T00:00:00Z" }));
     node.start().expect("start daemon");
     await_status(&node, "the pause", s(20), |status| status["inbox"]["reason"].to_string().contains("paused"));
@@ -291,14 +279,12 @@ fn consumer_resume_is_detected_without_messages() {
 
 #[test]
 fn delete_markers_are_skipped_and_advance_position() {
-    let world = World::new();
-    let client = world.client();
-    let mut node = consumer(&world);
-    create_stream(&client, &json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 600 * SECOND }));
+    let (world, client, mut node) =
+        stream_with_consumer(&json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 600 * SECOND }));
     node.start().expect("start daemon");
     await_pulling(&node);
     publish(&world, &mut EventGenerator::new("asset", 3), 3);
-    await_effects(&node, 3, "the events");
+    await_effects(&node, 3);
     // The messages on the three subjects expire, and each subject gets a delete marker.
     client.update_stream("EVENTS", |config| (config.max_age, config.duplicate_window) = (s(2), s(1))).expect("update");
     let counts_at = |seq: u64| {

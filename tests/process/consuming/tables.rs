@@ -4,7 +4,7 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use rusqlite::types::Value;
 
-use crate::support::{World, await_status, eventually, s};
+use crate::support::{World, await_eq, await_status, execute, run_args, s};
 
 const STORES: &str = "CREATE TABLE store (id INTEGER PRIMARY KEY, boss INTEGER REFERENCES staff, code TEXT UNIQUE);
     CREATE TABLE staff (id INTEGER PRIMARY KEY, store INTEGER NOT NULL REFERENCES store, photo BLOB, note, edits DEFAULT 0);
@@ -12,10 +12,6 @@ const STORES: &str = "CREATE TABLE store (id INTEGER PRIMARY KEY, boss INTEGER R
 
 const LINES: &str = "CREATE TABLE \"order lines\" (a TEXT, b INTEGER, n INTEGER, twice AS (n * 2), PRIMARY KEY (a, b))
     WITHOUT ROWID;";
-
-fn sql(node: &Node, sql: &str) {
-    application::open(&node.database()).expect("open database").execute_batch(sql).expect("run statements");
-}
 
 fn rows(node: &Node, table: &str) -> Vec<Vec<Value>> {
     let conn = application::open(&node.database()).expect("open database");
@@ -27,10 +23,7 @@ fn rows(node: &Node, table: &str) -> Vec<Vec<Value>> {
 
 fn await_equal(source: &Node, copy: &Node, table: &str) {
     let expected = rows(source, table);
-    eventually(table, s(30), || match rows(copy, table) {
-        actual if actual == expected => Ok(()),
-        actual => Err(format!("{actual:?} instead of {expected:?}")),
-    });
+    await_eq(table, expected, s(30), || rows(copy, table));
 }
 
 #[test]
@@ -40,8 +33,8 @@ fn one_table_handler_keeps_a_database_equal() {
     let mut hub = world.node("hub");
     site.set("relay.format", "cloudevents").write_config().expect("write config");
     hub.set("relay.enabled", false).add_handler("*", "table", "").write_config().expect("write config");
-    sql(&hub, STORES);
-    sql(
+    execute(&hub, STORES);
+    execute(
         &site,
         &format!(
             "{STORES}{LINES} BEGIN; PRAGMA defer_foreign_keys = ON; INSERT INTO store VALUES (1, 1, 'x'), (2, 1, 'y');
@@ -50,11 +43,11 @@ fn one_table_handler_keeps_a_database_equal() {
         ),
     );
     for command in [["capture", "add", "--all"], ["capture", "backfill", "--all"]] {
-        site.cli(&command).expect("run command").ok().expect("exit code 0");
+        run_args(&site, &command);
     }
     site.start().expect("start daemon");
     hub.start().expect("start daemon");
-    sql(
+    execute(
         &site,
         "BEGIN; UPDATE store SET code = 'z' WHERE id = 1; UPDATE store SET code = 'x' WHERE id = 2;
         UPDATE store SET code = 'y' WHERE id = 1; COMMIT; UPDATE staff SET id = 4, note = 2.0 WHERE id = 3;
@@ -64,6 +57,6 @@ fn one_table_handler_keeps_a_database_equal() {
     await_equal(&site, &hub, "staff");
 
     await_status(&hub, "a missing table", s(30), |status| status.to_string().contains("no such table: order lines"));
-    sql(&hub, LINES);
+    execute(&hub, LINES);
     await_equal(&site, &hub, "order lines");
 }

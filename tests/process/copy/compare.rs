@@ -2,7 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{Pair, sql};
+use super::Pair;
+use crate::support::execute;
 
 /// Returns the exit code and the JSON output.
 fn report(pair: &Pair, options: &[&str]) -> (Option<i32>, Value) {
@@ -22,10 +23,10 @@ fn rows_are_compared_in_value_and_storage_type() {
     let notes = pair.command("init", &[]);
     assert_eq!(notes.code, Some(0), "{notes:?}");
     assert!(notes.stderr.contains("not copied: columns of t that are not published: pin"), "{notes:?}");
-    sql(&pair.copy, &format!("ALTER TABLE t ADD own DEFAULT 2; {ROWS}"));
+    execute(&pair.copy, &format!("ALTER TABLE t ADD own DEFAULT 2; {ROWS}"));
     assert!(pair.succeeds("compare", &[]).ends_with("the copy is equal: 5 rows in 1 table\n"));
 
-    sql(
+    execute(
         &pair.copy,
         "UPDATE t SET v = 1.0 WHERE k = 'a'; UPDATE t SET v = 'cafe' WHERE k = 'b'; UPDATE t SET k = 'E' WHERE k = 'e';
         UPDATE t SET k = 'z' WHERE k = 'd'",
@@ -51,13 +52,13 @@ to make the copy equal, run `outboxd copy resync --database ../site/app.db`
 fn examples_are_few_and_short_and_unapplied_events_are_counted() {
     let pair = Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY, v)", &[&["t"]]);
     pair.succeeds("init", &[]);
-    sql(
+    execute(
         &pair.source,
         "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)
         INSERT INTO t SELECT i, zeroblob(999) FROM n;
         UPDATE outbox_events SET status = 'published', stream = 'EVENTS', stream_seq = seq WHERE seq <= 10",
     );
-    sql(
+    execute(
         &pair.copy,
         "INSERT INTO t VALUES (1, NULL);
         INSERT INTO outboxd_inbox_position (durable, stream, stream_created, settled_seq) VALUES ('d', 'EVENTS', '', 4);
@@ -84,7 +85,7 @@ fn handlers_decide_the_table_and_the_source_column() {
     let handler = toml::toml! { event_type = "thing.*" apply = "table" table = "all things" source_column = "site" };
     pair.copy.set("inbox.enabled", true).set("inbox.handler", vec![handler]).write_config().expect("written");
     assert!(pair.command("init", &[]).stderr.contains("u: skipped; no handler"));
-    sql(&pair.copy, "INSERT INTO \"all things\" VALUES ('site', 1, 'x'), ('other', 1, 'y'), ('other', 2, 'z')");
+    execute(&pair.copy, "INSERT INTO \"all things\" VALUES ('site', 1, 'x'), ('other', 1, 'y'), ('other', 2, 'z')");
     assert!(pair.succeeds("compare", &[]).contains("the copy is equal for the source site: 1 row in 1 table"));
     assert_eq!(counts(&report(&pair, &["--source-name", "other"]).1["tables"][0]), json!([1, 0, 1, 1]));
     assert!(pair.command("compare", &["--source-name", "typo"]).stdout.contains("with --source-name"));
@@ -95,7 +96,7 @@ fn unusable_tables_are_reported_and_the_others_compared() {
     let tables = ["a", "b", "c", "d"].map(|name| format!("CREATE TABLE {name} (id INT PRIMARY KEY, v);")).concat();
     let pair = Pair::new(&tables, &[&["d", "--type", "dee"], &["--all"]]);
     pair.copy.init(&[]).expect("db init");
-    sql(&pair.copy, "CREATE TABLE b (id INT PRIMARY KEY); CREATE TABLE c (id, v); CREATE TABLE dee (v, ID UNIQUE)");
+    execute(&pair.copy, "CREATE TABLE b (id INT PRIMARY KEY); CREATE TABLE c (id, v); CREATE TABLE dee (v, ID UNIQUE)");
     let (code, report) = report(&pair, &[]);
     assert_eq!(code, Some(3));
     for (at, problem) in ["has no table a", "b has no column v", "c has no unique key on id"].into_iter().enumerate() {

@@ -5,8 +5,10 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 
-use super::{Pair, await_comparison, copy_node, has_problem, run, sql};
-use crate::support::{World, await_published, await_status, eventually, s};
+use super::{Pair, await_comparison, copy_node};
+use crate::support::{
+    World, await_i64, await_published, await_status, eventually, execute, has_problem, run, run_args, s,
+};
 
 pub(super) const SOURCE: &str = "../site/app.db";
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
@@ -29,14 +31,9 @@ pub(super) fn source(world: &World, outbox: &str) -> Node {
 /// Runs the daemon until it has delivered two new rows.
 fn deliver_rows(source: &mut Node, outbox: &str) {
     source.start().expect("up");
-    sql(source, ROWS);
-    eventually("both rows", s(60), || {
-        const SQL: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND event_type = 't.created'";
-        match application::query_i64(&source.dir().join(outbox), SQL) {
-            Ok(2) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    execute(source, ROWS);
+    const SQL: &str = "SELECT count(*) FROM outbox_events WHERE status = 'published' AND event_type = 't.created'";
+    await_i64(&source.dir().join(outbox), SQL, 2..=2, s(60));
     source.stop(s(30)).expect("stopped");
 }
 
@@ -55,18 +52,18 @@ fn assert_complete(copy: &Node) {
 
 /// Prunes the outbox of an inline capture, adds a row, and makes a new copy.
 fn assert_reported_until_a_resync(world: &World, source: &mut Node) {
-    sql(source, "DELETE FROM outbox_events; INSERT INTO t VALUES (3, 3)");
+    execute(source, "DELETE FROM outbox_events; INSERT INTO t VALUES (3, 3)");
     source.start().expect("up");
     await_published(source, 1, s(60));
     let mut copy = copy_node(world, "hub", toml::Table::new());
-    run(&copy, &["copy", "init", SOURCE]);
+    run_args(&copy, &["copy", "init", SOURCE]);
     copy.start().expect("up");
     eventually("the new row", s(60), || application::query_i64(&copy.database(), "SELECT v FROM t WHERE id = 3"));
     await_status(&copy, "the report", s(60), |status| has_problem(status, "copy_diverged"));
-    assert!(run(&copy, &["copy", "init", SOURCE]).contains(ADVICE));
-    run(source, &["copy", "resync"]);
+    assert!(run_args(&copy, &["copy", "init", SOURCE]).contains(ADVICE));
+    run(source, "copy resync");
     assert_complete(&copy);
-    assert!(!run(&copy, &["copy", "init", SOURCE]).contains(ADVICE));
+    assert!(!run_args(&copy, &["copy", "init", SOURCE]).contains(ADVICE));
 }
 
 #[test]
@@ -77,10 +74,10 @@ fn backfill_completes_a_copy_whose_earlier_events_went_to_a_webhook() {
         let receiver = deliver_rows_to_webhook(&mut source, outbox);
         source.set("capture.backfill", true).start().expect("up");
         let mut copy = copy_node(&world, "hub", toml::Table::new());
-        run(&copy, &["copy", "init", SOURCE]);
+        run_args(&copy, &["copy", "init", SOURCE]);
         copy.start().expect("up");
         await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
-        sql(&source, "INSERT INTO t VALUES (3, 3)");
+        execute(&source, "INSERT INTO t VALUES (3, 3)");
         assert_complete(&copy);
         receiver.wait_for_accepted(3, s(60)).expect("the new row");
         assert_eq!(receiver.accepted().len(), 3);
@@ -92,7 +89,7 @@ fn new_copy_reports_events_that_went_to_a_webhook_after_an_earlier_resync() {
     let world = World::new();
     let mut source = source(&world, "app.db");
     source.start().expect("up");
-    run(&source, &["copy", "resync"]);
+    run(&source, "copy resync");
     await_published(&source, 2, s(60));
     source.stop(s(30)).expect("stopped");
     let _receiver = deliver_rows_to_webhook(&mut source, "app.db");
@@ -118,7 +115,7 @@ fn new_copy_reports_events_that_were_purged_or_lost() {
 #[test]
 fn init_finds_webhook_events_from_before_an_upgrade() {
     let pair = Pair::new(TABLE, &[&["t"]]);
-    sql(&pair.source, &format!("{ROWS}; UPDATE outbox_events SET status = 'published', stream = '<webhooks>'"));
+    execute(&pair.source, &format!("{ROWS}; UPDATE outbox_events SET status = 'published', stream = '<webhooks>'"));
     assert!(pair.succeeds("init", &[]).contains("went only to webhooks"));
 }
 
@@ -127,9 +124,9 @@ fn deleted_rows_and_an_empty_table_do_not_hide_rows_from_before_the_capture() {
     const KEYED: &str = "CREATE TABLE t (a TEXT, b INTEGER, PRIMARY KEY (a, b))";
     for older in ["", "INSERT INTO t VALUES ('old', 1)"] {
         let pair = Pair::new(&format!("{KEYED}; {older}"), &[&["t"]]);
-        sql(&pair.source, "INSERT INTO t VALUES ('~/', 1), ('gone', 2); DELETE FROM t WHERE b = 2");
+        execute(&pair.source, "INSERT INTO t VALUES ('~/', 1), ('gone', 2); DELETE FROM t WHERE b = 2");
         pair.copy.init(&[]).expect("db init");
-        sql(&pair.copy, KEYED);
+        execute(&pair.copy, KEYED);
         assert_eq!(pair.succeeds("init", &[]).contains("before its capture"), !older.is_empty());
     }
 }

@@ -11,8 +11,7 @@ use rand::{RngExt, SeedableRng};
 use rusqlite::Connection;
 use rusqlite::types::Value;
 
-use super::{open, run, sql};
-use crate::support::{World, eventually, processed_count, s};
+use crate::support::{World, eventually, execute, open, processed_count, run, s};
 use generator::Generator;
 
 const ROUNDS: usize = 4;
@@ -56,13 +55,13 @@ fn converges(receiver: Receiver) {
     let schema = generator.schema();
     let tables = generator.tables();
     source.init(&[]).expect("db init");
-    sql(&source, &schema);
+    execute(&source, &schema);
     let application = open(&source);
     application.execute_batch("PRAGMA synchronous = OFF").expect("set");
     // Many random statements violate a constraint, which is part of the test.
     let mut write = |statements| (0..statements).for_each(|_| drop(application.execute_batch(&generator.statement())));
     write(BURST);
-    run(&source, &["capture", "add", "--all", "--backfill"]);
+    run(&source, "capture add --all --backfill");
     create_copy(&mut copy, receiver, &schema);
     source.start().expect("up");
     copy.start().expect("up");
@@ -102,9 +101,9 @@ fn create_copy(copy: &mut Node, receiver: Receiver, schema: &str) {
     copy.write_config().expect("written");
     if receiver == Receiver::SameSchema {
         copy.init(&[]).expect("db init");
-        sql(copy, schema);
+        execute(copy, schema);
     } else {
-        run(copy, &["copy", "init", "../site/app.db"]);
+        run(copy, "copy init ../site/app.db");
     }
 }
 

@@ -2,18 +2,19 @@
 
 use serde_json::{Value, json};
 
-use super::{Pair, open, run, sql};
+use super::Pair;
+use crate::support::{execute, open, run};
 
 /// Returns a pair whose source has made the column `zip` text, after the copy got a row.
 fn retyped() -> Pair {
     let pair = Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY, zip INTEGER)", &[&["t"]]);
     pair.succeeds("init", &[]);
-    sql(&pair.copy, "INSERT INTO t VALUES (1, 1067)");
-    sql(
+    execute(&pair.copy, "INSERT INTO t VALUES (1, 1067)");
+    execute(
         &pair.source,
         "DROP TABLE t; CREATE TABLE t (id INTEGER PRIMARY KEY, zip TEXT); INSERT INTO t VALUES (1, '01067')",
     );
-    run(&pair.source, &["capture", "refresh"]);
+    run(&pair.source, "capture refresh");
     pair
 }
 
@@ -35,7 +36,7 @@ fn init_names_a_changed_type_and_changes_it_only_with_alter() {
     let output = pair.succeeds("init", &["--alter"]);
     assert!(output.contains("t: rebuilt\n") && output.contains("run `outboxd copy resync --database"), "{output}");
     assert_eq!(stored().as_deref(), Ok("text"));
-    assert!(run(&pair.copy, &["audit"]).contains("copy init"));
+    assert!(run(&pair.copy, "audit").contains("copy init"));
     assert!(!pair.succeeds("init", &["--alter"]).contains("rebuilt"));
 }
 
@@ -44,7 +45,7 @@ fn compare_names_the_tables_that_it_leaves_out() {
     let tables = ["a", "b", "c"].map(|name| format!("CREATE TABLE {name} (id INTEGER PRIMARY KEY);")).concat();
     let pair = Pair::new(&tables, &[&["a"], &["b"]]);
     pair.succeeds("init", &["--table", "a"]);
-    sql(&pair.copy, "CREATE TABLE own (id)");
+    execute(&pair.copy, "CREATE TABLE own (id)");
     let output = pair.succeeds("compare", &[]);
     for line in ["were not selected with --table for this copy: b", "are not captured: c", "only the copy has: own"] {
         assert!(output.contains(&format!("not compared: tables that {line}\n")), "{output}");

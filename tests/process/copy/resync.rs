@@ -8,9 +8,9 @@ use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{await_comparison, copy_node, has_problem, open, run, sql};
+use super::{await_comparison, copy_node};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, s};
+use crate::support::{World, await_status, execute, has_problem, open, run, run_args, s};
 
 const SOURCE: &str = "../site/app.db";
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, v)";
@@ -35,13 +35,13 @@ fn start(world: &World, kind: Kind, rows: usize, webhook: Option<&Receiver>) -> 
     Connection::open(source.database()).and_then(|conn| conn.execute_batch(TABLE)).expect("created");
     if kind == Kind::Inline {
         source.init(&[]).expect("db init");
-        run(&source, &["capture", "add", "t"]);
+        run(&source, "capture add t");
     }
     source.start().expect("up");
     let fill = format!("WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {rows}) SELECT i, i FROM n");
-    sql(&source, &format!("INSERT INTO t {fill}"));
+    execute(&source, &format!("INSERT INTO t {fill}"));
     let mut copy = copy_node(world, "hub", toml::Table::new());
-    run(&copy, &["copy", "init", SOURCE]);
+    run_args(&copy, &["copy", "init", SOURCE]);
     copy.start().expect("up");
     await_comparison(&copy, SOURCE, "the copy is equal");
     (source, copy)
@@ -58,19 +58,19 @@ fn repairs_the_copy_and_spares_webhooks(kind: Kind) {
     let world = World::new();
     let receiver = Receiver::start().expect("a receiver");
     let (source, copy) = start(&world, kind, 3, Some(&receiver));
-    assert!(run(&copy, &["status"]).contains("t: not yet confirmed by a resync"));
-    sql(&copy, DAMAGE);
-    let dry_run = run(&source, &["capture", "backfill", "t", "--dry-run"]);
+    assert!(run(&copy, "status").contains("t: not yet confirmed by a resync"));
+    execute(&copy, DAMAGE);
+    let dry_run = run(&source, "capture backfill t --dry-run");
     let warning = "these webhooks would get an event for every row that passes their filter: all";
     assert!(dry_run.contains(warning), "{dry_run}");
 
-    let sent: Value = serde_json::from_str(&run(&source, &["copy", "resync", "--json"])).expect("JSON");
+    let sent: Value = serde_json::from_str(&run(&source, "copy resync --json")).expect("JSON");
     assert_eq!(sent, json!([{"table": "t", "rows": 3, "skipped": false, "detail": ""}]));
     await_confirmation(&copy);
-    assert!(run(&copy, &["copy", "compare", SOURCE]).contains("the copy is equal: 3 rows"));
-    assert!(run(&copy, &["status"]).contains("t: last confirmed equal at 20"));
+    assert!(run_args(&copy, &["copy", "compare", SOURCE]).contains("the copy is equal: 3 rows"));
+    assert!(run(&copy, "status").contains("t: last confirmed equal at 20"));
 
-    sql(&source, "DELETE FROM t WHERE id = 3");
+    execute(&source, "DELETE FROM t WHERE id = 3");
     receiver.wait_for_accepted(4, s(30)).expect("the deletion");
     await_status(&source, "an idle webhook", s(30), |status| status["webhooks"][0]["pending"] == 0);
     assert_eq!(receiver.accepted().len(), 4);
@@ -92,7 +92,7 @@ fn resync_of_another_file_repairs_the_copy_and_spares_webhooks() {
 fn survives_writes_and_kills(kind: Kind) {
     let world = World::new();
     let (mut source, mut copy) = start(&world, kind, 3_000, None);
-    sql(&copy, DAMAGE);
+    execute(&copy, DAMAGE);
     let application = open(&source);
     let is_done = &AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -133,7 +133,7 @@ fn copy_advises_a_resync_after_the_stream_has_dropped_its_events() {
     let world = World::new();
     let (source, mut copy) = start(&world, Kind::Inline, 3, None);
     copy.stop(s(30)).expect("stopped");
-    sql(&source, "DELETE FROM t WHERE id = 1");
+    execute(&source, "DELETE FROM t WHERE id = 1");
     crate::support::await_published(&source, 4, s(30));
     let client = world.client();
     client.block_on(client.stream("EVENTS").expect("the stream").purge()).expect("purged");
@@ -145,7 +145,7 @@ fn copy_advises_a_resync_after_the_stream_has_dropped_its_events() {
         "t: the copy has missed events",
         "outboxd copy resync",
     );
-    run(&source, &["copy", "resync", "t"]);
+    run(&source, "copy resync t");
     assert!(!has_problem(&await_confirmation(&copy), "copy_diverged"));
     await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
 }
@@ -156,8 +156,8 @@ fn copy_that_is_deleted_and_made_again_fills_itself() {
     let (source, mut copy) = start(&world, Kind::Inline, 3, None);
     copy.stop(s(30)).expect("stopped");
     std::fs::remove_file(copy.database()).expect("removed");
-    sql(&source, "DELETE FROM t WHERE id = 1");
-    run(&copy, &["copy", "init", SOURCE]);
+    execute(&source, "DELETE FROM t WHERE id = 1");
+    run_args(&copy, &["copy", "init", SOURCE]);
     copy.start().expect("up");
     await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
 }
@@ -168,7 +168,7 @@ fn discard_of_a_captured_change_names_the_resync() {
     let (mut source, _copy) = start(&world, Kind::Inline, 3, None);
     source.stop(s(30)).expect("stopped");
     let discard = |change: &str| {
-        sql(&source, change);
+        execute(&source, change);
         let output = source.cli(&["events", "discard", "--pending", "--all", "--reason", "test"]).expect("it ran");
         format!("{}{}", output.stdout, output.stderr)
     };
@@ -184,15 +184,15 @@ fn discard_of_a_captured_change_names_the_resync() {
 fn source_advises_a_resync_after_a_restore() {
     let world = World::new();
     let (mut source, copy) = start(&world, Kind::Inline, 3, None);
-    run(&source, &["db", "backup", "backup.db"]);
-    sql(&source, "INSERT INTO t VALUES (4, 'lost'); UPDATE t SET v = 'lost' WHERE id = 1");
+    run(&source, "db backup backup.db");
+    execute(&source, "INSERT INTO t VALUES (4, 'lost'); UPDATE t SET v = 'lost' WHERE id = 1");
     await_comparison(&copy, SOURCE, "the copy is equal: 4 rows");
     source.stop(s(30)).expect("stopped");
-    run(&source, &["db", "restore", "backup.db"]);
+    run(&source, "db restore backup.db");
     source.start().expect("up");
     await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
     DoctorReport::run(&source).assert_finding("copies", "warn", "a restore has undone changes", "outboxd copy resync");
-    run(&source, &["copy", "resync"]);
+    run(&source, "copy resync");
     await_confirmation(&copy);
     await_comparison(&copy, SOURCE, "the copy is equal: 3 rows");
     await_status(&source, "the advice to end", s(30), |status| !has_problem(status, "resync_due"));
@@ -203,8 +203,8 @@ fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
     for kind in [Kind::Inline, Kind::External] {
         let world = World::new();
         let (mut source, copy) = start(&world, kind, 3, None);
-        run(&source, &["db", "backup", "backup.db"]);
-        sql(&source, "DELETE FROM t WHERE id = 1");
+        run(&source, "db backup backup.db");
+        execute(&source, "DELETE FROM t WHERE id = 1");
         await_comparison(&copy, SOURCE, "the copy is equal: 2 rows");
         source.stop(s(30)).expect("stopped");
         let client = world.client();
@@ -214,7 +214,7 @@ fn source_advises_a_resync_after_a_restore_although_the_stream_was_purged() {
             let outbox = Connection::open(source.dir().join("outboxd.db")).expect("opened");
             outbox.execute_batch("DELETE FROM outboxd_meta WHERE key = 'capture source'").expect("damaged");
         }
-        let restored = run(&source, &["db", "restore", "backup.db"]);
+        let restored = run(&source, "db restore backup.db");
         assert!(restored.contains("the stream no longer has the events"), "{restored}");
         source.start().expect("up");
         await_status(&source, "the advice", s(30), |status| has_problem(status, "resync_due"));
@@ -235,7 +235,7 @@ fn init_advises_a_resync_for_rows_from_before_the_capture() {
         }
         source.set("capture.tables", vec!["t"]).set("capture.backfill", backfill).start().expect("up");
         let copy = copy_node(&world, "hub", toml::Table::new());
-        let output = run(&copy, &["copy", "init", SOURCE]);
+        let output = run_args(&copy, &["copy", "init", SOURCE]);
         assert_eq!(output.contains("outboxd copy resync"), !backfill, "{output}");
     }
 }
@@ -251,7 +251,7 @@ fn resync_is_refused_at_the_copy_and_without_a_daemon() {
     };
     assert!(refusal(&copy, &[]).contains("run this command at the source"));
     assert!(refusal(&source, &["absent"]).contains("absent"));
-    run(&source, &["pause"]);
+    run(&source, "pause");
     assert!(refusal(&source, &[]).contains("publishing is paused; nothing was sent"));
     source.stop(s(30)).expect("stopped");
     assert!(refusal(&source, &[]).contains("no daemon is running on this database; nothing was sent"));
@@ -261,18 +261,18 @@ fn resync_is_refused_at_the_copy_and_without_a_daemon() {
 fn copy_advises_a_resync_if_an_erasure_takes_changes_that_it_has_not_applied() {
     let world = World::new();
     let (source, mut copy) = start(&world, Kind::Inline, 3, None);
-    let erase = |node: &Node, id| run(node, &["erase", "--aggregate", id, "--reason", "test", "--yes", "--force"]);
+    let erase = |node: &Node, id| run_args(node, &["erase", "--aggregate", id, "--reason", "test", "--yes", "--force"]);
     copy.stop(s(30)).expect("stopped");
-    sql(&source, "DELETE FROM t WHERE id = 2");
+    execute(&source, "DELETE FROM t WHERE id = 2");
     crate::support::await_published(&source, 4, s(30));
     erase(&source, "t/2");
     copy.start().expect("up");
     await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
-    run(&source, &["copy", "resync"]);
+    run(&source, "copy resync");
     await_confirmation(&copy);
 
-    sql(&copy, "ALTER TABLE t RENAME v TO w");
-    sql(&source, "UPDATE t SET v = 'anonymous' WHERE id = 1");
+    execute(&copy, "ALTER TABLE t RENAME v TO w");
+    execute(&source, "UPDATE t SET v = 'anonymous' WHERE id = 1");
     await_comparison(&copy, SOURCE, "1 event waiting");
     assert!(erase(&copy, "t/1").contains("the copied row of t/1, which is out of date"));
     await_status(&copy, "the report", s(30), |status| has_problem(status, "copy_diverged"));
@@ -282,13 +282,13 @@ fn copy_advises_a_resync_if_an_erasure_takes_changes_that_it_has_not_applied() {
 fn changes_that_a_restored_outbox_reads_again_block_nothing() {
     let world = World::new();
     let (mut source, copy) = start(&world, Kind::External, 3, None);
-    run(&source, &["db", "backup", "backup.db"]);
-    sql(&source, "UPDATE t SET v = 'first' WHERE id = 1");
+    run(&source, "db backup backup.db");
+    execute(&source, "UPDATE t SET v = 'first' WHERE id = 1");
     await_comparison(&copy, SOURCE, "the copy is equal");
     source.kill().expect("killed");
-    run(&source, &["db", "restore", "backup.db"]);
+    run(&source, "db restore backup.db");
     source.start().expect("up");
-    sql(&source, "UPDATE t SET v = 'second' WHERE id = 1");
+    execute(&source, "UPDATE t SET v = 'second' WHERE id = 1");
     await_comparison(&copy, SOURCE, "the copy is equal");
     assert_eq!(source.status().expect("a status")["outbox"]["failed"], 0);
 }
@@ -319,16 +319,16 @@ fn new_column_is_equal_in_older_rows_or_reported() {
     for kind in [Kind::External, Kind::Inline] {
         let world = World::new();
         let (source, copy) = start(&world, kind, 3, None);
-        sql(&source, MIGRATION);
+        execute(&source, MIGRATION);
         if kind == Kind::Inline {
-            run(&source, &["capture", "refresh"]);
+            run(&source, "capture refresh");
         }
         crate::support::eventually("copy init", s(30), || {
             copy.cli(&["copy", "init", SOURCE, "--alter"]).expect("it ran").ok()
         });
         if kind == Kind::Inline {
             await_problem(&copy, true);
-            run(&source, &["copy", "resync"]);
+            run(&source, "copy resync");
         }
         await_comparison(&copy, SOURCE, "the copy is equal");
         await_problem(&copy, false);
@@ -339,15 +339,15 @@ fn new_column_is_equal_in_older_rows_or_reported() {
 fn changed_formula_of_a_generated_column_is_reported_and_altered() {
     let world = World::new();
     let (source, copy) = start(&world, Kind::External, 3, None);
-    sql(&source, "ALTER TABLE t ADD g AS (v * 2)");
-    run(&copy, &["copy", "init", SOURCE]);
-    sql(
+    execute(&source, "ALTER TABLE t ADD g AS (v * 2)");
+    run_args(&copy, &["copy", "init", SOURCE]);
+    execute(
         &source,
         "BEGIN; ALTER TABLE t DROP g; ALTER TABLE t ADD g AS (v * 3); COMMIT; UPDATE t SET v = 7 WHERE id = 1",
     );
     await_problem(&copy, true);
-    run(&copy, &["copy", "init", SOURCE, "--alter"]);
-    run(&source, &["copy", "resync"]);
+    run_args(&copy, &["copy", "init", SOURCE, "--alter"]);
+    run(&source, "copy resync");
     await_confirmation(&copy);
     assert_eq!(open(&copy).query_row("SELECT sum(g) FROM t", [], |row| row.get(0)), Ok(36));
 }
@@ -356,16 +356,16 @@ fn changed_formula_of_a_generated_column_is_reported_and_altered() {
 fn rows_from_before_the_capture_are_reported_until_a_backfill_brings_them() {
     let world = World::new();
     let mut source = world.node("site");
-    sql(&source, &format!("{TABLE}; INSERT INTO t VALUES (1, 1), (2, 2)"));
-    run(&source, &["capture", "add", "t"]);
+    execute(&source, &format!("{TABLE}; INSERT INTO t VALUES (1, 1), (2, 2)"));
+    run(&source, "capture add t");
     source.start().expect("up");
     let mut copy = copy_node(&world, "hub", toml::Table::new());
-    run(&copy, &["copy", "init", SOURCE]);
+    run_args(&copy, &["copy", "init", SOURCE]);
     copy.start().expect("up");
-    sql(&source, "INSERT INTO t VALUES (3, 3), (4, 4)");
+    execute(&source, "INSERT INTO t VALUES (3, 3), (4, 4)");
     await_status(&copy, "the new rows", s(30), |status| status["inbox"]["processed"] == 2);
     await_problem(&copy, true);
-    run(&source, &["capture", "backfill", "t"]);
+    run(&source, "capture backfill t");
     await_comparison(&copy, SOURCE, "the copy is equal");
     await_problem(&copy, false);
 }
@@ -374,14 +374,14 @@ fn rows_from_before_the_capture_are_reported_until_a_backfill_brings_them() {
 fn events_of_a_table_that_the_source_has_dropped_stop_waiting() {
     let world = World::new();
     let (source, copy) = start(&world, Kind::External, 3, None);
-    sql(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts VALUES (1)");
+    execute(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts VALUES (1)");
     await_status(&copy, "an event that waits for its table", s(30), |status| status["inbox"]["waiting"] == 1);
-    run(&copy, &["copy", "init", SOURCE]);
+    run_args(&copy, &["copy", "init", SOURCE]);
     await_comparison(&copy, SOURCE, "the copy is equal");
-    sql(&source, "ALTER TABLE drafts ADD state DEFAULT 1");
+    execute(&source, "ALTER TABLE drafts ADD state DEFAULT 1");
     await_status(&copy, "an event that waits for its column", s(30), |status| status["inbox"]["waiting"] == 1);
-    sql(&source, "DROP TABLE drafts");
-    run(&copy, &["copy", "init", SOURCE, "--alter"]);
+    execute(&source, "DROP TABLE drafts");
+    run_args(&copy, &["copy", "init", SOURCE, "--alter"]);
     await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);
 }
 
@@ -392,12 +392,12 @@ fn copy_is_created_from_the_backups_of_both_files() {
     let far = copy_node(&world, "far", toml::Table::new());
     let backups = far.dir().join("backups");
     std::fs::create_dir(&backups).expect("a directory");
-    sql(&source, &format!("VACUUM INTO '{}/app.db'", backups.display()));
-    run(&source, &["db", "backup", "../far/backups/outboxd.db"]);
+    execute(&source, &format!("VACUUM INTO '{}/app.db'", backups.display()));
+    run(&source, "db backup ../far/backups/outboxd.db");
     source.stop(s(30)).expect("stopped");
     std::fs::rename(source.dir(), source.dir().with_file_name("elsewhere")).expect("moved");
     for file in ["backups/app.db", "backups/outboxd.db"] {
-        assert!(run(&far, &["copy", "init", file, "--alter"]).contains("ready to receive 1 table"), "{file}");
+        assert!(run_args(&far, &["copy", "init", file, "--alter"]).contains("ready to receive 1 table"), "{file}");
     }
     let comparison = far.cli(&["copy", "compare", "backups/app.db"]).expect("it ran").stdout;
     assert!(!comparison.contains("--database backups"), "{comparison}");
@@ -417,16 +417,16 @@ fn script_of_a_copy_reports_each_table_with_older_rows_beside_unread_changes() {
         verified.is_some_and(|tables| tables.len() == 2 && tables.iter().all(|table| table["verified_at"].is_string()))
     });
     source.stop(s(30)).expect("stopped");
-    sql(&source, "INSERT INTO t VALUES (1, 1), (2, 2)");
+    execute(&source, "INSERT INTO t VALUES (1, 1), (2, 2)");
     let mut copy = copy_node(&world, "hub", toml::Table::new());
-    let script = run(&copy, &["copy", "schema", SOURCE]);
+    let script = run_args(&copy, &["copy", "schema", SOURCE]);
     assert_eq!(script.matches("SET divergence").count(), 1, "{script}");
     Connection::open(copy.database()).and_then(|conn| conn.execute_batch(&script)).expect("created");
     copy.init(&[]).expect("db init");
     source.start().expect("up");
     copy.start().expect("up");
     await_problem(&copy, true);
-    run(&source, &["copy", "resync", "old"]);
+    run(&source, "copy resync old");
     await_comparison(&copy, SOURCE, "the copy is equal");
     await_problem(&copy, false);
 }
@@ -437,11 +437,11 @@ fn table_whose_triggers_are_being_replaced_is_not_forgotten() {
         WHERE aggregate_type = 't'";
     let world = World::new();
     let (mut source, copy) = start(&world, Kind::External, 3, None);
-    sql(&source, "CREATE TABLE other (id INTEGER PRIMARY KEY); INSERT INTO other VALUES (1)");
+    execute(&source, "CREATE TABLE other (id INTEGER PRIMARY KEY); INSERT INTO other VALUES (1)");
     await_status(&copy, "an event that waits for its table", s(30), |status| status["inbox"]["waiting"] == 1);
     source.stop(s(30)).expect("stopped");
     Connection::open(source.dir().join("outboxd.db")).and_then(|conn| conn.execute(UNFINISHED, [])).expect("written");
-    let output = run(&copy, &["copy", "init", SOURCE, "--alter"]);
+    let output = run_args(&copy, &["copy", "init", SOURCE, "--alter"]);
     assert!(
         output.contains("t: the capture has not been updated") && !output.contains("no longer captured"),
         "{output}"

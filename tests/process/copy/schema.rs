@@ -2,7 +2,8 @@
 
 use rusqlite::Connection;
 
-use super::{Pair, open, run, sql};
+use super::Pair;
+use crate::support::{execute, open, run};
 
 /// Returns the part of the script that creates the tables, after running all of it twice on an empty database.
 fn script(pair: &Pair, options: &[&str]) -> (String, Connection) {
@@ -62,7 +63,7 @@ fn unpublished_columns_are_left_out_with_what_depends_on_them() {
         CREATE INDEX by_pin ON users (lower(\"pin\"))",
         &[&["users", "--key", "badge", "--exclude", "pin"]],
     );
-    sql(&pair.source, "ALTER TABLE users ADD COLUMN api_token TEXT");
+    execute(&pair.source, "ALTER TABLE users ADD COLUMN api_token TEXT");
     let (script, conn) = script(&pair, &[]);
     let expected = "-- users: the generated column has\\npin is an ordinary column in the copy; it uses the column pin, which the events do not contain under that name
 -- users: the index by_pin is left out of the copy; it uses the column pin, which the events do not contain under that name
@@ -95,13 +96,13 @@ fn merged_tables_are_unique_per_source() {
 fn init_adds_what_an_existing_copy_lacks() {
     let pair = Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY)", &[&["t"]]);
     assert!(pair.succeeds("init", &[]).starts_with("t: created\n"));
-    sql(&pair.copy, "INSERT INTO t VALUES (1)");
-    sql(
+    execute(&pair.copy, "INSERT INTO t VALUES (1)");
+    execute(
         &pair.source,
         "ALTER TABLE t ADD n INT NOT NULL DEFAULT 7; ALTER TABLE t ADD at DEFAULT CURRENT_TIME;
         CREATE INDEX by_n ON t (n); CREATE TABLE u (id TEXT PRIMARY KEY)",
     );
-    run(&pair.source, &["capture", "add", "u"]);
+    run(&pair.source, "capture add u");
     let output = pair.succeeds("init", &[]);
     let changes = "t: column n added\nt: column at added\nt: index by_n created\nu: created\n";
     assert!(output.starts_with(changes), "{output}");

@@ -1,30 +1,30 @@
 //! A copy differs from its source in the values that the source withholds, and in nothing else.
 
 use super::gaps::{SOURCE, source};
-use super::{Pair, await_comparison, copy_node, has_problem, run, sql};
-use crate::support::World;
+use super::{Pair, await_comparison, copy_node};
+use crate::support::{World, execute, has_problem, run, run_args};
 
 #[test]
 fn copy_that_keeps_the_value_before_a_secret_differs_until_the_column_is_included() {
     for outbox in ["app.db", "outboxd.db"] {
         let world = World::new();
         let mut source = source(&world, outbox);
-        sql(&source, "ALTER TABLE t ADD name");
+        execute(&source, "ALTER TABLE t ADD name");
         source.start().expect("up");
         let mut copy = copy_node(&world, "hub", toml::Table::new());
-        run(&copy, &["copy", "init", SOURCE]);
+        run_args(&copy, &["copy", "init", SOURCE]);
         copy.start().expect("up");
-        sql(&source, "INSERT INTO t VALUES (1, 'older', 'title')");
+        execute(&source, "INSERT INTO t VALUES (1, 'older', 'title')");
         await_comparison(&copy, SOURCE, "the copy is equal: 1 row");
 
-        sql(&source, "UPDATE t SET name = 'smtp_password', v = 'hidden'");
+        execute(&source, "UPDATE t SET name = 'smtp_password', v = 'hidden'");
         let report = await_comparison(&copy, SOURCE, "v is withheld in the source and another value in the copy\n");
         assert!(report.contains("the source withholds values of v") && report.contains("the copy differs"), "{report}");
         assert!(!report.contains("hidden") && !report.contains("outboxd copy resync"), "{report}");
 
         let options = toml::toml! { name = "t" include = ["v"] };
         source.set("capture.table", vec![options]).write_config().expect("written");
-        run(&source, &["reload"]);
+        run(&source, "reload");
         await_comparison(&copy, SOURCE, "the copy is equal: 1 row");
         assert!(!has_problem(&copy.status().expect("status"), "copy_diverged"));
         assert!(!copy.log().contains("withheld for a time"), "{}", copy.log());
@@ -35,10 +35,10 @@ fn copy_that_keeps_the_value_before_a_secret_differs_until_the_column_is_include
 fn withheld_column_differs_only_where_the_copy_has_an_older_value() {
     let pair = Pair::new("CREATE TABLE t (id INTEGER PRIMARY KEY, word DEFAULT 'unset')", &[&["t"]]);
     pair.succeeds("init", &[]);
-    sql(&pair.source, "INSERT INTO t VALUES (1, 'hidden'); ALTER TABLE t RENAME word TO password");
-    sql(&pair.copy, "INSERT INTO t (id) VALUES (1); ALTER TABLE t RENAME word TO password");
+    execute(&pair.source, "INSERT INTO t VALUES (1, 'hidden'); ALTER TABLE t RENAME word TO password");
+    execute(&pair.copy, "INSERT INTO t (id) VALUES (1); ALTER TABLE t RENAME word TO password");
     for (value, is_equal) in [("password", true), ("NULL", true), ("'hidden'", true), ("'hidden before'", false)] {
-        sql(&pair.copy, &format!("UPDATE t SET password = {value}"));
+        execute(&pair.copy, &format!("UPDATE t SET password = {value}"));
         let output = pair.command("compare", &[]);
         assert_eq!(output.code == Some(0), is_equal, "{value}: {output:?}");
         assert_eq!(output.stdout.contains("not compared"), is_equal, "{output:?}");

@@ -3,9 +3,9 @@
 use outboxd_lab::node::Node;
 use rusqlite::Connection;
 
-use super::{await_comparison, copy_node, has_problem, run};
+use super::{await_comparison, copy_node};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, problems, s};
+use crate::support::{World, await_status, has_problem, problems, run, run_args, s};
 
 const PATTERN: &str = "../saas/tenants/{tenant}.db";
 
@@ -15,9 +15,9 @@ fn write(source: &Node, tenant: &str, sql: &str) {
 }
 
 fn create(source: &Node, tenant: &str, rows: &str) {
-    run(source, &["db", "init", "--tenant", tenant]);
+    run_args(source, &["db", "init", "--tenant", tenant]);
     write(source, tenant, "CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
-    run(source, &["capture", "add", "t", "--tenant", tenant]);
+    run_args(source, &["capture", "add", "t", "--tenant", tenant]);
     write(source, tenant, &format!("INSERT INTO t VALUES {rows}"));
 }
 
@@ -30,12 +30,12 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
     ["acme", "bolt", "core"].into_iter().for_each(|tenant| create(&source, tenant, "(1, 'a'), (2, 'b')"));
     source.start().expect("up");
     let mut hub = copy_node(&world, "hub", toml::toml! { source_column = "tenant" });
-    run(&hub, &["copy", "init", PATTERN]);
+    run_args(&hub, &["copy", "init", PATTERN]);
     hub.start().expect("up");
     await_comparison(&hub, PATTERN, "the copy is equal: 6 rows of 3 tenants");
 
     for tenant in ["acme", "bolt"] {
-        let output = run(&source, &["tenants", "remove", tenant, "--yes"]);
+        let output = run_args(&source, &["tenants", "remove", tenant, "--yes"]);
         assert!(output.contains(&format!("until you run `outboxd copy remove {tenant}` on the copy")), "{output}");
     }
     source.stop(s(30)).expect("stopped");
@@ -55,14 +55,14 @@ fn rows_of_former_tenants_are_reported_and_stay_until_a_command_removes_them() {
         await_comparison(&hub, PATTERN, "bolt has rows but no file; to remove them, run `outboxd copy remove bolt");
     assert!(report.contains("core was renamed to corp") && report.contains("id = 2 is only in the copy"), "{report}");
 
-    assert_eq!(run(&hub, &["copy", "remove", "bolt", "--dry-run"]), "t: would remove 2 rows\n");
-    assert_eq!(run(&hub, &["copy", "remove", "bolt"]), "t: removed 2 rows\n");
-    assert_eq!(run(&hub, &["copy", "move", "core", "corp"]), "t: moved 1 row, removed 1 row\n");
-    run(&hub, &["copy", "remove", status["copy"]["conflicts"][0]["earlier"].as_str().expect("a source")]);
+    assert_eq!(run(&hub, "copy remove bolt --dry-run"), "t: would remove 2 rows\n");
+    assert_eq!(run(&hub, "copy remove bolt"), "t: removed 2 rows\n");
+    assert_eq!(run(&hub, "copy move core corp"), "t: moved 1 row, removed 1 row\n");
+    run_args(&hub, &["copy", "remove", status["copy"]["conflicts"][0]["earlier"].as_str().expect("a source")]);
     await_comparison(&hub, PATTERN, "the copy is equal: 3 rows of 2 tenants");
     assert!(hub.cli(&["copy", "remove", "acmee"]).expect("it ran").stderr.contains("did you mean"));
 
-    run(&source, &["copy", "resync"]);
+    run(&source, "copy resync");
     await_status(&hub, "a confirmed table", s(30), |status| {
         status["copy"]["tables"][0]["confirmed_at"].is_string() && problems(status).is_empty()
     });

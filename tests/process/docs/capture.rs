@@ -1,13 +1,12 @@
 //! Runs the commands of docs/capture.md and of the pages in docs/capture/.
 
-use outboxd_lab::application;
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::receiver::Receiver;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 
-use super::{Operator, assert_is_sample, block, page};
-use crate::support::{eventually, s};
+use super::{Operator, assert_is_sample, block};
+use crate::support::{await_containing, eventually, page, query_string, s};
 
 const ORDERS: &str = "CREATE TABLE orders (id TEXT PRIMARY KEY, total INTEGER)";
 
@@ -18,7 +17,7 @@ impl Operator {
 
     fn objects_of_shop(&self) -> String {
         const SQL: &str = "SELECT coalesce(group_concat(name), '') FROM sqlite_master WHERE name GLOB 'outbox*'";
-        application::query_string(&self.home().join("shop.db"), SQL).expect("the schema")
+        query_string(&self.home().join("shop.db"), SQL)
     }
 
     /// Waits until the stream has `count` events, and returns the source and the envelope of each.
@@ -228,10 +227,7 @@ fn queries_page_shows_a_document_and_then_publishes_an_order_with_its_lines() {
     operator.run_block(&text, "outboxd dev");
     operator.run_block(&text, "UPDATE customers");
     let promised = block(&text, "text", "published");
-    eventually(&promised, s(20), || {
-        let output = operator.run("cat daemon.log");
-        if output.contains(&promised) { Ok(()) } else { Err(output) }
-    });
+    await_containing(&promised, s(20), || operator.run("cat daemon.log"));
     operator.stop();
 
     let config = block(&text, "toml", "capture.query");

@@ -2,7 +2,8 @@
 
 use rusqlite::Connection;
 
-use super::{Operator, block, commands, page};
+use super::{Operator, block, commands};
+use crate::support::page;
 
 const SHOP: &str = "
     CREATE TABLE customers (id INTEGER PRIMARY KEY, email TEXT UNIQUE, photo BLOB);

@@ -3,7 +3,8 @@
 //! The project does not own its name on any registry, so a command that fetches it by name either fails or runs someone
 //! else's code.
 
-use super::{page, text_files};
+use super::text_files;
+use crate::support::page;
 
 const PACKAGES: [&str; 3] = ["outboxd", "outboxd-core", "outboxd-lab"];
 

@@ -2,12 +2,11 @@
 
 use std::collections::HashSet;
 
-use outboxd_lab::application;
 use outboxd_lab::receiver::Receiver;
 use serde_json::{Value, json};
 
-use super::{Operator, blocks, page};
-use crate::support::{eventually, s};
+use super::Operator;
+use crate::support::{blocks, eventually, execute, page, query_i64, s};
 
 const ORDERS: &str = "CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER)";
 
@@ -42,7 +41,7 @@ impl Operator {
     }
 
     fn write_orders(&self, script: &str) {
-        application::open(&self.home().join("shop.db")).expect("open").execute_batch(script).expect(script);
+        execute(&self.home().join("shop.db"), script);
     }
 
     /// Waits until the outbox records that the table is captured, no comparison is left and all events are delivered.
@@ -52,7 +51,7 @@ impl Operator {
             let status: Value = serde_json::from_str(&self.run("outboxd status --json")).expect("JSON");
             let external = &status["capture"]["external"];
             let is_compared = external["tables"] == 1 && external["comparing"] == json!([]);
-            let owed = application::query_i64(&self.home().join("outboxd.db"), OWED).expect("a count");
+            let owed = query_i64(&self.home().join("outboxd.db"), OWED);
             if is_compared && owed == 0 { Ok(()) } else { Err(status.to_string()) }
         });
     }

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use super::{manual_pages, page, text_files};
+use super::{manual_pages, text_files};
+use crate::support::page;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 

@@ -1,10 +1,9 @@
 //! Runs the short pages that each describe one task.
 
-use outboxd_lab::application;
 use outboxd_lab::process::Process;
 
-use super::{Operator, SETUP_COMMANDS, block, page};
-use crate::support::{eventually, s};
+use super::{Operator, SETUP_COMMANDS, block};
+use crate::support::{await_eq, page, query_i64, s};
 
 impl Operator {
     /// Returns a shell with a running daemon, whose outbox is in the application's file.
@@ -24,14 +23,11 @@ impl Operator {
     }
 
     fn count(&self, query: &str) -> i64 {
-        application::query_i64(&self.home().join("outboxd.db"), query).expect(query)
+        query_i64(&self.home().join("outboxd.db"), query)
     }
 
     fn await_count(&self, query: &str, expected: i64) {
-        eventually(query, s(30), || match self.count(query) {
-            count if count == expected => Ok(()),
-            count => Err(count),
-        });
+        await_eq(query, expected, s(30), || self.count(query));
     }
 }
 
@@ -92,10 +88,7 @@ fn script_continues_from_its_cursor() {
         let mut command = operator.command("bash");
         command.args(["-c", "exec python3 follow.py >> handled"]);
         let _script = Process::spawn(&mut command, "follow.py").expect("started");
-        eventually("the cursor", s(20), || match operator.run("cat cursor || true") {
-            cursor if cursor == id.to_string() => Ok(()),
-            cursor => Err(cursor),
-        });
+        await_eq("the cursor", id.to_string(), s(20), || operator.run("cat cursor || true"));
     }
     assert_eq!(operator.run("cat handled"), "order.placed {'total': 1}\norder.placed {'total': 2}\n");
 }

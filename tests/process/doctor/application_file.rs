@@ -3,9 +3,9 @@
 use outboxd_lab::node::Node;
 use rusqlite::Connection;
 
-use crate::support::await_status;
 use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::{Site, TIMEOUT};
+use crate::support::{await_status, run};
 
 const NOTES: &str = "CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT); INSERT INTO notes VALUES (1, 'first')";
 
@@ -62,9 +62,7 @@ fn damaged_page_of_the_application_fails() {
 /// These triggers take several times the threshold to parse, and load can only add to that.
 #[test]
 fn costly_triggers_name_the_setting_of_the_framework() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let _receiver = site.webhook(&mut node, "all");
+    let (_site, node, _receiver) = Site::with_webhook("shop", "all");
     node.write_config().expect("write config");
     let report = DoctorReport::run(&node);
     assert!(report.findings.iter().all(|finding| finding["check"] != "connection cost"));
@@ -73,6 +71,6 @@ fn costly_triggers_name_the_setting_of_the_framework() {
     let tables = (0..20).map(|i| format!("CREATE TABLE t{i} (id INTEGER PRIMARY KEY, {columns});"));
     let schema = format!("CREATE TABLE django_migrations (id INTEGER PRIMARY KEY, app); {}", String::from_iter(tables));
     connect(&node).execute_batch(&schema).expect("create tables");
-    node.cli(&["capture", "add", "--all"]).expect("run command").ok().expect("capture");
+    run(&node, "capture add --all");
     DoctorReport::run(&node).assert_finding("connection cost", "ok", "CONN_MAX_AGE", "capture.read_only");
 }

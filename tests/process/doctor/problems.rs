@@ -9,25 +9,17 @@ use outboxd_lab::receiver::Response;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::Value;
 
-use super::{execute, offline_node};
+use super::offline_node;
 use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::{Site, TIMEOUT};
-use crate::support::{await_status, http_get};
+use crate::support::{await_status, execute, has_problem, http_get, run};
 
 const ORDERS: &str = "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT)";
 const REBUILD: &str = "CREATE TABLE next (id INTEGER PRIMARY KEY, state TEXT); DROP TABLE orders;
     ALTER TABLE next RENAME TO orders; INSERT INTO orders VALUES (1, 'new')";
 
-fn run(node: &Node, command: &str) -> String {
-    node.cli(&Vec::from_iter(command.split(' '))).expect("run command").ok().expect(command)
-}
-
-fn has(status: &Value, kind: &str) -> bool {
-    status["troubles"].as_array().expect("a list").iter().any(|trouble| trouble["kind"] == kind)
-}
-
 fn await_problem(node: &Node, kind: &str) -> Value {
-    await_status(node, kind, TIMEOUT, |status| has(status, kind))
+    await_status(node, kind, TIMEOUT, |status| has_problem(status, kind))
 }
 
 #[track_caller]
@@ -44,9 +36,7 @@ fn assert_never_ok(report: &DoctorReport, check: &str) {
 
 #[test]
 fn endpoint_that_rejects_every_event_is_reported_until_it_accepts_them() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "crm");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "crm");
     receiver.always(Response::status(400));
     node.set("http.listen", "127.0.0.1:0").set_webhook("crm", "retry_schedule", vec!["1h"]);
     site.application(&node).commit(&EventGenerator::new("e", 4).take(8)).expect("commit");
@@ -74,9 +64,7 @@ fn endpoint_that_rejects_every_event_is_reported_until_it_accepts_them() {
 
 #[test]
 fn retries_of_bad_events_are_not_blamed_on_an_endpoint_that_accepts_the_others() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "crm");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "crm");
     receiver.always(Response::status(422));
     node.set_webhook("crm", "retry_schedule", vec!["1h", "1h"]).start().expect("start daemon");
     site.application(&node).commit(&EventGenerator::new("bad", 3).take(3)).expect("commit");
@@ -97,9 +85,7 @@ fn retries_of_bad_events_are_not_blamed_on_an_endpoint_that_accepts_the_others()
 
 #[test]
 fn rejections_are_added_up_over_tenants() {
-    let site = Site::new();
-    let mut node = site.node("saas");
-    let receiver = site.webhook(&mut node, "erp");
+    let (site, mut node, receiver) = Site::with_webhook("saas", "erp");
     receiver.always(Response::status(400));
     node.set("http.listen", "127.0.0.1:0").set_webhook("erp", "retry_schedule", vec!["1h"]);
     let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
@@ -117,15 +103,13 @@ fn rejections_are_added_up_over_tenants() {
 
 #[test]
 fn lost_triggers_and_missed_changes_are_reported_with_and_without_a_daemon() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let _receiver = site.webhook(&mut node, "crm");
+    let (_site, mut node, _receiver) = Site::with_webhook("shop", "crm");
     node.write_config().expect("write config");
-    execute(&node.database(), ORDERS);
+    execute(&node, ORDERS);
     run(&node, "capture add orders");
-    execute(&node.database(), REBUILD);
+    execute(&node, REBUILD);
     DoctorReport::run(&node).assert_finding("captured tables", "fail", "orders", "capture refresh");
-    assert!(has(&node.status().expect("get status"), "changes_uncaptured"));
+    assert!(has_problem(&node.status().expect("get status"), "changes_uncaptured"));
 
     node.start().expect("start daemon");
     await_status(&node, "the repair", TIMEOUT, |status| status["capture"]["missed"][0] == "orders");
@@ -144,9 +128,7 @@ fn lost_triggers_and_missed_changes_are_reported_with_and_without_a_daemon() {
 
 #[test]
 fn new_tenant_without_the_tables_or_captures_of_the_others_is_named() {
-    let site = Site::new();
-    let mut node = site.node("saas");
-    let _receiver = site.webhook(&mut node, "crm");
+    let (_site, mut node, _receiver) = Site::with_webhook("saas", "crm");
     node.set("http.listen", "127.0.0.1:0");
     let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
     execute(&tenants.create("old").expect("create a tenant"), ORDERS);
@@ -167,7 +149,7 @@ fn new_tenant_without_the_tables_or_captures_of_the_others_is_named() {
         let list: Value = serde_json::from_str(&run(&node, "tenants --json")).expect("JSON");
         let kinds = [0, 1, 2].map(|row| list[row]["kind"].as_str());
         assert_eq!(kinds, [Some("tenant_uncaptured"), Some("tenant_uninitialized"), None], "{list}");
-        assert!(has(&node.status().expect("get status"), "tenants_incomplete"));
+        assert!(has_problem(&node.status().expect("get status"), "tenants_incomplete"));
         let report = DoctorReport::run(&node);
         report.assert_finding("captured tables", "warn", "capture add --tenant new orders", "");
         report.assert_finding("database", "warn", "db init --tenant plain", "");
@@ -185,9 +167,7 @@ fn new_tenant_without_the_tables_or_captures_of_the_others_is_named() {
 
 #[test]
 fn only_a_changed_file_counts_as_changed_whatever_the_environment() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let _receiver = site.webhook(&mut node, "crm");
+    let (_site, mut node, _receiver) = Site::with_webhook("shop", "crm");
     node.set("relay.batch", 50).set_env("OUTBOXD_RELAY_BATCH", "7").start().expect("start daemon");
     let doctor = |node: &Node| {
         let output = node.command(&["doctor", "--json"]).env_remove("OUTBOXD_RELAY_BATCH").output();
@@ -222,7 +202,7 @@ fn foreign_configuration_is_ignored_but_a_typo_is_not() {
 fn maintenance_gets_no_other_advice_and_is_reported_if_it_is_interrupted() {
     let (dir, node) = offline_node("a");
     node.init(&[]).expect("db init");
-    execute(&node.database(), ORDERS);
+    execute(&node, ORDERS);
     run(&node, "capture add orders");
     let during = dir.path().join("doctor.txt");
     let script = "\"$0\" doctor --config \"$1\" > \"$2\"; kill -9 $PPID";
@@ -231,7 +211,7 @@ fn maintenance_gets_no_other_advice_and_is_reported_if_it_is_interrupted() {
 
     let during = std::fs::read_to_string(during).expect("read file");
     assert!(during.contains("when the maintenance has finished") && during.ends_with(" 0 warn, 1 fail\n"), "{during}");
-    assert!(has(&node.status().expect("get status"), "maintenance_unfinished"));
+    assert!(has_problem(&node.status().expect("get status"), "maintenance_unfinished"));
     let report = DoctorReport::run(&node);
     report.assert_finding("maintenance", "warn", "was interrupted", "-- true");
     report.assert_finding("captured tables", "fail", "orders", "-- true");

@@ -2,11 +2,11 @@
 
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::{PersistenceMode, Republish, RetentionPolicy, Source};
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::nats_client::Client;
 
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_published, eventually, processed_count, s};
+use crate::support::{World, await_log, await_published, eventually, processed_count, query_i64, s};
 
 fn add_consumer(client: &Client, config: pull::Config) {
     client.block_on(client.jetstream.create_consumer_on_stream(config, "EVENTS")).expect("create consumer");
@@ -32,9 +32,7 @@ fn async_persistence_is_a_warning_in_doctor_and_log() {
     report.assert_finding("stream", "warn", "persist_mode is async", "even with sync_interval: always");
     assert!(!mentions(&report, "loses power") && !mentions(&report, "--allow-batch"), "{:#?}", report.findings);
     node.start().expect("start daemon");
-    eventually("the warning", s(20), || {
-        Some(node.log()).filter(|log| log.contains("persist_mode is async")).ok_or("none")
-    });
+    await_log(&node, "persist_mode is async", s(20));
 }
 
 #[test]
@@ -141,5 +139,5 @@ fn events_can_be_copied_by_sourcing_but_not_by_republish() {
         .expect("start daemon");
     eventually("the sourced events", s(20), || Some(processed_count(&reader)).filter(|n| *n == 40).ok_or("fewer"));
     let from_relay = "SELECT count(*) FROM inbox_events WHERE state = 'stored' AND source = 'plant-a'";
-    assert_eq!(application::query_i64(&reader.database(), from_relay).expect("query"), 40);
+    assert_eq!(query_i64(&reader, from_relay), 40);
 }

@@ -6,9 +6,9 @@ use outboxd_lab::application;
 use outboxd_lab::process::Process;
 use serde_json::{Value, json};
 
-use super::{MARK, cli, erase, files_with_mark, sql, vacuum};
+use super::{MARK, erase, files_with_mark, vacuum};
 use crate::support::webhooks::Site;
-use crate::support::{World, await_published, await_status, eventually, s};
+use crate::support::{World, await_containing, await_published, await_status, eventually, execute, s, try_run};
 
 const PEOPLE: &str = "CREATE TABLE people (id TEXT PRIMARY KEY, note TEXT, password_hash TEXT)";
 
@@ -21,12 +21,12 @@ fn external_capture_loses_the_row_from_its_change_log_too() {
     let outbox = node.dir().join("outboxd.db");
     node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
     File::create(&application).expect("create file");
-    sql(&application, PEOPLE);
+    execute(&application, PEOPLE);
     node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
-    sql(&application, &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}'), ('p10', 'kept')"));
+    execute(&application, &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}'), ('p10', 'kept')"));
     receiver.wait_for_accepted(2, s(30)).expect("delivered");
     node.stop(s(20)).expect("stopped");
-    sql(&application, "DELETE FROM people WHERE id = 'p1'");
+    execute(&application, "DELETE FROM people WHERE id = 'p1'");
     let (code, message) = erase(&node, "");
     assert!(code == 1 && message.to_string().contains("in the change log"), "{code}: {message}");
 
@@ -41,7 +41,7 @@ fn external_capture_loses_the_row_from_its_change_log_too() {
         });
     assert_eq!((&report["removed"]["outbox"], &report["failures"]), (&json!(2), &json!([])), "{report:#}");
     assert_eq!(receiver.accepted().len(), 3, "the deletion has arrived");
-    sql(&application, "INSERT INTO people (id) VALUES ('p2')");
+    execute(&application, "INSERT INTO people (id) VALUES ('p2')");
     receiver.wait_for_accepted(4, s(30)).expect("the capture goes on");
     node.stop(s(20)).expect("stopped");
     assert!(!node.log().contains("gap"), "{}", node.log());
@@ -53,15 +53,15 @@ fn external_capture_loses_the_row_from_its_change_log_too() {
 fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
     let mut world = World::new();
     let mut node = world.node("shop");
-    sql(&node.database(), PEOPLE);
-    sql(
-        &node.database(),
+    execute(&node, PEOPLE);
+    execute(
+        &node,
         &format!(
             "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)
              INSERT INTO people SELECT i, 'kept', '{MARK}' FROM n"
         ),
     );
-    cli(&node, "capture add people").ok().expect("captured");
+    try_run(&node, "capture add people").ok().expect("captured");
     // The warning appears while the backfill is still waiting for the write lock.
     let lock = application::open(&node.database()).expect("open database");
     let errors = world.path().join("errors");
@@ -69,17 +69,14 @@ fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
     let mut command = node.command(&["capture", "backfill", "--all"]);
     command.stdout(std::process::Stdio::null()).stderr(File::create(&errors).expect("create file"));
     let mut backfill = Process::spawn(&mut command, "backfill").expect("spawn");
-    eventually("the warning", s(30), || match std::fs::read_to_string(&errors).expect("read file") {
-        text if text.contains("--exclude password_hash") => Ok(()),
-        text => Err(text),
-    });
+    await_containing("--exclude password_hash", s(30), || std::fs::read_to_string(&errors).expect("read file"));
     drop(lock);
     assert!(backfill.wait(s(60)).expect("exits").success());
 
     // The relay reads the events while it cannot send them.
     world.nats.stop().expect("stop server");
     node.start().expect("daemon starts");
-    let output = cli(&node, "capture add people --refresh --exclude password_hash").ok().expect("excluded");
+    let output = try_run(&node, "capture add people --refresh --exclude password_hash").ok().expect("excluded");
     assert!(
         output.contains("removed password_hash from 3000 undelivered events; the values are still in 0 other events"),
         "{output}"
@@ -88,24 +85,22 @@ fn secret_that_is_excluded_after_a_backfill_is_not_sent() {
     await_published(&node, 3_000, s(60));
     let messages = world.client().messages("EVENTS").expect("read stream");
     assert!(messages.iter().all(|message| !String::from_utf8_lossy(&message.payload).contains(MARK)));
-    let output = cli(&node, "capture add people --refresh --exclude password_hash,note").ok().expect("excluded");
+    let output = try_run(&node, "capture add people --refresh --exclude password_hash,note").ok().expect("excluded");
     assert!(
         output.contains("removed note from 0 undelivered events; the values are still in 3000 other events"),
         "{output}"
     );
-    cli(&node, "verify").ok().expect("the payloads match");
+    try_run(&node, "verify").ok().expect("the payloads match");
 }
 
 #[test]
 fn declared_exclusion_reaches_the_pending_events_before_the_relay_does() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "crm");
-    sql(&node.database(), PEOPLE);
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "crm");
+    execute(&node, PEOPLE);
     node.set("capture.tables", vec!["people"]).start().expect("daemon starts");
     await_status(&node, "the capture", s(30), |status| status["capture"]["withheld"][0]["table"] == "people");
     node.stop(s(20)).expect("stopped");
-    sql(&node.database(), &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}')"));
+    execute(&node, &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}')"));
     let table: toml::Table = toml::from_str("name = 'people'\nexclude = ['note']").expect("TOML");
     node.set("capture.table", vec![table]).start().expect("daemon starts");
     let requests = receiver.wait_for_accepted(1, s(30)).expect("delivered");

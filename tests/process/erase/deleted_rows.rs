@@ -5,9 +5,9 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 use serde_json::{Value, json};
 
-use super::{MARK, cli, erase, files_with_mark, sql, vacuum};
+use super::{MARK, erase, files_with_mark, vacuum};
 use crate::support::webhooks::await_webhook;
-use crate::support::{World, assert_no_problems, await_published, count_by_status, s};
+use crate::support::{World, assert_no_problems, await_published, count_by_status, execute, s, try_run};
 
 const TABLES: &str = "CREATE TABLE people (id TEXT PRIMARY KEY, note TEXT, boss REFERENCES people);
     CREATE TABLE walks (id INTEGER PRIMARY KEY, person REFERENCES people ON DELETE CASCADE, note TEXT);
@@ -15,13 +15,13 @@ const TABLES: &str = "CREATE TABLE people (id TEXT PRIMARY KEY, note TEXT, boss 
 
 fn captured(world: &World) -> Node {
     let node = world.node("shop");
-    sql(&node.database(), TABLES);
-    cli(&node, "capture add --all").ok().expect("captured");
+    execute(&node, TABLES);
+    try_run(&node, "capture add --all").ok().expect("captured");
     node
 }
 
 fn come_and_go(node: &Node) {
-    sql(&node.database(), &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}'); DELETE FROM people"));
+    execute(node, &format!("INSERT INTO people (id, note) VALUES ('p1', '{MARK}'); DELETE FROM people"));
 }
 
 /// Returns the type, the version and the data of each message.
@@ -53,7 +53,7 @@ fn deletion_is_published_again_with_its_key_although_a_reader_is_behind() {
         let retired = pull::Config { durable_name: Some("retired".into()), ..Default::default() };
         client.block_on(client.stream("EVENTS").expect("the stream").create_consumer(retired)).expect("a consumer");
         if is_pruned {
-            sql(&node.database(), "DELETE FROM outbox_events");
+            execute(&node, "DELETE FROM outbox_events");
         }
         for _ in 0..2 {
             let report = assert_succeeds(&node, "");
@@ -61,8 +61,8 @@ fn deletion_is_published_again_with_its_key_although_a_reader_is_behind() {
             await_published(&node, 1, s(30));
             assert_eq!(messages(&world), json!([["people.deleted", 2, {"id": "p1"}]]), "{is_pruned}");
         }
-        cli(&node, "verify").ok().expect("the outbox equals the stream");
-        sql(&node.database(), "INSERT INTO people (id) VALUES ('p2')");
+        try_run(&node, "verify").ok().expect("the outbox equals the stream");
+        execute(&node, "INSERT INTO people (id) VALUES ('p2')");
         let requests = receiver.wait_for_accepted(3, s(30)).expect("the next event");
         assert_eq!(requests[2].json()["aggregate_id"], "p2", "the webhook has had the deletion");
         assert_no_problems(&node.status().expect("a status"));
@@ -115,10 +115,10 @@ fn rows_that_refer_to_an_erased_one_are_named_and_erased_on_request() {
         UPDATE people SET boss = NULL WHERE id = 'p2';
         DELETE FROM people WHERE id = 'p1'"
     );
-    sql(&node.database(), &rows);
+    execute(&node, &rows);
     await_published(&node, 12, s(30));
     // Only the stream still has the second walk.
-    sql(&node.database(), "DELETE FROM outbox_events WHERE aggregate_type = 'walks' AND aggregate_id = '2'");
+    execute(&node, "DELETE FROM outbox_events WHERE aggregate_type = 'walks' AND aggregate_id = '2'");
 
     let remains = assert_succeeds(&node, "")["remains"].to_string();
     for table in ["walks", "steps"] {
@@ -136,7 +136,7 @@ fn outbox_that_the_application_had_before_its_external_capture_is_named() {
     let mut node = captured(&world);
     come_and_go(&node);
     for table in ["people", "walks", "steps"] {
-        cli(&node, &format!("capture remove {table}")).ok().expect("removed");
+        try_run(&node, &format!("capture remove {table}")).ok().expect("removed");
     }
     node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["people"]);
     node.start().expect("daemon starts");
@@ -158,7 +158,7 @@ fn rows_that_refer_to_a_reused_id_stay() {
         INSERT INTO walks VALUES (1, 'p2', 'other');
         INSERT INTO steps VALUES (2, 1, 'kept')"
     );
-    sql(&node.database(), &rows);
+    execute(&node, &rows);
     await_published(&node, 9, s(30));
     assert_eq!(assert_succeeds(&node, "--related")["related"], json!(["steps/1", "walks/1"]));
     let left = messages(&world).to_string();
@@ -176,11 +176,11 @@ fn tables_whose_references_cannot_be_followed_are_named() {
         let mut node = captured(&world);
         let rows = "INSERT INTO people (id) VALUES ('p1'); INSERT INTO walks VALUES (1, 'p1', 'far');
             INSERT INTO steps VALUES (1, 1, 'long')";
-        sql(&node.database(), rows);
+        execute(&node, rows);
         node.start().expect("daemon starts");
         await_published(&node, 3, s(30));
-        sql(&node.database(), migration);
-        cli(&node, command);
+        execute(&node, migration);
+        try_run(&node, command);
         let remains = assert_succeeds(&node, "--related")["remains"].to_string();
         assert!(remains.contains(expected), "{migration} {command}: {remains}");
     }

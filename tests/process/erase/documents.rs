@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
+use super::MARK;
 use super::shop::{Kind, Shop};
-use super::{MARK, cli, sql};
-use crate::support::{await_status, s};
+use crate::support::{await_status, execute, s, try_run};
 
 const KINDS: [Kind; 2] = [Kind::External, Kind::ReadOnly];
 
@@ -31,14 +31,14 @@ impl Shop {
 
     fn redeploy(&mut self, migration: &str, query: &str) {
         self.stop();
-        sql(&self.node.database(), migration);
+        execute(&self.node, migration);
         self.node.set_query("card", query);
         self.restart();
     }
 
     fn dry_run(&self, aggregate: &str) -> String {
         let command = format!("erase --aggregate {aggregate} --reason request --related --dry-run --force");
-        cli(&self.node, &command).ok().expect("a dry run")
+        try_run(&self.node, &command).ok().expect("a dry run")
     }
 }
 
@@ -73,7 +73,7 @@ fn restored_document_is_withheld_through_later_changes_until_it_is_erased_again(
         shop.restore_application();
         if kind == Kind::External {
             // This state has never had an event.
-            sql(&shop.node.database(), "UPDATE tickets SET votes = 5 WHERE id = 8");
+            execute(&shop.node, "UPDATE tickets SET votes = 5 WHERE id = 8");
         }
         shop.restart();
         await_status(&shop.node, "the report", s(60), |status| {

@@ -2,8 +2,9 @@
 
 use serde_json::json;
 
+use super::MARK;
 use super::shop::{Kind, Shop};
-use super::{MARK, cli, sql};
+use crate::support::{execute, try_run};
 
 const PEOPLE: &str = "CREATE TABLE people (id TEXT PRIMARY KEY); INSERT INTO people VALUES ('p1'), ('p2')";
 
@@ -94,7 +95,7 @@ fn custom_events_of_erased_rows_are_erased_and_uncertain_ones_are_named() {
         shop.change("UPDATE categories SET owner = 'p2' WHERE id = 2; DELETE FROM people WHERE id = 'p1'", 4);
         if kind == Kind::Inline {
             // Only the stream still has this event.
-            sql(&shop.outbox(), "DELETE FROM outbox_events WHERE aggregate_type = 'person'");
+            execute(&shop.outbox(), "DELETE FROM outbox_events WHERE aggregate_type = 'person'");
         }
         let remains = shop.erase("")["remains"].to_string();
         assert!(remains.contains("custom events of category/1, person/p1; erase those too"), "{remains}");
@@ -114,8 +115,8 @@ fn custom_event_that_the_daemon_has_not_read_is_found() {
     let mut shop = Shop::start(Kind::External, false, PEOPLE);
     shop.await_events(2);
     shop.stop();
-    sql(&shop.node.database(), &emit("person/p1", ""));
-    let refusal = cli(&shop.node, "erase --aggregate people/p1 --related --reason request --yes").stderr;
+    execute(&shop.node, &emit("person/p1", ""));
+    let refusal = try_run(&shop.node, "erase --aggregate people/p1 --related --reason request --yes").stderr;
     assert!(refusal.contains("person/p1 has 1 unsent row"), "{refusal}");
     assert_eq!(shop.erase("--related --force")["removed"]["emit_table"], 1);
 }

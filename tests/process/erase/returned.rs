@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
+use super::MARK;
 use super::shop::{Kind, Shop};
-use super::{MARK, cli, sql};
-use crate::support::{await_status, s};
+use crate::support::{await_status, execute, s, try_run};
 
 const DELETE: &str = "DELETE FROM people WHERE id = 'p1'";
 
@@ -26,7 +26,7 @@ impl Shop {
     }
 
     pub(super) fn back_up_application(&self) {
-        sql(&self.node.database(), &format!("VACUUM INTO '{}/app.bak'", self.node.dir().display()));
+        execute(&self.node, &format!("VACUUM INTO '{}/app.bak'", self.node.dir().display()));
     }
 
     pub(super) fn restore_application(&self) {
@@ -40,7 +40,7 @@ impl Shop {
 
     /// Runs `db backup` or `db restore`.
     fn db(&self, command: &str) {
-        cli(&self.node, &format!("db {command} {}/own.bak", self.node.dir().display())).ok().expect(command);
+        try_run(&self.node, &format!("db {command} {}/own.bak", self.node.dir().display())).ok().expect(command);
     }
 
     fn await_report(&self) {
@@ -70,7 +70,7 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
             }
             shop.restart();
             shop.await_report();
-            cli(&shop.node, "capture backfill people").ok().expect("backfilled");
+            try_run(&shop.node, "capture backfill people").ok().expect("backfilled");
             shop.await_event(3, "kept");
             shop.change(DELETE, 1);
             assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
@@ -85,7 +85,7 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
 fn erased_row_stays_withheld_after_a_backup_is_copied_over_the_file_of_a_running_read_only_capture() {
     for journal_mode in ["delete", "wal"] {
         let shop = Shop::with_people(Kind::ReadOnly, false);
-        sql(&shop.node.database(), &format!("PRAGMA journal_mode = {journal_mode}"));
+        execute(&shop.node, &format!("PRAGMA journal_mode = {journal_mode}"));
         // Unlike a backup by VACUUM INTO, this one has the same schema version and root pages.
         std::fs::copy(shop.node.database(), shop.node.dir().join("app.bak")).expect("back up");
         shop.change(DELETE, 1);
@@ -116,7 +116,7 @@ fn erased_row_is_recognized_although_its_events_have_omitted_a_secret() {
 fn restored_log_does_not_bring_back_the_values_of_an_anonymized_row() {
     let mut shop = Shop::with_people(Kind::External, false);
     shop.stop();
-    sql(&shop.node.database(), "UPDATE people SET small = 8 WHERE id = 'p1'");
+    execute(&shop.node, "UPDATE people SET small = 8 WHERE id = 'p1'");
     shop.back_up_application();
     shop.db("backup");
     shop.restart();
@@ -139,12 +139,12 @@ fn anonymized_row_stays_withheld_through_migrations_although_its_events_had_expi
         shop.back_up_application();
         shop.change("UPDATE people SET note = 'anonymous' WHERE id = 'p1'", 1);
         if has_expired {
-            sql(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
+            execute(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
         }
         shop.erase("");
         shop.stop();
         shop.restore_application();
-        sql(&shop.node.database(), ADD_COLUMN);
+        execute(&shop.node, ADD_COLUMN);
         shop.restart();
         shop.await_report();
         shop.change("ALTER TABLE people RENAME COLUMN note TO remark", 1);
@@ -157,7 +157,7 @@ fn anonymized_row_stays_withheld_through_migrations_although_its_events_had_expi
 fn migration_of_an_anonymized_row_is_sent_and_not_reported() {
     let shop = Shop::with_people(Kind::External, false);
     shop.change("UPDATE people SET note = 'anonymous' WHERE id = 'p1'", 1);
-    sql(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
+    execute(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
     shop.erase("");
     shop.change("ALTER TABLE people ADD COLUMN added DEFAULT 1", 2);
     shop.change("ALTER TABLE people RENAME COLUMN note TO remark", 2);
@@ -194,7 +194,7 @@ fn restored_row_whose_values_are_unknown_is_reported_by_its_id() {
     shop.back_up_application();
     shop.change(DELETE, 1);
     shop.stop();
-    sql(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
+    execute(&shop.outbox(), "DELETE FROM outbox_events WHERE event_type = 'people.snapshot'");
     shop.erase("");
     shop.restore_application();
     shop.restart();
@@ -221,7 +221,7 @@ fn row_that_vacuum_moves_to_an_erased_rowid_is_sent_and_not_reported() {
         shop.await_events(2);
         shop.change("DELETE FROM people WHERE rowid = 1", 1);
         shop.erase("--aggregate people/1");
-        sql(&shop.node.database(), "VACUUM");
+        execute(&shop.node, "VACUUM");
         shop.await_event(3, "kept");
         shop.assert_no_report();
     }

@@ -2,13 +2,12 @@
 
 use std::path::PathBuf;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use serde_json::Value;
 
-use super::{cli, erase, sql};
-use crate::support::{World, await_status, eventually, s};
+use super::erase;
+use crate::support::{World, await_outbox, await_status, eventually, execute, query_string, s, try_run};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -39,9 +38,9 @@ impl Shop {
             node.set("capture.read_only", kind == Kind::ReadOnly);
         }
         if kind == Kind::External {
-            sql(&node.database(), &cli(&node, "db schema --emit-table").ok().expect("a definition"));
+            execute(&node, &try_run(&node, "db schema --emit-table").ok().expect("a definition"));
         }
-        sql(&node.database(), setup);
+        execute(&node, setup);
         node.set("capture.tables", vec!["*"]).set("capture.backfill", true).start().expect("daemon starts");
         let shop = Self { node, receiver, world, kind, has_stream };
         shop.await_event(0, "people.snapshot");
@@ -55,7 +54,7 @@ impl Shop {
     /// Runs statements in one transaction, and waits until they have caused this many events.
     pub(super) fn change(&self, statements: &str, events: usize) {
         let expected = self.events().len() + events;
-        sql(&self.node.database(), &format!("PRAGMA foreign_keys = ON; BEGIN IMMEDIATE; {statements}; COMMIT"));
+        execute(&self.node, &format!("PRAGMA foreign_keys = ON; BEGIN IMMEDIATE; {statements}; COMMIT"));
         self.await_events(expected);
     }
 
@@ -93,10 +92,7 @@ impl Shop {
             status["capture"]["external"]["comparing"].as_array().is_none_or(Vec::is_empty)
         });
         await_status(&self.node, "the deliveries", s(60), |status| status["webhooks"][0]["pending"] == 0);
-        eventually("no pending event", s(60), || match application::count_by_status(&self.outbox(), "pending") {
-            Ok(0) => Ok(()),
-            pending => Err(format!("{pending:?}")),
-        });
+        await_outbox(&self.outbox(), "pending", 0..=0, s(60));
     }
 
     /// Erases `people/p1` once nothing is undelivered, and returns the report.
@@ -111,7 +107,7 @@ impl Shop {
     /// Returns the payloads in the outbox and in the stream.
     pub(super) fn stored(&self) -> String {
         const SQL: &str = "SELECT coalesce(group_concat(payload_json), '') FROM outbox_events";
-        let mut payloads = application::query_string(&self.outbox(), SQL).expect("read outbox");
+        let mut payloads = query_string(&self.outbox(), SQL);
         if self.has_stream {
             for message in self.world.client().messages("EVENTS").expect("read stream") {
                 payloads.push_str(&String::from_utf8_lossy(&message.payload));

@@ -4,8 +4,8 @@ use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::SubjectTransform;
 use futures_util::StreamExt;
 
-use super::{MARK, assert_erases, cli, emit_in, erase, publish, sql, stored};
-use crate::support::{World, count_by_status, eventually, s};
+use super::{MARK, assert_erases, emit_in, erase, publish, stored};
+use crate::support::{World, count_by_status, eventually, execute, s, try_run};
 
 #[test]
 fn messages_are_found_under_earlier_subjects_and_without_their_rows() {
@@ -18,7 +18,7 @@ fn messages_are_found_under_earlier_subjects_and_without_their_rows() {
         publish(&mut shop, &["p1", "p10"]);
         shop.stop(s(20)).expect("stopped");
     }
-    sql(&shop.database(), "DELETE FROM outbox_events WHERE seq <= 4");
+    execute(&shop, "DELETE FROM outbox_events WHERE seq <= 4");
     assert_erases(&shop, "--aggregate people/nobody", 1, 3);
     let mut left = stored(&world);
     left.sort();
@@ -35,13 +35,13 @@ fn messages_are_found_under_subjects_that_no_template_gives() {
         node.stop(s(20)).expect("stopped");
     }
     node.set("relay.subject", "events.{aggregate_type}.{aggregate_id}.{event}").write_config().expect("write config");
-    sql(&node.database(), "DELETE FROM outbox_events WHERE seq <= 3; DELETE FROM outboxd_meta WHERE key = 'subjects'");
+    execute(&node, "DELETE FROM outbox_events WHERE seq <= 3; DELETE FROM outboxd_meta WHERE key = 'subjects'");
     assert_erases(&node, "", 1, 4);
 
     let transform = SubjectTransform { source: "events.>".into(), destination: "stored.>".into() };
     world.client().update_stream("EVENTS", |config| config.subject_transform = Some(transform)).expect("updated");
     publish(&mut node, &["p1", "p10"]);
-    sql(&node.database(), "DELETE FROM outbox_events");
+    execute(&node, "DELETE FROM outbox_events");
     assert_erases(&node, "", 0, 1);
     assert_eq!(stored(&world), ["shop p10 1"]);
 }
@@ -75,7 +75,7 @@ fn erasure_waits_for_pending_events_and_durable_consumers_unless_forced() {
     eventually("the ack", s(30), || Some(erase(&node, "--dry-run")).filter(|(code, _)| *code == 0).ok_or("refused"));
     emit_in(&node.database(), "p1");
     assert_refused("people/p1 has 1 pending event");
-    assert!(!cli(&node, "audit").stdout.contains("erase"));
+    assert!(!try_run(&node, "audit").stdout.contains("erase"));
     assert_erases(&node, "--force", 2, 1);
     assert_eq!((count_by_status(&node, "pending"), stored(&world).len()), (0, 0));
 }
@@ -86,27 +86,27 @@ fn erasure_that_an_outage_interrupts_brings_nothing_back_and_can_be_repeated() {
     let mut node = world.node("shop");
     publish(&mut node, &["p1", "p10"]);
     node.stop(s(20)).expect("stopped");
-    cli(&node, "db backup backup.db").ok().expect("backup");
+    try_run(&node, "db backup backup.db").ok().expect("backup");
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
     world.nats.stop().expect("stop server");
     let (code, report) = erase(&node, "");
     assert!(code == 3 && report["failures"][0].to_string().contains("stream EVENTS"), "{code}: {report:#}");
-    assert!(!cli(&node, "events show --seq 1").ok().expect("the row is still there").contains(MARK));
-    assert!(cli(&node, "audit").ok().expect("audit").contains("erase unfinished"));
+    assert!(!try_run(&node, "events show --seq 1").ok().expect("the row is still there").contains(MARK));
+    assert!(try_run(&node, "audit").ok().expect("audit").contains("erase unfinished"));
     world.nats.restart().expect("start server");
-    cli(&node, "verify --repair").ok().expect("nothing differs");
-    cli(&node, "events replay --aggregate people/p1 --as-new-msg-id").ok().expect("nothing matches");
+    try_run(&node, "verify --repair").ok().expect("nothing differs");
+    try_run(&node, "events replay --aggregate people/p1 --as-new-msg-id").ok().expect("nothing matches");
     assert_eq!(count_by_status(&node, "pending"), 0);
     assert_erases(&node, "", 0, 2);
     assert_eq!(count_by_status(&node, "published"), 1);
 
-    let restored = cli(&node, "db restore backup.db").ok().expect("restore");
+    let restored = try_run(&node, "db restore backup.db").ok().expect("restore");
     assert!(
         restored.contains("repeated the erasure") && restored.contains("nothing was published since"),
         "{restored}"
     );
-    cli(&node, "verify --repair").ok().expect("nothing is missing");
+    try_run(&node, "verify --repair").ok().expect("nothing is missing");
     publish(&mut node, &["p1"]);
     assert_eq!(stored(&world), ["shop p10 1", "shop p1 3"]);
 }
@@ -117,7 +117,7 @@ fn source_of_a_lost_database_is_named_and_its_backup_is_restored_with_a_warning(
     let mut node = world.node("shop");
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
-    cli(&node, "db backup backup.db").ok().expect("backup");
+    try_run(&node, "db backup backup.db").ok().expect("backup");
     for file in ["app.db", "app.db-wal", "app.db-shm"].map(|name| node.dir().join(name)) {
         assert!(!file.exists() || std::fs::remove_file(file).is_ok());
     }
@@ -127,7 +127,7 @@ fn source_of_a_lost_database_is_named_and_its_backup_is_restored_with_a_warning(
     assert_eq!(stored(&world), ["shop p1 1"]);
     node.set("source", "shop").write_config().expect("write config");
     assert_erases(&node, "", 0, 1);
-    let restored = cli(&node, "db restore backup.db").ok().expect("restore");
+    let restored = try_run(&node, "db restore backup.db").ok().expect("restore");
     assert!(restored.contains("repeat those erasures"), "{restored}");
 }
 
@@ -163,17 +163,17 @@ fn messages_without_rows_are_found_in_earlier_streams_and_reported_for_earlier_s
     let mut node = world.node("shop");
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
-    cli(&node, "db backup backup.db").ok().expect("a backup");
+    try_run(&node, "db backup backup.db").ok().expect("a backup");
     node.set("relay.subject", "events.v2.{event_type}");
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
     node.unset("relay.subject").write_config().expect("write config");
-    cli(&node, "db restore backup.db").ok().expect("restored");
+    try_run(&node, "db restore backup.db").ok().expect("restored");
     node.set("source", "north").set("stream.name", "NORTH").set("stream.subjects", vec!["north.>"]);
     node.set("relay.subject", "north.{aggregate_id}");
     publish(&mut node, &["p1"]);
     node.stop(s(20)).expect("stopped");
-    sql(&node.database(), "DELETE FROM outbox_events");
+    execute(&node, "DELETE FROM outbox_events");
 
     let (code, report) = erase(&node, "");
     assert_eq!((code, report["removed"]["stream"].as_u64()), (3, Some(1)), "{report:#}");

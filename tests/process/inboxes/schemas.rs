@@ -4,13 +4,13 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
 use super::publish;
-use crate::support::{World, await_published, eventually, s};
+use crate::support::{World, await_published, eventually, execute, query_string, run_args, s};
 
 /// Creates a node with the given schema and one SQL handler, without starting it.
 fn consumer(world: &World, schema: &str, sql: &str) -> Node {
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     let mut node = world.node("hub");
-    application::open(&node.database()).expect("open database").execute_batch(schema).expect(schema);
+    execute(&node, schema);
     node.add_handler("thing.*", "sql", sql).set("inbox.max_deliver", 1);
     node
 }
@@ -62,14 +62,14 @@ fn handler_emits_events_directly_and_through_inbound_capture() {
          INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('invoice', 7, 'invoice.made', :data)",
     );
     for arguments in [&["capture", "add", "loud", "--inbound"][..], &["capture", "add", "quiet"]] {
-        node.cli(arguments).expect("run command").ok().expect("add capture");
+        run_args(&node, arguments);
     }
     node.start().expect("start daemon");
     publish(&world, "events.thing", 0..2);
     await_published(&node, 4, s(20));
     const EVENTS: &str =
         "SELECT group_concat(aggregate_type || aggregate_version, ' ' ORDER BY seq) FROM outbox_events";
-    assert_eq!(application::query_string(&node.database(), EVENTS).expect("query"), "loud1 invoice1 loud1 invoice2");
+    assert_eq!(query_string(&node, EVENTS), "loud1 invoice1 loud1 invoice2");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn events_wait_while_table_needs_application_extension() {
         await_text(&node, "SELECT reason FROM outboxd_inbox_waiting", &format!("{reason}; outboxd lacks"));
 
         let migration = format!("{}; CREATE TABLE migrated (a)", rename(custom, built_in));
-        application::open(&node.database()).expect("open database").execute_batch(&migration).expect("migrate");
+        execute(&node, &migration);
         await_text(&node, "SELECT a FROM t", "e-0");
     }
 }

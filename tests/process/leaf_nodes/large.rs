@@ -1,13 +1,13 @@
 //! Tests the commands that read from the stream, with events too large for `STREAM.MSG.GET` over a leaf node
 //! connection.
 
-use outboxd_lab::application::{self, Application, EventGenerator};
+use outboxd_lab::application::{Application, EventGenerator};
 use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::node::Node;
 use outboxd_lab::server::{NatsServer, ServerOptions};
 
 use super::Hub;
-use crate::support::{await_published, eventually, executable, processed_count, s};
+use crate::support::{await_published, eventually, executable, execute, processed_count, run_args, s};
 
 /// Starts a leaf node with the default limits, and configures a daemon to use the hub's stream.
 fn site(hub: &Hub) -> (Node, NatsServer) {
@@ -38,7 +38,7 @@ fn assert_leaf_connection_stayed_open(leaf: &NatsServer) {
 fn restore_and_verify_read_large_events() {
     let hub = Hub::start();
     let (mut node, leaf) = site(&hub);
-    let run = |node: &Node, arguments: &[&str]| node.cli(arguments).expect("it ran").ok().expect("it succeeded");
+    let run = |node: &Node, arguments: &[&str]| run_args(node, arguments);
     commit(&hub, &node, "large", 900_000);
     let backup = node.dir().join("copy.db").display().to_string();
     run(&node, &["db", "backup", &backup]);
@@ -63,7 +63,7 @@ fn restore_and_verify_read_large_events() {
 fn doctor_and_inbox_restart_keep_the_leaf_connection_open() {
     let hub = Hub::start();
     let (mut node, leaf) = site(&hub);
-    application::open(&node.database()).expect("open").execute_batch("CREATE TABLE seen (id)").expect("a table");
+    execute(&node, "CREATE TABLE seen (id)");
     node.add_handler("*", "sql", "INSERT INTO seen VALUES (:event_id)").set("inbox.domain", "hub");
     let client = hub.client();
     client.create_stream("EVENTS", &["events.>"], |_| ()).expect("a stream");

@@ -1,10 +1,9 @@
 //! An event with invalid UTF-8 fails, and an operator can inspect, retry and discard it.
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
-use crate::support::{World, await_published, await_status, count_by_status, s};
+use crate::support::{World, await_published, await_status, count_by_status, execute, query_string, run_args, s};
 
 /// Returns an SQL expression for `before`, `Köln` in Latin-1, and `after`.
 fn latin1(before: &str, after: &str) -> String {
@@ -28,11 +27,11 @@ fn insert(node: &Node, name: &str, version: i64, column: &str, value: &str) {
         columns.join(", "),
         values.join(", ")
     );
-    application::open(&node.database()).expect("open").execute_batch(&sql).expect(&sql);
+    execute(node, &sql);
 }
 
 fn command(node: &Node, arguments: &[&str]) -> Value {
-    let output = node.cli(&[arguments, &["--json"]].concat()).expect("command runs").ok().expect("exit 0");
+    let output = run_args(node, &[arguments, &["--json"]].concat());
     serde_json::from_str(&output).expect("JSON")
 }
 
@@ -93,10 +92,7 @@ fn invalid_text_in_any_column_fails_its_event_until_it_is_discarded() {
     assert_eq!((count_by_status(&node, "failed"), world.client().count("EVENTS").expect("counted")), (0, 7));
 
     const AUDITED_PAYLOAD: &str = "SELECT detail ->> 'payload_hex' FROM outboxd_audit WHERE target = 'payload_json-1' AND verb = 'events discard'";
-    assert_eq!(
-        application::query_string(&node.database(), AUDITED_PAYLOAD).expect("an audit row"),
-        "7b226e616d65223a224bf66c6e227d"
-    );
+    assert_eq!(query_string(&node, AUDITED_PAYLOAD), "7b226e616d65223a224bf66c6e227d");
 }
 
 #[test]
@@ -126,7 +122,7 @@ fn retry_publishes_a_corrected_payload() {
     node.start().expect("daemon starts");
     await_counts(&node, 0, 1);
     let correct = "UPDATE outbox_events SET payload_json = '\"Köln\"'";
-    application::open(&node.database()).expect("open").execute_batch(correct).expect("corrected");
+    execute(&node, correct);
     command(&node, &["events", "retry", "e-1"]);
     await_published(&node, 1, s(20));
     assert_eq!(world.client().messages("EVENTS").expect("read")[0].payload, "\"Köln\"");

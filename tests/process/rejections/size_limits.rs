@@ -3,7 +3,7 @@
 use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::node::Node;
 
-use crate::support::{World, await_published, count_by_status, eventually, s};
+use crate::support::{World, await_outbox, await_published, count_by_status, eventually, s};
 
 fn account_limit(size: &str) -> String {
     let account = format!("jetstream: enabled, users: [{{ user: app }}], limits {{ max_payload: {size} }}");
@@ -34,10 +34,7 @@ fn reload(world: &mut World, configuration: &str) {
 /// `limit`.
 fn assert_outcome(world: &World, node: &Node, published: usize, failed: &[&str], limit: &str) {
     await_published(node, published, s(60));
-    eventually("nothing pending", s(60), || match count_by_status(node, "pending") {
-        0 => Ok(()),
-        pending => Err(pending),
-    });
+    await_outbox(node, "pending", 0..=0, s(60));
     let number = |sql: &str| application::query_i64(&node.database(), sql).expect("readable");
     for id in failed {
         let sql = format!("SELECT last_error FROM outbox_events WHERE status = 'failed' AND event_id = '{id}'");

@@ -2,15 +2,14 @@
 
 use std::path::Path;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::workdir::Workdir;
 
-use super::scenario::{self, run, sql};
-use super::{assert_recording_continues, await_rows, external, interface, recordings, rows};
+use super::scenario;
+use super::{assert_recording_continues, await_rows, external, interface, recordings};
 use crate::support::webhooks::TIMEOUT;
-use crate::support::{await_status, eventually, executable};
+use crate::support::{await_eq, await_status, emit_event, executable, execute, query_column, run};
 
 pub(super) const PART: &str = "custom-events";
 
@@ -22,9 +21,7 @@ const RECORDED_ROWS: [&str; 5] = ["fails", "behind-failed", "invalid", "behind-i
 const RECORDED_DELIVERIES: [&str; 2] = ["fails failed 2", "behind-failed pending 0"];
 
 fn node(executable: &Path, dir: &Path, receiver: &Receiver) -> Node {
-    let mut node = Node::without_nats(executable, dir, "shop").expect("a node");
-    node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
-    scenario::disable_retention(&mut node);
+    let mut node = scenario::configured(Node::without_nats(executable, dir, "shop").expect("a node"));
     node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
     node.add_webhook("billing", &receiver.url()).set_webhook("billing", "retry_schedule", vec!["100ms"]);
     node.write_config().expect("config.toml");
@@ -32,9 +29,7 @@ fn node(executable: &Path, dir: &Path, receiver: &Receiver) -> Node {
 }
 
 fn emit(node: &Node, id: &str, cart: &str, data: &str) {
-    let columns = "event_id, aggregate_type, aggregate_id, event_type, data";
-    let values = format!("'{id}', 'cart', '{cart}', 'cart.changed', '{data}'");
-    sql(node, &format!("INSERT INTO outboxd_emit ({columns}) VALUES ({values})"));
+    emit_event(node, id, cart, "cart.changed", data);
 }
 
 fn record(executable: &Path, fixture: &Path) {
@@ -44,7 +39,7 @@ fn record(executable: &Path, fixture: &Path) {
     let mut node = node(executable, dir.path(), &receiver);
     let outbox = node.dir().join("outboxd.db");
     std::fs::write(node.database(), "").expect("created");
-    sql(&node, &run(&node, "db schema --emit-table"));
+    execute(&node, &run(&node, "db schema --emit-table"));
     emit(&node, "delivered", "a", "{}");
     emit(&node, "fails", "b", "{}");
     emit(&node, "behind-failed", "b", "{}");
@@ -52,10 +47,7 @@ fn record(executable: &Path, fixture: &Path) {
     emit(&node, "behind-invalid", "c", "{}");
     node.start().expect("daemon starts");
     await_rows(&node, ROWS, &RECORDED_ROWS[..4]);
-    eventually("the deliveries", TIMEOUT, || match rows(&outbox, DELIVERIES) {
-        deliveries if deliveries == RECORDED_DELIVERIES => Ok(()),
-        deliveries => Err(format!("{deliveries:?}")),
-    });
+    await_eq("the deliveries", RECORDED_DELIVERIES, TIMEOUT, || query_column(&outbox, DELIVERIES));
     await_status(&node, "the invalid row", TIMEOUT, |status| {
         status["capture"]["external"]["emit_table"]["rejected"] == 1
     });
@@ -64,8 +56,7 @@ fn record(executable: &Path, fixture: &Path) {
 
     emit(&node, "unread", "a", "{}");
     for file in [node.database(), outbox] {
-        let conn = application::open(&file).expect("open");
-        conn.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)").expect("checkpoint");
+        execute(&file, "PRAGMA wal_checkpoint(TRUNCATE)");
     }
     scenario::save(fixture, &names, dir.path(), &["shop/app.db", "shop/outboxd.db"]);
 }
@@ -82,14 +73,14 @@ fn assert_continues(fixture: &Path) {
     run(&node, "db migrate");
     run(&node, "db check");
     assert_eq!(scenario::dump(&outbox, &TABLES), before);
-    assert_eq!(rows(&node.database(), ROWS), RECORDED_ROWS);
-    assert_eq!(rows(&outbox, DELIVERIES), RECORDED_DELIVERIES);
+    assert_eq!(query_column(&node, ROWS), RECORDED_ROWS);
+    assert_eq!(query_column(&outbox, DELIVERIES), RECORDED_DELIVERIES);
 
     // A delivered row returns after retention has deleted its event, so only the recorded id can reject the row. That id
     // has not expired, whatever the date of the recording.
     const PRUNE: &str = "DELETE FROM outbox_events WHERE event_id = 'delivered';
         UPDATE outboxd_emit_ids SET removed_at = unixepoch() * 1000 WHERE removed_at IS NOT NULL";
-    application::open(&outbox).expect("open").execute_batch(PRUNE).expect(PRUNE);
+    execute(&outbox, PRUNE);
     emit(&node, "delivered", "a", "{}");
     node.start().expect("daemon starts");
     await_rows(&node, ROWS, &RECORDED_ROWS[..4]);
@@ -97,10 +88,10 @@ fn assert_continues(fixture: &Path) {
 
     run(&node, "events retry fails --webhook billing");
     receiver.wait_for_accepted(3, TIMEOUT).expect("the failed event and the next one");
-    sql(&node, "UPDATE outboxd_emit SET data = '{}' WHERE event_id = 'invalid'");
+    execute(&node, "UPDATE outboxd_emit SET data = '{}' WHERE event_id = 'invalid'");
     await_rows(&node, ROWS, &[]);
     assert_eq!(receiver.accepted_ids(), ["unread", "fails", "behind-failed", "invalid", "behind-invalid"]);
-    let versions = rows(&outbox, "SELECT aggregate_id || aggregate_version FROM outbox_events ORDER BY 1");
+    let versions = query_column(&outbox, "SELECT aggregate_id || aggregate_version FROM outbox_events ORDER BY 1");
     assert_eq!(versions, ["a2", "b1", "b2", "c1", "c2"]);
 }
 

@@ -6,10 +6,10 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::workdir::Workdir;
 
-use super::scenario::{self, json, run, sql};
-use super::{assert_recording_continues, await_rows, interface, recordings, rows};
+use super::scenario;
+use super::{assert_recording_continues, await_rows, interface, recordings};
 use crate::support::webhooks::{TIMEOUT, await_webhook};
-use crate::support::{eventually, executable};
+use crate::support::{emit_event, eventually, executable, execute, query_column, run, try_run_json};
 
 const PART: &str = "webhooks";
 
@@ -37,9 +37,7 @@ struct Shop {
 
 impl Shop {
     fn new(executable: &Path, dir: &Path) -> Self {
-        let mut node = Node::without_nats(executable, dir, "shop").expect("a node");
-        node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
-        scenario::disable_retention(&mut node);
+        let mut node = scenario::configured(Node::without_nats(executable, dir, "shop").expect("a node"));
         let [billing, audit, gone] = ["billing", "audit", "gone"].map(|name| {
             let receiver = Receiver::start().expect("a receiver");
             node.add_webhook(name, &receiver.url());
@@ -51,13 +49,7 @@ impl Shop {
 }
 
 fn emit(node: &Node, id: &str, aggregate: &str, event_type: &str) {
-    let columns = "event_id, aggregate_type, aggregate_id, event_type, data";
-    sql(
-        node,
-        &format!(
-            "INSERT INTO outboxd_emit ({columns}) VALUES ('{id}', 'order', '{aggregate}', '{event_type}', '{{}}')"
-        ),
-    );
+    emit_event(node, id, aggregate, event_type, "{}");
 }
 
 fn record(executable: &Path, fixture: &Path) {
@@ -82,7 +74,7 @@ fn record(executable: &Path, fixture: &Path) {
     node.start().expect("daemon starts");
     emit(&node, "retried", "c", "order.placed");
     emit(&node, "behind-retried", "c", "order.placed");
-    sql(
+    execute(
         &node,
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
              schema_version, payload_json, available_at)
@@ -96,7 +88,7 @@ fn record(executable: &Path, fixture: &Path) {
     emit(&node, "discarded", "e", "order.placed");
     emit(&node, "unsent", "f", "order.placed");
     run(&node, "events discard discarded --webhook billing --reason test");
-    sql(&node, "PRAGMA wal_checkpoint(TRUNCATE)");
+    execute(&node, "PRAGMA wal_checkpoint(TRUNCATE)");
     scenario::save(fixture, &names, dir.path(), &["shop/app.db"]);
 }
 
@@ -126,11 +118,11 @@ fn assert_continues(fixture: &Path) {
     run(&node, "db migrate");
     run(&node, "db check");
     assert_eq!(stored(), before);
-    assert_eq!(rows(&node.database(), DELIVERIES), RECORDED_DELIVERIES);
-    assert!(json(&node, "events show fails").to_string().contains("HTTP 422"));
+    assert_eq!(query_column(&node, DELIVERIES), RECORDED_DELIVERIES);
+    assert!(try_run_json(&node, "events show fails").to_string().contains("HTTP 422"));
 
     // The retry is due by now, whatever the date of the recording.
-    sql(&node, "UPDATE outboxd_webhook_deliveries SET due_at = 1 WHERE state = 'pending' AND attempts > 0");
+    execute(&node, "UPDATE outboxd_webhook_deliveries SET due_at = 1 WHERE state = 'pending' AND attempts > 0");
     node.start().expect("daemon starts");
     await_rows(&node, DELIVERIES, &["fails failed 2", "behind-failed pending 0", "scheduled scheduled 0"]);
     await_events(&billing, &["retried", "behind-retried", "unsent"]);

@@ -2,15 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 use serde_json::Value;
 
-use super::scenario::{self, run, sql};
-use super::{assert_recording_continues, await_rows, interface, recordings, rows};
+use super::scenario;
+use super::{assert_recording_continues, await_rows, interface, recordings};
 use crate::support::webhooks::TIMEOUT;
-use crate::support::{World, await_status, executable};
+use crate::support::{World, await_status, executable, execute, query_column, run};
 
 pub(super) const PART: &str = "external";
 
@@ -27,12 +26,7 @@ struct Shop {
 
 impl Shop {
     fn new(world: &World, executable: &Path) -> Self {
-        let [mut node, mut hub] = ["shop", "hub"].map(|name| {
-            let mut node = Node::new(executable, world.path(), name, &world.nats.url()).expect("a node");
-            node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
-            scenario::disable_retention(&mut node);
-            node
-        });
+        let [mut node, mut hub] = ["shop", "hub"].map(|name| scenario::stream_node(world, executable, name));
         node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
         node.write_config().expect("config.toml");
         let handler = "event_type = '*'\napply = 'table'".parse().expect("TOML");
@@ -46,7 +40,7 @@ impl Shop {
     }
 
     fn write_outbox(&self, statements: &str) {
-        application::open(&self.outbox()).expect("open").execute_batch(statements).expect(statements);
+        execute(&self.outbox(), statements);
     }
 
     /// Waits until the daemon has nothing left to do, and has published this many events.
@@ -57,7 +51,7 @@ impl Shop {
                 && capture["external"]["comparing"].as_array().is_some_and(Vec::is_empty)
                 && capture["log"]["unread"] == 0
                 && status["outbox"]["pending"] == 0
-                && rows(&self.outbox(), PUBLISHED).len() >= events
+                && query_column(&self.outbox(), PUBLISHED).len() >= events
         });
     }
 
@@ -75,12 +69,12 @@ impl Shop {
 /// Both files record each other's path. Without this, they would look as if they had been moved.
 pub(super) fn adopt_directory(node: &Node, outbox: &Path) {
     const SOURCE: &str = "SELECT value ->> 'path' FROM outboxd_meta WHERE key = 'capture source'";
-    let recorded = PathBuf::from(rows(outbox, SOURCE).remove(0));
+    let recorded = PathBuf::from(query_column(outbox, SOURCE).remove(0));
     let current = node.dir().canonicalize().expect("the directory");
     let paths = format!("'{}', '{}'", recorded.parent().expect("a parent").display(), current.display());
     let update = format!("UPDATE outboxd_meta SET value = replace(value, {paths}) WHERE key = 'capture source'");
-    application::open(outbox).expect("open").execute_batch(&update).expect(&update);
-    sql(node, &format!("UPDATE outboxd_changes SET v1 = replace(v1, {paths}) WHERE op = 0"));
+    execute(outbox, &update);
+    execute(node, &format!("UPDATE outboxd_changes SET v1 = replace(v1, {paths}) WHERE op = 0"));
 }
 
 fn record(executable: &Path, fixture: &Path) {
@@ -88,12 +82,12 @@ fn record(executable: &Path, fixture: &Path) {
     let mut shop = Shop::new(&world, executable);
     let table = "CREATE TABLE users (id INTEGER PRIMARY KEY, email TEXT, score REAL, photo BLOB)";
     std::fs::write(shop.node.database(), "").expect("created");
-    sql(&shop.node, &format!("{table}; CREATE UNIQUE INDEX by_email ON users (lower(email)) WHERE email <> ''"));
+    execute(&shop.node, &format!("{table}; CREATE UNIQUE INDEX by_email ON users (lower(email)) WHERE email <> ''"));
     run(&shop.hub, "db init");
-    sql(&shop.hub, table);
+    execute(&shop.hub, table);
     shop.node.start().expect("daemon starts");
     shop.await_idle(0);
-    sql(
+    execute(
         &shop.node,
         "INSERT INTO users VALUES (1, 'a', 0.1, x'00ff'), (2, 'b', NULL, NULL), (3, 'c', 3, NULL), (4, 'd', 4, NULL);
          UPDATE users SET email = 'a2' WHERE id = 1",
@@ -106,27 +100,27 @@ fn record(executable: &Path, fixture: &Path) {
     shop.hub.stop(TIMEOUT).expect("stopped");
 
     // The copy has yet to receive this event.
-    sql(&shop.node, "UPDATE users SET email = 'b2' WHERE id = 2");
+    execute(&shop.node, "UPDATE users SET email = 'b2' WHERE id = 2");
     shop.await_idle(6);
     shop.node.stop(TIMEOUT).expect("stopped");
     world.nats.stop().expect("stopped");
 
     // These changes stay unread. Row 5 displaces row 3.
-    sql(
+    execute(
         &shop.node,
         "INSERT OR REPLACE INTO users (id, email) VALUES (5, 'C'); UPDATE users SET email = 'b3' WHERE id = 2;
          INSERT INTO users (id, email) VALUES (6, 'f'); DELETE FROM users WHERE id = 6;
          PRAGMA wal_checkpoint(TRUNCATE)",
     );
     shop.write_outbox("PRAGMA wal_checkpoint(TRUNCATE)");
-    sql(&shop.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
+    execute(&shop.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
     scenario::save(fixture, &names, world.path(), &["shop/app.db", "shop/outboxd.db", "hub/app.db", "nats/store"]);
 }
 
 /// Publishes the first event of row 1 again under another id, which only the row's version can reject.
 fn publish_outdated_event(world: &World, shop: &Shop) {
     const FIRST: &str = "SELECT json_set(payload_json, '$.event_id', 'outdated') FROM outbox_events WHERE seq = 1";
-    let payload = rows(&shop.outbox(), FIRST).remove(0);
+    let payload = query_column(&shop.outbox(), FIRST).remove(0);
     let event: Value = serde_json::from_str(&payload).expect("JSON");
     assert_eq!(event["data"]["email"], "a");
     let headers = [("ce-id", "outdated"), ("ce-source", "shop"), ("ce-type", "users.created")];
@@ -140,7 +134,7 @@ fn assert_continues(fixture: &Path) {
     let mut shop = Shop::new(&world, &executable());
     adopt_directory(&shop.node, &shop.outbox());
     let before = shop.stored();
-    let triggers = rows(&shop.node.database(), TRIGGERS);
+    let triggers = query_column(&shop.node, TRIGGERS);
     for node in [&shop.node, &shop.hub] {
         run(node, "db migrate");
         run(node, "db check");
@@ -163,18 +157,18 @@ fn assert_continues(fixture: &Path) {
     ];
     shop.node.start().expect("daemon starts");
     shop.await_idle(expected.len());
-    assert_eq!(rows(&shop.outbox(), PUBLISHED), expected);
-    assert_eq!(rows(&shop.node.database(), TRIGGERS), triggers, "an upgrade reinstalls no trigger");
+    assert_eq!(query_column(&shop.outbox(), PUBLISHED), expected);
+    assert_eq!(query_column(&shop.node, TRIGGERS), triggers, "an upgrade reinstalls no trigger");
     shop.node.stop(TIMEOUT).expect("stopped");
     assert_eq!(world.client().messages("EVENTS").expect("the stream").len(), expected.len());
     publish_outdated_event(&world, &shop);
 
     // After a gap, the recorded hashes show that row 4 has changed and row 1 has not.
-    sql(&shop.node, "DROP TRIGGER outboxd_log_update_users; UPDATE users SET email = 'd2' WHERE id = 4");
+    execute(&shop.node, "DROP TRIGGER outboxd_log_update_users; UPDATE users SET email = 'd2' WHERE id = 4");
     expected.insert(8, "users.updated 4 2");
     shop.node.start().expect("daemon starts");
     shop.await_idle(expected.len());
-    assert_eq!(rows(&shop.outbox(), PUBLISHED), expected);
+    assert_eq!(query_column(&shop.outbox(), PUBLISHED), expected);
 
     shop.hub.start().expect("daemon starts");
     await_rows(&shop.hub, USERS, &["1 a2", "2 b3", "4 d2", "5 C"]);

@@ -6,7 +6,7 @@ use std::path::Path;
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
-use super::scenario::{json, run};
+use crate::support::{run, try_run_json};
 
 pub(super) type Names = BTreeSet<String>;
 
@@ -40,7 +40,7 @@ pub(super) fn command_line_names(node: &Node) -> Names {
     collect_commands(node, "", &mut names);
     collect_keys("", &serde_json::from_str(&run(node, "config schema")).expect("a JSON schema"), &mut names);
     for command in ["db uninstall", "db migrate --dry-run", "db check"] {
-        collect_fields(&format!("json `{command}` "), &json(node, command), &mut names);
+        collect_fields(&format!("json `{command}` "), &try_run_json(node, command), &mut names);
     }
     names
 }
@@ -75,7 +75,7 @@ pub(super) fn daemon_names(node: &Node) -> Names {
 pub(super) fn output_names(node: &Node, commands: &[&str], paths: &[&str]) -> Names {
     let mut names = Names::new();
     for command in commands {
-        collect_fields(&format!("json `{command}` "), &json(node, command), &mut names);
+        collect_fields(&format!("json `{command}` "), &try_run_json(node, command), &mut names);
     }
 
     let mut http = node.http_with_key().expect("connected");

@@ -5,11 +5,11 @@ use std::path::Path;
 use outboxd_lab::workdir::Workdir;
 use serde_json::json;
 
-use super::scenario::{self, run, sql};
+use super::scenario;
 use super::shop::Shop;
-use super::{assert_recording_continues, external, interface, recordings, rows};
+use super::{assert_recording_continues, external, interface, recordings};
 use crate::support::webhooks::TIMEOUT;
-use crate::support::{await_status, eventually, executable};
+use crate::support::{await_status, eventually, executable, execute, query_column, run};
 
 pub(super) const PART: &str = "queries";
 
@@ -34,13 +34,13 @@ fn record(executable: &Path, fixture: &Path) {
     let dir = Workdir::new("released").expect("a directory");
     let mut shop = shop(executable, dir.path());
     std::fs::write(shop.node.database(), "").expect("created");
-    sql(&shop.node, TABLES);
+    execute(&shop.node, TABLES);
     shop.node.start().expect("daemon starts");
     await_status(&shop.node, "the first pass", TIMEOUT, |status| {
         let external = &status["capture"]["external"];
         external["queries"] == json!(["order"]) && external["comparing"] == json!([])
     });
-    sql(
+    execute(
         &shop.node,
         &format!("UPDATE customers SET name = 'Ann' WHERE id = 7; {ERASED_ROW}; DELETE FROM customers WHERE id = 999"),
     );
@@ -53,7 +53,7 @@ fn record(executable: &Path, fixture: &Path) {
     shop.node.stop(TIMEOUT).expect("stopped");
 
     // This change stays unread.
-    sql(&shop.node, "UPDATE customers SET name = 'Anna' WHERE id = 7");
+    execute(&shop.node, "UPDATE customers SET name = 'Anna' WHERE id = 7");
     shop.checkpoint();
     scenario::save(fixture, &names, dir.path(), &["external/app.db", "external/outboxd.db"]);
 }
@@ -71,19 +71,19 @@ fn assert_continues(fixture: &Path) {
     // Only the recorded read sets show which orders a customer has.
     shop.node.start().expect("daemon starts");
     shop.await_events(11);
-    sql(&shop.node, "UPDATE customers SET name = 'Bob' WHERE id = 299");
+    execute(&shop.node, "UPDATE customers SET name = 'Bob' WHERE id = 299");
     shop.await_events(22);
     shop.node.stop(TIMEOUT).expect("stopped");
 
     // The erased row returns in a gap, after which all documents are compared with their recorded hashes.
-    sql(&shop.node, &format!("DROP TRIGGER outboxd_log_insert_customers; {ERASED_ROW}"));
+    execute(&shop.node, &format!("DROP TRIGGER outboxd_log_insert_customers; {ERASED_ROW}"));
     shop.node.start().expect("daemon starts");
     await_status(&shop.node, "the erased row", TIMEOUT, |status| {
         status["capture"]["external"]["erased_rows_returned"] == json!(["customers/999"])
     });
     shop.await_events(22);
     let expected = ["10 order.updated 1 Ann", "10 order.updated 2 Anna", "10 order.updated 1 Bob"];
-    assert_eq!(rows(&shop.outbox, VERSIONS), expected);
+    assert_eq!(query_column(&shop.outbox, VERSIONS), expected);
     assert!(shop.events().iter().all(|event| event["data"]["name"] != "erased"));
 }
 
@@ -101,21 +101,21 @@ fn query_with_ulids_keeps_its_segments_through_a_wide_rename_and_an_erasure() {
         scenario::extract(&fixture, dir.path());
         let mut shop = shop(&executable(), dir.path());
         external::adopt_directory(&shop.node, &shop.outbox);
-        let segments = rows(&shop.outbox, SEGMENTS);
+        let segments = query_column(&shop.outbox, SEGMENTS);
         shop.node.start().expect("daemon starts");
         shop.await_events(11);
 
         // The rename of a customer with 400 orders takes several steps of the backlog.
-        sql(&shop.node, "UPDATE orders SET customer_id = 0 WHERE customer_id < 40");
+        execute(&shop.node, "UPDATE orders SET customer_id = 0 WHERE customer_id < 40");
         shop.await_events(11 + 390);
-        sql(&shop.node, "UPDATE customers SET name = 'Cy' WHERE id = 0; DELETE FROM customers WHERE id = 7");
+        execute(&shop.node, "UPDATE customers SET name = 'Cy' WHERE id = 0; DELETE FROM customers WHERE id = 7");
         shop.await_events(11 + 390 + 402);
         assert_eq!(shop.events().iter().filter(|event| event["data"]["name"] == "Cy").count(), 401);
 
-        assert_eq!(rows(&shop.outbox, QUOTING), ["23"]);
+        assert_eq!(query_column(&shop.outbox, QUOTING), ["23"]);
         run(&shop.node, "erase --aggregate customers/7 --related --reason request --yes");
-        assert_eq!(rows(&shop.outbox, QUOTING), ["0"]);
-        assert_eq!(rows(&shop.outbox, SEGMENTS), segments);
+        assert_eq!(query_column(&shop.outbox, QUOTING), ["0"]);
+        assert_eq!(query_column(&shop.outbox, SEGMENTS), segments);
     }
 }
 

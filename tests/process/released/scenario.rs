@@ -8,30 +8,13 @@ use std::process::Command;
 use outboxd_lab::application::{self, NewEvent};
 use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::await_rows;
 use super::interface::{self, Names};
-use super::{await_rows, rows};
-use crate::support::{World, executable};
+use crate::support::{World, executable, execute, query_column, run};
 
 const SERVER_CONFIG: &str = "max_payload: 64KB\n";
-
-pub(super) fn sql(node: &Node, statements: &str) {
-    application::open(&node.database()).expect("open").execute_batch(statements).expect(statements);
-}
-
-/// Runs a command that must succeed, and returns its output.
-pub(super) fn run(node: &Node, command: &str) -> String {
-    let output = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("command runs");
-    assert_eq!(output.code, Some(0), "{command}: {output:?}");
-    output.stdout
-}
-
-/// Runs a command with `--json`, whatever its exit code.
-pub(super) fn json(node: &Node, command: &str) -> Value {
-    let output = node.cli(&command.split(' ').chain(["--json"]).collect::<Vec<_>>()).expect("command runs");
-    serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{command}: {e}: {output:?}"))
-}
 
 /// Publishes an event from another source. The colon in that source is escaped in the dedupe keys of some releases only.
 pub(super) fn publish(world: &World, id: &str, event_type: &str, asset: Option<(i64, &str)>) {
@@ -45,29 +28,32 @@ pub(super) fn publish(world: &World, id: &str, event_type: &str, asset: Option<(
     world.client().publish("events.remote", &headers, envelope.to_string().as_bytes()).expect("published");
 }
 
-/// Retention must be off, because the fixtures age.
-pub(super) fn disable_retention(node: &mut Node) {
+/// Applies the settings that all recordings share. Retention must be off, because the fixtures age.
+pub(super) fn configured(mut node: Node) -> Node {
+    node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
     for class in ["published", "processed", "inbox", "audit"] {
         node.set(&format!("retention.{class}"), "0s");
     }
+    node
+}
+
+pub(super) fn stream_node(world: &World, executable: &Path, name: &str) -> Node {
+    configured(Node::new(executable, world.path(), name, &world.nats.url()).expect("a node"))
 }
 
 /// Returns every value in these tables.
 pub(super) fn dump(database: &Path, tables: &[&str]) -> Vec<String> {
     let dump_table = |table: &&str| {
-        let columns = rows(database, &format!("SELECT 'quote(' || name || ')' FROM pragma_table_info('{table}')"));
-        rows(database, &format!("SELECT json_array({}) FROM {table}", columns.join(", ")))
+        let columns =
+            query_column(database, &format!("SELECT 'quote(' || name || ')' FROM pragma_table_info('{table}')"));
+        query_column(database, &format!("SELECT json_array({}) FROM {table}", columns.join(", ")))
     };
     tables.iter().flat_map(dump_table).collect()
 }
 
 fn node(world: &World, executable: &Path) -> Node {
-    let mut node = Node::new(executable, world.path(), "shop", &world.nats.url()).expect("a node");
-    node.set("http.listen", "127.0.0.1:0")
-        .set("log.format", "text")
-        .set("inbox.max_deliver", 1)
-        .set("inbox.ack_wait", "2s");
-    disable_retention(&mut node);
+    let mut node = stream_node(world, executable, "shop");
+    node.set("inbox.max_deliver", 1).set("inbox.ack_wait", "2s");
     node.add_handler("remote.*", "sql", "INSERT INTO effects VALUES (:event_id)");
     node.add_handler("late.*", "sql", "INSERT INTO late VALUES (:event_id)");
     node.add_handler("asset.*", "assets", "");
@@ -112,7 +98,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     let mut node = node(&world, executable);
     run(&node, "db init --example");
     run(&node, "db migrate --compat debezium");
-    sql(
+    execute(
         &node,
         "CREATE TABLE orders (id INTEGER PRIMARY KEY, state TEXT); CREATE TABLE customers (id INTEGER PRIMARY KEY);
          CREATE TABLE effects (id TEXT); CREATE TABLE late (id TEXT); CREATE TABLE spare (id INTEGER PRIMARY KEY);
@@ -122,7 +108,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     run(&node, "capture add customers");
     node.start().expect("daemon starts");
 
-    sql(&node, "INSERT INTO orders VALUES (1, 'placed'); INSERT INTO customers VALUES (1)");
+    execute(&node, "INSERT INTO orders VALUES (1, 'placed'); INSERT INTO customers VALUES (1)");
     run(&node, "asset create valve --name Valve --material S45C");
     insert(
         &node,
@@ -141,12 +127,12 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     await_rows(&node, "SELECT event_id FROM inbox_events", &["pump-old"]);
     publish(&world, "pump-new", "asset.updated", Some((2, "new")));
     // The handler's table is missing for this event, so the next two are acknowledged out of order.
-    sql(&node, "DROP TABLE late");
+    execute(&node, "DROP TABLE late");
     publish(&world, "waits", "late.seen", None);
     world.client().publish("events.junk", &[], b"junk").expect("published");
     publish(&world, "r3", "remote.seen", None);
     await_rows(&node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3"]);
-    sql(&node, "DROP TRIGGER reject_old");
+    execute(&node, "DROP TRIGGER reject_old");
 
     let mut names = interface::daemon_names(&node);
 
@@ -157,7 +143,7 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     node.kill().expect("killed");
     world.nats.thaw().expect("thawed");
     names.extend(interface::command_line_names(&node));
-    sql(
+    execute(
         &node,
         "INSERT INTO outbox VALUES ('debezium', 'asset', 'c', 'asset.created', '{}');
          INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,

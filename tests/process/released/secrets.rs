@@ -5,11 +5,11 @@ use std::path::Path;
 use outboxd_lab::workdir::Workdir;
 use serde_json::{Value, json};
 
-use super::scenario::{self, run, sql};
+use super::scenario;
 use super::shop::Shop;
 use super::{assert_recording_continues, external, fixture, interface, recordings};
 use crate::support::webhooks::TIMEOUT;
-use crate::support::{await_status, eventually, executable};
+use crate::support::{await_containing, await_status, executable, execute, run, try_run_json};
 
 pub(super) const PART: &str = "secrets";
 
@@ -28,10 +28,7 @@ fn shops(executable: &Path, dir: &Path) -> [Shop; 2] {
 }
 
 fn await_text(shop: &Shop, text: &str) {
-    eventually(text, TIMEOUT, || match Value::from(shop.events()).to_string() {
-        sent if sent.contains(text) => Ok(()),
-        sent => Err(sent),
-    });
+    await_containing(text, TIMEOUT, || Value::from(shop.events()).to_string());
     shop.await_events(1);
 }
 
@@ -42,15 +39,15 @@ fn record(executable: &Path, fixture: &Path) {
     std::fs::write(external.node.database(), "").expect("created");
     let mut names = interface::Names::new();
     for mut shop in [inline, external] {
-        sql(&shop.node, TABLES);
+        execute(&shop.node, TABLES);
         shop.node.start().expect("daemon starts");
         await_status(&shop.node, "the capture", TIMEOUT, |status| {
             status["capture"]["withheld"][0]["table"] == "attributes"
         });
         shop.await_events(0);
-        sql(&shop.node, "INSERT INTO attributes VALUES (1, 'Colour', 'red', NULL, NULL)");
+        execute(&shop.node, "INSERT INTO attributes VALUES (1, 'Colour', 'red', NULL, NULL)");
         await_text(&shop, "Colour");
-        sql(
+        execute(
             &shop.node,
             "INSERT INTO facts VALUES (1, 'Pin', 'private'); INSERT INTO attributes VALUES (2, 'Salt', 'private', NULL, NULL)",
         );
@@ -68,7 +65,7 @@ fn record(executable: &Path, fixture: &Path) {
 }
 
 fn published(shop: &Shop) -> Vec<Value> {
-    let captures = scenario::json(&shop.node, "capture list");
+    let captures = try_run_json(&shop.node, "capture list");
     captures.as_array().expect("a list").iter().map(|capture| capture["published"].clone()).collect()
 }
 
@@ -80,7 +77,7 @@ fn upgrade(fixture: &Path, dir: &Workdir) -> [Shop; 2] {
     for shop in &mut shops {
         let before = published(shop);
         shop.node.start().expect("daemon starts");
-        sql(
+        execute(
             &shop.node,
             "INSERT INTO jobs VALUES ('private', 1); UPDATE facts SET value = 'private too';
             INSERT INTO attributes VALUES (3, 'Weight', 'private', 'private', 'private')",

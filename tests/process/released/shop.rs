@@ -2,14 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use serde_json::Value;
 
 use super::scenario;
-use crate::support::await_status;
 use crate::support::webhooks::TIMEOUT;
+use crate::support::{await_status, execute};
 
 pub(super) struct Shop {
     pub(super) node: Node,
@@ -31,9 +30,8 @@ impl Shop {
 
     fn named(name: &str, executable: &Path, dir: &Path) -> Self {
         let receiver = Receiver::start().expect("a receiver");
-        let mut node = Node::without_nats(executable, dir, name).expect("a node");
-        node.set("http.listen", "127.0.0.1:0").set("log.format", "text").add_webhook("all", &receiver.url());
-        scenario::disable_retention(&mut node);
+        let mut node = scenario::configured(Node::without_nats(executable, dir, name).expect("a node"));
+        node.add_webhook("all", &receiver.url());
         Self { outbox: node.database(), node, receiver }
     }
 
@@ -53,10 +51,7 @@ impl Shop {
     /// Empties the WALs, so that the database files can be saved alone.
     pub(super) fn checkpoint(&self) {
         for file in [&self.node.database(), &self.outbox] {
-            application::open(file)
-                .expect("open")
-                .execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")
-                .expect("checkpoint");
+            execute(file, "PRAGMA wal_checkpoint(TRUNCATE)");
         }
     }
 }

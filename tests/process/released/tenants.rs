@@ -8,10 +8,10 @@ use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request};
 use outboxd_lab::server::ServerOptions;
 
-use super::scenario::{self, json, run, sql};
-use super::{assert_recording_continues, await_rows, interface, recordings, rows};
+use super::scenario;
+use super::{assert_recording_continues, await_rows, interface, recordings};
 use crate::support::webhooks::TIMEOUT;
-use crate::support::{World, eventually, executable};
+use crate::support::{World, eventually, executable, execute, query_column, run, try_run_json};
 
 const PART: &str = "tenants";
 const TENANTS: [&str; 2] = ["acme", "globex"];
@@ -31,12 +31,7 @@ struct Fleet {
 
 impl Fleet {
     fn new(world: &World, executable: &Path) -> Self {
-        let [mut node, mut hub] = ["fleet", "hub"].map(|name| {
-            let mut node = Node::new(executable, world.path(), name, &world.nats.url()).expect("a node");
-            node.set("http.listen", "127.0.0.1:0").set("log.format", "text");
-            scenario::disable_retention(&mut node);
-            node
-        });
+        let [mut node, mut hub] = ["fleet", "hub"].map(|name| scenario::stream_node(world, executable, name));
         let receiver = Receiver::start().expect("a receiver");
         node.unset("source").set("database.path", "tenants/{tenant}.db").add_webhook("crm", &receiver.url());
         node.write_config().expect("config.toml");
@@ -51,12 +46,12 @@ impl Fleet {
     }
 
     fn write(&self, tenant: &str, statements: &str) {
-        application::open(&self.file(tenant)).expect("open").execute_batch(statements).expect(statements);
+        execute(&self.file(tenant), statements);
     }
 
     fn sources(&self) -> [String; 2] {
         const SQL: &str = "SELECT value FROM outboxd_meta WHERE key = 'source'";
-        TENANTS.map(|tenant| rows(&self.file(tenant), SQL).remove(0))
+        TENANTS.map(|tenant| query_column(&self.file(tenant), SQL).remove(0))
     }
 }
 
@@ -75,7 +70,7 @@ fn record(executable: &Path, fixture: &Path) {
     run(&fleet.node, "capture add users");
     run(&fleet.node, "capture add notes");
     run(&fleet.hub, "db init");
-    sql(
+    execute(
         &fleet.hub,
         "CREATE TABLE users (tenant TEXT, id INTEGER, email TEXT, PRIMARY KEY (tenant, id), UNIQUE (tenant, email));
          INSERT INTO users VALUES ('acme', 99, 'taken')",
@@ -99,11 +94,11 @@ fn record(executable: &Path, fixture: &Path) {
         fleet.write(tenant, "UPDATE users SET email = 'pending' WHERE id = 1; PRAGMA wal_checkpoint(TRUNCATE)");
     }
     // A table that is rebuilt loses its triggers, which leaves a record of missed changes.
-    sql(&fleet.hub, "CREATE TABLE stock (id INTEGER PRIMARY KEY)");
+    execute(&fleet.hub, "CREATE TABLE stock (id INTEGER PRIMARY KEY)");
     run(&fleet.hub, "capture add stock");
-    sql(&fleet.hub, "DROP TABLE stock; CREATE TABLE stock (id INTEGER PRIMARY KEY)");
+    execute(&fleet.hub, "DROP TABLE stock; CREATE TABLE stock (id INTEGER PRIMARY KEY)");
     run(&fleet.hub, "capture refresh");
-    sql(&fleet.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
+    execute(&fleet.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
     scenario::save(fixture, &names, world.path(), &["fleet/tenants", "hub/app.db", "nats/store"]);
 }
 
@@ -124,7 +119,7 @@ fn assert_continues(fixture: &Path) {
         run(node, "db check");
     }
     assert_eq!(stored(&fleet), before);
-    assert_eq!(rows(&fleet.hub.database(), WAITING), RECORDED_WAITING);
+    assert_eq!(query_column(&fleet.hub, WAITING), RECORDED_WAITING);
     let missed = missed::list(&application::open(&fleet.hub.database()).expect("open"));
     assert_eq!(missed.expect("readable").len(), 1);
 
@@ -132,14 +127,14 @@ fn assert_continues(fixture: &Path) {
     fleet.node.start().expect("daemon starts");
     fleet.hub.start().expect("daemon starts");
     await_rows(&fleet.hub, COPY, &["acme 1 pending", "acme 99 taken", "globex 1 g"]);
-    eventually("the pause", TIMEOUT, || match json(&fleet.node, "tenants") {
+    eventually("the pause", TIMEOUT, || match try_run_json(&fleet.node, "tenants") {
         tenants if tenants[0]["name"] == "globex" && tenants[0]["problem"] == "paused" => Ok(()),
         tenants => Err(tenants),
     });
     run(&fleet.node, "resume --tenant globex");
 
     // The displaced row returns, and the waiting event is applied.
-    sql(&fleet.hub, "DELETE FROM users WHERE id = 99; CREATE TABLE notes (tenant, id, PRIMARY KEY (tenant, id))");
+    execute(&fleet.hub, "DELETE FROM users WHERE id = 99; CREATE TABLE notes (tenant, id, PRIMARY KEY (tenant, id))");
     await_rows(&fleet.hub, COPY, &["acme 1 pending", "acme 2 taken", "globex 1 pending"]);
     await_rows(&fleet.hub, "SELECT tenant || ' ' || id FROM notes", &["acme 1"]);
     await_rows(&fleet.hub, WAITING, &[]);

@@ -3,9 +3,9 @@
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 
-use super::scenario::{self, run, sql};
-use super::{EARLY_RELEASES, await_rows, fixture, rows, schema_version};
-use crate::support::{World, s};
+use super::scenario;
+use super::{EARLY_RELEASES, await_rows, fixture, schema_version};
+use crate::support::{World, execute, query_column, run, s};
 
 const WEBHOOK_TABLES: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'outboxd_webhook*'";
 
@@ -16,7 +16,7 @@ fn upgrade_with_webhook(release: &str) -> (World, Node) {
     receiver.stop();
     node.add_webhook("billing", &receiver.url());
     node.start().expect("daemon starts");
-    sql(
+    execute(
         &node,
         "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
         VALUES ('owed', 'a', 1, 'a.made', '{}')",
@@ -32,9 +32,9 @@ fn webhook_tables_exist_only_under_a_schema_version_that_releases_refuse() {
     for &(release, version) in EARLY_RELEASES {
         let (_world, node) = upgrade_with_webhook(release);
         let backup = format!("app.db.schema-{version}.bak");
-        assert_eq!(rows(&node.dir().join(&backup), WEBHOOK_TABLES), [""; 0]);
+        assert_eq!(query_column(&node.dir().join(&backup), WEBHOOK_TABLES), [""; 0]);
         let assert_refusable = || {
-            assert_eq!(rows(&node.database(), WEBHOOK_TABLES).len(), 2);
+            assert_eq!(query_column(&node, WEBHOOK_TABLES).len(), 2);
             assert!(EARLY_RELEASES.iter().all(|(_, known)| schema_version(&node.database()) > *known));
         };
         assert_refusable();
@@ -49,7 +49,7 @@ fn webhook_tables_exist_only_under_a_schema_version_that_releases_refuse() {
 fn release_refuses_a_database_with_webhooks() {
     let executable = std::env::var_os("OUTBOXD_RECORD_EXECUTABLE").expect("OUTBOXD_RECORD_EXECUTABLE is set");
     let (world, node) = upgrade_with_webhook(EARLY_RELEASES[0].0);
-    sql(&node, "UPDATE outbox_events SET published_at = '2020-01-01 00:00:00' WHERE status = 'published'");
+    execute(&node, "UPDATE outbox_events SET published_at = '2020-01-01 00:00:00' WHERE status = 'published'");
     run(&node, "db backup copy.db");
     let mut old = Node::new(executable.as_ref(), world.path(), "old", &world.nats.url()).expect("a node");
     old.set("database.path", node.database().display().to_string()).write_config().expect("config.toml");

@@ -1,9 +1,6 @@
 //! With `database.checkpoint = "off"` a replicator owns the WAL, so outboxd never changes the main file.
 
-use outboxd_lab::application;
-
-use super::command;
-use crate::support::{World, await_published, s};
+use crate::support::{World, await_published, execute, query_i64, run, run_args, s};
 
 #[test]
 fn nothing_checkpoints_even_on_closing_the_last_connection() {
@@ -13,7 +10,7 @@ fn nothing_checkpoints_even_on_closing_the_last_connection() {
         INSERT INTO carts SELECT i, hex(zeroblob(25000)) FROM s";
     let world = World::new();
     let mut node = world.node("shop");
-    application::open(&node.database()).expect("open").execute_batch(CARTS).expect("a table");
+    execute(&node, CARTS);
     node.set("database.checkpoint", "off").write_config().expect("config.toml");
     let database = node.database();
     let before = std::fs::read(&database).expect("readable");
@@ -32,7 +29,7 @@ fn nothing_checkpoints_even_on_closing_the_last_connection() {
         "db backup copy.db",
         "db uninstall",
     ] {
-        command(&node, &line.split(' ').collect::<Vec<_>>());
+        run_args(&node, &line.split(' ').collect::<Vec<_>>());
         assert_unchanged(line);
     }
     node.start().expect("daemon starts");
@@ -40,6 +37,6 @@ fn nothing_checkpoints_even_on_closing_the_last_connection() {
     assert!(node.stop(s(20)).expect("stopped").success());
     assert_unchanged("the daemon");
 
-    command(&node, &["db", "restore", "copy.db"]);
-    assert_eq!(application::query_i64(&database, "SELECT count(*) FROM outbox_events").expect("readable"), 101);
+    run(&node, "db restore copy.db");
+    assert_eq!(query_i64(&database, "SELECT count(*) FROM outbox_events"), 101);
 }

@@ -7,16 +7,15 @@ use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use rusqlite::config::DbConfig;
 
-use super::command;
-use crate::support::World;
+use crate::support::{World, execute, query_i64, run};
 
 fn rows(node: &Node) -> i64 {
-    application::query_i64(&node.database(), "SELECT count(*) FROM t").expect("readable")
+    query_i64(node, "SELECT count(*) FROM t")
 }
 
 fn insert(node: &Node) {
     let sql = "CREATE TABLE IF NOT EXISTS t (a); INSERT INTO t VALUES (1)";
-    application::open(&node.database()).expect("open").execute_batch(sql).expect("inserted");
+    execute(node, sql);
 }
 
 /// Runs a command under strace, which makes system calls fail as they do on another file system.
@@ -45,7 +44,7 @@ fn backup_needs_no_hard_links_permissions_or_locks() {
     assert_eq!(rows(&node), 1);
     let files = std::fs::read_dir(node.dir()).expect("readable").map(|entry| entry.expect("an entry").path());
     let saved = files.filter(|file| file.to_string_lossy().contains(".replaced-")).min().expect("the old file");
-    assert_eq!(application::query_i64(&saved, "SELECT count(*) FROM t").expect("readable"), 2);
+    assert_eq!(query_i64(&saved, "SELECT count(*) FROM t"), 2);
 
     // Simulate NFS without a lock manager.
     std::fs::remove_file(saved).expect("removed");
@@ -69,7 +68,7 @@ fn read_only_hard_linked_wal_backup_is_restored_and_not_modified() {
     std::fs::set_permissions(archive.join("monday.db"), std::fs::Permissions::from_mode(0o440)).expect("chmod");
     std::fs::remove_file(node.database()).expect("removed");
 
-    command(&node, &["db", "restore", "archive/tuesday.db"]);
+    run(&node, "db restore archive/tuesday.db");
     assert_eq!(rows(&node), 1);
     assert_eq!(std::fs::metadata(node.database()).expect("restored").mode() & 0o777, 0o640);
     assert_eq!(std::fs::read_dir(&archive).expect("readable").count(), 2);
@@ -86,6 +85,6 @@ fn commits_in_the_wal_of_a_backup_are_restored() {
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).expect("set");
     conn.execute_batch("INSERT INTO t VALUES (2)").expect("inserted");
     drop(conn);
-    command(&node, &["db", "restore", "copy.db"]);
+    run(&node, "db restore copy.db");
     assert_eq!(rows(&node), 2);
 }

@@ -2,11 +2,9 @@
 
 use std::os::unix::fs::FileExt;
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
-use super::command;
-use crate::support::World;
+use crate::support::{World, execute, query_i64, run};
 
 /// Tables that use a collation, function, module and tokenizer that only the application provides. They are created
 /// with built-in ones, which are then renamed in the stored schema.
@@ -37,28 +35,21 @@ fn node_with(world: &World, sql: &str) -> Node {
     node
 }
 
-fn execute(node: &Node, sql: &str) {
-    application::open(&node.database()).expect("open").execute_batch(sql).expect(sql);
-}
-
 #[test]
 fn unknown_extensions_are_reported_but_are_not_errors() {
     let world = World::new();
     let node = node_with(&world, EXTENDED);
     execute(&node, "PRAGMA foreign_keys = OFF; INSERT INTO plain VALUES (1, 7)");
-    let backed_up = command(&node, &["db", "backup", "copy.db"]);
+    let backed_up = run(&node, "db backup copy.db");
     execute(&node, "DELETE FROM plain");
-    let restored = command(&node, &["db", "restore", "copy.db"]);
+    let restored = run(&node, "db restore copy.db");
     for output in [backed_up, restored] {
         assert!(output.contains("not checked: the values and index order of users"), "{output}");
     }
-    assert_eq!(application::query_i64(&node.database(), "SELECT count(*) FROM plain").expect("read"), 1);
-    assert_eq!(
-        application::query_i64(&node.database(), "SELECT sum(id) FROM users NOT INDEXED").expect("read"),
-        2_001_000
-    );
+    assert_eq!(query_i64(&node, "SELECT count(*) FROM plain"), 1);
+    assert_eq!(query_i64(&node, "SELECT sum(id) FROM users NOT INDEXED"), 2_001_000);
 
-    let checked = command(&node, &["db", "check"]);
+    let checked = run(&node, "db check");
     for expected in [
         "users (no such collation sequence: unicase)",
         "tags (no such collation sequence: unicase)",
@@ -72,7 +63,7 @@ fn unknown_extensions_are_reported_but_are_not_errors() {
     }
     let doctor = node.cli(&["doctor", "--verbose"]).expect("command runs").stdout;
     assert!(doctor.contains("users (no such collation sequence: unicase)"), "{doctor}");
-    command(&node, &["db", "migrate"]);
+    run(&node, "db migrate");
 }
 
 #[test]
@@ -82,7 +73,7 @@ fn corruption_is_found_in_a_table_with_an_unknown_collation() {
         let world = World::new();
         let node = node_with(&world, EXTENDED);
         const LEAF: &str = "SELECT pgoffset FROM dbstat WHERE name = 'sqlite_autoindex_users_1' AND pagetype = 'leaf'";
-        let page = application::query_i64(&node.database(), LEAF).expect("a leaf").unsigned_abs();
+        let page = query_i64(&node, LEAF).unsigned_abs();
         let file = std::fs::File::options().write(true).open(node.database()).expect("open");
         file.write_all_at(bytes, page + offset).expect("written");
 
@@ -110,17 +101,17 @@ fn stale_full_text_index_is_not_corruption() {
          INSERT INTO contentless (docid, body) VALUES (1, 'hello');
          CREATE VIRTUAL TABLE notes USING fts5 (body); INSERT INTO notes VALUES ('hello')",
     );
-    let checked = command(&node, &["db", "check"]);
+    let checked = run(&node, "db check");
     assert!(checked.contains(r#"INSERT INTO "stale" ("stale") VALUES ('rebuild')"#), "{checked}");
     assert!(checked.contains("not checked: the virtual table contentless"), "{checked}");
-    command(&node, &["db", "backup", "copy.db"]);
-    command(&node, &["db", "restore", "copy.db"]);
+    run(&node, "db backup copy.db");
+    run(&node, "db restore copy.db");
 
     execute(&node, "UPDATE notes_content SET c0 = 'changed behind the index'");
     let checked = node.cli(&["db", "check"]).expect("command runs");
     assert!(checked.code == Some(1) && checked.stdout.contains(r#"INSERT INTO "notes""#), "{}", checked.stdout);
     execute(&node, "INSERT INTO notes (notes) VALUES ('rebuild'); INSERT INTO stale (stale) VALUES ('rebuild')");
-    assert!(command(&node, &["db", "check"]).ends_with("0 warn, 0 fail\n"));
+    assert!(run(&node, "db check").ends_with("0 warn, 0 fail\n"));
 }
 
 #[test]
@@ -132,7 +123,7 @@ fn index_on_differently_rounded_logarithms_is_not_corruption() {
              PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, 'x / 3.0', '{declared}') WHERE name = 'i'"
         )
     };
-    let checked = command(&node_with(&World::new(), &index_on("log2(x)")), &["db", "check"]);
+    let checked = run(&node_with(&World::new(), &index_on("log2(x)")), "db check");
     assert!(checked.contains("not checked: the index entries of log"), "{checked}");
     let checked = node_with(&World::new(), &index_on("sqrt(x)")).cli(&["db", "check"]).expect("command runs");
     assert!(checked.code == Some(1) && checked.stdout.contains("missing from index i"), "{}", checked.stdout);
@@ -142,6 +133,6 @@ fn index_on_differently_rounded_logarithms_is_not_corruption() {
 fn backup_omits_deleted_data() {
     let world = World::new();
     let node = node_with(&world, "CREATE TABLE big (a); INSERT INTO big VALUES (zeroblob(4000000)); DELETE FROM big");
-    command(&node, &["db", "backup", "copy.db"]);
+    run(&node, "db backup copy.db");
     assert!(std::fs::metadata(node.dir().join("copy.db")).expect("the backup").len() < 1_000_000);
 }

@@ -6,16 +6,13 @@ use outboxd_lab::nats_client::StoredMessage;
 use serde_json::{Value, json};
 
 use super::*;
+use crate::support::{create_tenants, execute, run};
 
 const HEADER: &str = "Outboxd-First-Stored";
 
 /// Shorter than a restart of the server, so that the stream does not hide a repeat.
 fn short_window(node: &mut Node) {
     node.set("stream.duplicate_window", "100ms");
-}
-
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).expect("run command").ok().expect("the command succeeds")
 }
 
 fn messages(world: &World) -> Vec<StoredMessage> {
@@ -47,7 +44,7 @@ fn count_rows(node: &Node, rows: &str) -> i64 {
 #[test]
 fn paused_daemon_neither_creates_nor_refills_a_stream() {
     let mut site = Site::start(World::new(), 20, short_window);
-    run(&site.node, &["pause"]);
+    run(&site.node, "pause");
     start_without_store(&mut site.world);
     await_text(&site.node, "is not created while publishing is paused");
     site.node.stop(s(30)).expect("stop daemon");
@@ -56,7 +53,7 @@ fn paused_daemon_neither_creates_nor_refills_a_stream() {
     site.world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     await_status(&site.node, "the stream", s(60), |status| !status.to_string().contains("nats_unavailable"));
     start_with_store(&mut site.world);
-    run(&site.node, &["resume"]);
+    run(&site.node, "resume");
     site.publish(5);
     site.assert_repaired();
     assert_eq!(count_rows(&site.node, "outboxd_audit WHERE actor = 'outboxd'"), 0);
@@ -66,18 +63,17 @@ fn paused_daemon_neither_creates_nor_refills_a_stream() {
 fn daemon_whose_tenants_are_all_paused_creates_no_stream() {
     let mut world = World::new();
     let mut node = world.node("saas");
-    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-    tenants.create("acme").expect("create tenant");
+    let tenants = create_tenants(&mut node, FLAT, &["acme"]);
     node.start().expect("start daemon");
     let events = EventGenerator::new("acme", 2).take(6);
     tenants.application("acme", &world.expected).expect("open").commit(&events).expect("commit");
     await_messages(&world, 6);
-    run(&node, &["pause"]);
+    run(&node, "pause");
     node.stop(s(30)).expect("stop daemon");
     start_without_store(&mut world);
     node.start().expect("start daemon");
     await_text(&node, "is not created while publishing is paused");
-    run(&node, &["resume"]);
+    run(&node, "resume");
     await_messages(&world, 6);
 }
 
@@ -85,8 +81,7 @@ fn daemon_whose_tenants_are_all_paused_creates_no_stream() {
 fn idle_tenant_is_opened_only_if_the_stream_has_lost_its_events() {
     let mut world = World::new();
     let mut node = world.node("saas");
-    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-    tenants.create("acme").expect("create tenant");
+    let tenants = create_tenants(&mut node, FLAT, &["acme"]);
     node.start().expect("start daemon");
     let events = EventGenerator::new("acme", 2).take(6);
     tenants.application("acme", &world.expected).expect("open").commit(&events).expect("commit");
@@ -119,7 +114,7 @@ fn idle_tenant_is_opened_only_if_the_stream_has_lost_its_events() {
     }
 
     node.set("stream.refill", false).write_config().expect("write config");
-    run(&node, &["reload"]);
+    run(&node, "reload");
     stop_and_lose_store(&mut world);
     world.nats.restart().expect("start server");
     await_status(&node, "the loss of a closed file", s(60), |status| {
@@ -135,10 +130,10 @@ fn resume_checks_for_a_loss_first() {
     const NO_ADVISORIES: &str = r#"no_auth_user: u
         authorization { users: [{ user: u, password: p, permissions: { subscribe: { deny: "$JS.EVENT.>" } } }] }"#;
     let mut site = with_operators_stream(World::with_server_config(NO_ADVISORIES));
-    run(&site.node, &["pause"]);
+    run(&site.node, "pause");
     replace_stream(&site.world);
     site.commit(5);
-    run(&site.node, &["resume"]);
+    run(&site.node, "resume");
     site.assert_repaired();
 }
 
@@ -147,7 +142,7 @@ fn store_that_returns_during_or_after_a_refill_gets_no_event_twice() {
     for (max_rate, refilled) in [(20, 10), (10_000, 200)] {
         let mut site = Site::start(World::new(), 200, short_window);
         site.node.set("relay.max_rate", max_rate).write_config().expect("write config");
-        run(&site.node, &["reload"]);
+        run(&site.node, "reload");
         start_without_store(&mut site.world);
         await_messages(&site.world, refilled);
         start_with_store(&mut site.world);
@@ -262,7 +257,7 @@ fn replayed_events_of_a_lost_work_queue_are_refilled_like_any_other() {
     stop_and_lose_store(&mut site.world);
     site.world.nats.restart().expect("start server");
     await_text(&site.node, "--as-new-msg-id");
-    run(&site.node, &["events", "replay", "--from", "2020-01-01", "--as-new-msg-id"]);
+    run(&site.node, "events replay --from 2020-01-01 --as-new-msg-id");
     await_messages(&site.world, 10);
     await_published(&site.node, 10, s(60));
     stop_and_lose_store(&mut site.world);
@@ -280,7 +275,7 @@ fn report_ends_when_the_store_returns() {
     site.assert_repaired();
 
     site.node.set("stream.refill", true).write_config().expect("write config");
-    run(&site.node, &["reload"]);
+    run(&site.node, "reload");
     stop_and_lose_store(&mut site.world);
     site.world.nats.restart().expect("start server");
     site.assert_repaired();
@@ -305,8 +300,8 @@ fn refilled_event_names_its_former_places_but_a_replay_does_not() {
     await_messages(&site.world, 1);
     await_published(&site.node, 1, s(60));
     site.node.stop(s(30)).expect("stop daemon");
-    sql(&site.node.database(), "UPDATE outbox_events SET published_at = '2020-01-01 00:00:00'");
-    run(&site.node, &["db", "prune"]);
+    execute(&site.node, "UPDATE outbox_events SET published_at = '2020-01-01 00:00:00'");
+    run(&site.node, "db prune");
     assert_eq!(count_rows(&site.node, "outboxd_meta WHERE key LIKE 'lost places %'"), 0);
 }
 
@@ -316,13 +311,13 @@ fn excluded_column_is_not_sent_again_by_a_refill_a_repair_or_a_replay() {
         let mut world = World::new();
         let mut node = world.node("shop");
         short_window(&mut node);
-        sql(&node.database(), "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT, diagnosis TEXT)");
-        run(&node, &["capture", "add", "people"]);
+        execute(&node, "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT, diagnosis TEXT)");
+        run(&node, "capture add people");
         node.start().expect("start daemon");
-        sql(&node.database(), "INSERT INTO people VALUES (1, 'Ann', 'hiccups')");
+        execute(&node, "INSERT INTO people VALUES (1, 'Ann', 'hiccups')");
         await_published(&node, 1, s(60));
         let event_id = messages(&world)[0].header("ce-id").to_owned();
-        run(&node, &["capture", "add", "people", "--refresh", "--exclude", "diagnosis"]);
+        run(&node, "capture add people --refresh --exclude diagnosis");
         let client = world.client();
         if matches!(way, "refill" | "return") {
             start_without_store(&mut world);
@@ -338,10 +333,10 @@ fn excluded_column_is_not_sent_again_by_a_refill_a_repair_or_a_replay() {
             // The original still has the column, and is the same event.
             start_with_store(&mut world);
         }
-        sql(&node.database(), "UPDATE people SET name = 'Anna'");
+        execute(&node, "UPDATE people SET name = 'Anna'");
         await_published(&node, 2, s(60));
         assert_eq!(messages(&world).len(), 2, "{way}");
-        run(&node, &["verify"]);
+        run(&node, "verify");
     }
 }
 
@@ -351,7 +346,7 @@ fn reload_and_doctor_report_a_limit_that_the_stream_does_not_have() {
     assert!(!site.node.cli(&["doctor"]).expect("run command").stdout.contains("stream.max_age"));
     site.node.set("stream.max_age", "30d").write_config().expect("write config");
     let advice = "nats stream edit EVENTS --max-age=30d";
-    let reloaded = run(&site.node, &["reload"]);
+    let reloaded = run(&site.node, "reload");
     assert!(reloaded.contains("max_age is 1day, should be 30days") && reloaded.contains(advice), "{reloaded}");
     assert!(site.node.cli(&["doctor"]).expect("run command").stdout.contains(advice));
     let stream = site.world.client().stream("EVENTS").expect("read stream");
@@ -359,7 +354,7 @@ fn reload_and_doctor_report_a_limit_that_the_stream_does_not_have() {
 
     site.world.client().update_stream("EVENTS", |config| config.max_age = Duration::ZERO).expect("update");
     site.node.set("stream.max_age", "0s").write_config().expect("write config");
-    assert!(!run(&site.node, &["reload"]).contains("warning"));
+    assert!(!run(&site.node, "reload").contains("warning"));
 }
 
 #[test]

@@ -1,25 +1,20 @@
 //! The command line for tenants, beside the daemon that serves them.
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::json;
 
-use super::commands::{assert_contains, column, commit, expect, expect_json, node_with, sql};
+use super::commands::{column, commit, expect_json, node_with};
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, eventually, s};
+use crate::support::{World, assert_contains, await_outbox, await_status, execute, query_string, run_expecting, s};
 
 pub(super) fn await_published(tenants: &Tenants, name: &str, expected: i64) {
-    eventually(&format!("{expected} events of {name} are published"), s(30), || {
-        match application::count_by_status(&tenants.path(name), "published") {
-            Ok(count) if count == expected => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_outbox(&tenants.path(name), "published", expected..=expected, s(30));
 }
 
 fn source(tenants: &Tenants, name: &str) -> String {
-    application::query_string(&tenants.path(name), "SELECT value FROM outboxd_meta WHERE key = 'source'").expect("read")
+    query_string(&tenants.path(name), "SELECT value FROM outboxd_meta WHERE key = 'source'")
 }
 
 fn started_with(world: &World, names: &[&str]) -> (Node, Tenants) {
@@ -32,13 +27,13 @@ fn started_with(world: &World, names: &[&str]) -> (Node, Tenants) {
 fn daemon_obeys_changes_to_the_files() {
     let world = World::new();
     let (node, tenants) = started_with(&world, &["a", "b"]);
-    assert_contains(&expect(&node, "pause", 0), &["created later", "2 tenants: 2 paused"]);
-    expect(&node, "db init --tenant later", 0);
+    assert_contains(&run_expecting(&node, "pause", 0), &["created later", "2 tenants: 2 paused"]);
+    run_expecting(&node, "db init --tenant later", 0);
     for name in ["a", "b", "later"] {
         commit(&world, &tenants, name, &mut EventGenerator::new(name, 1), 2);
     }
     await_published(&tenants, "later", 2);
-    expect(&node, "resume --tenant a", 0);
+    run_expecting(&node, "resume --tenant a", 0);
     await_published(&tenants, "a", 2);
     await_status(&node, "only b has events", s(30), |status| status["outbox"]["pending"] == 2);
     let status = expect_json(&node, "status --tenant b", 0);
@@ -47,17 +42,17 @@ fn daemon_obeys_changes_to_the_files() {
         json!(["paused", "b", 2])
     );
     assert_eq!(column(&expect_json(&node, "tenants", 0), "name"), ["b", "a", "later"]);
-    expect(&node, "reload --tenant a", 0);
+    run_expecting(&node, "reload --tenant a", 0);
 
     let replay = "events replay --tenant a --from 1d --as-new-msg-id --subject events.a.>";
     assert_eq!(column(&expect_json(&node, replay, 0), "state"), ["pending"; 2]);
     await_published(&tenants, "a", 2);
-    sql(&tenants.path("a"), "INSERT INTO orders VALUES (1, 1), (2, 2), (3, 3)");
-    expect(&node, "capture add orders --tenant a", 0);
-    expect(&node, "capture backfill orders --tenant a", 0);
-    expect(&node, "maintenance --tenant a -- true", 0);
+    execute(&tenants.path("a"), "INSERT INTO orders VALUES (1, 1), (2, 2), (3, 3)");
+    run_expecting(&node, "capture add orders --tenant a", 0);
+    run_expecting(&node, "capture backfill orders --tenant a", 0);
+    run_expecting(&node, "maintenance --tenant a -- true", 0);
     await_published(&tenants, "a", 5);
-    expect(&node, "resume", 0);
+    run_expecting(&node, "resume", 0);
     await_published(&tenants, "b", 2);
     assert_eq!(world.client().count("EVENTS").expect("counted"), 11);
 }
@@ -73,14 +68,14 @@ fn copy_is_held_until_it_gets_a_new_source() {
     commit(&world, &tenants, "copy", &mut EventGenerator::new("c", 1), 1);
     let fix = "outboxd db new-source --tenant copy";
     DoctorReport::run(&node).assert_finding("source", "fail", "as tenant original", fix);
-    assert_contains(&expect(&node, "status", 0), &[fix]);
+    assert_contains(&run_expecting(&node, "status", 0), &[fix]);
 
     node.start().expect("the daemon starts");
     await_status(&node, "the copy is held", s(30), |status| status["tenants"]["duplicates"] == 1);
-    expect(&node, "db new-source --tenant copy", 0);
+    run_expecting(&node, "db new-source --tenant copy", 0);
     await_published(&tenants, "copy", 3);
     assert_ne!(source(&tenants, "copy"), source(&tenants, "original"));
-    assert_contains(&expect(&node, "audit --tenant copy", 0), &["new source"]);
+    assert_contains(&run_expecting(&node, "audit --tenant copy", 0), &["new source"]);
 }
 
 #[test]
@@ -92,12 +87,12 @@ fn restore_and_uninstall_concern_one_tenant() {
     let mut events = EventGenerator::new("a", 1);
     commit(&world, &tenants, "a", &mut events, 2);
     await_published(&tenants, "a", 2);
-    expect(&node, "db backup second.db --tenant a", 0);
+    run_expecting(&node, "db backup second.db --tenant a", 0);
     commit(&world, &tenants, "a", &mut events, 1);
     await_published(&tenants, "a", 3);
     let before = source(&tenants, "a");
     for (backup, lost) in [("second.db", "has 1 event from"), ("first.db", "has 3 events from")] {
-        assert_contains(&expect(&node, &format!("db restore {backup} --tenant a"), 0), &[lost]);
+        assert_contains(&run_expecting(&node, &format!("db restore {backup} --tenant a"), 0), &[lost]);
         assert_eq!(source(&tenants, "a"), before);
         // The replaced file is named after the second in which it was replaced.
         let kept = std::fs::read_dir(tenants.root()).expect("listed").map(|entry| entry.expect("an entry").path());
@@ -107,7 +102,7 @@ fn restore_and_uninstall_concern_one_tenant() {
     commit(&world, &tenants, "a", &mut EventGenerator::new("after", 1), 1);
     await_published(&tenants, "a", 1);
 
-    expect(&node, "db uninstall --yes --tenant a", 0);
+    run_expecting(&node, "db uninstall --yes --tenant a", 0);
     await_status(&node, "the file is left alone", s(30), |status| status["tenants"]["uninitialized"] == 1);
     commit(&world, &tenants, "b", &mut EventGenerator::new("b", 1), 1);
     await_published(&tenants, "b", 1);
@@ -128,7 +123,7 @@ fn verify_reads_the_stream_once_for_all_tenants() {
         names.iter().for_each(|name| await_published(&tenants, name, round as i64));
     }
     node.stop(s(20)).expect("stopped");
-    assert_contains(&expect(&node, "verify", 0), &["48 are in the stream", "12 tenants: 12 verified"]);
+    assert_contains(&run_expecting(&node, "verify", 0), &["48 are in the stream", "12 tenants: 12 verified"]);
 
     let client = world.client();
     let stream = client.stream("EVENTS").expect("the stream");
@@ -149,6 +144,6 @@ fn verify_reads_the_stream_once_for_all_tenants() {
     assert_eq!(expect_json(&node, "verify --repair", 3)["repaired"], TENANTS);
     node.start().expect("the daemon starts");
     names.iter().for_each(|name| await_published(&tenants, name, EVENTS as i64));
-    expect(&node, "verify", 0);
+    run_expecting(&node, "verify", 0);
     assert_eq!(expect_json(&node, "verify --tenant t3", 0)["held"], EVENTS);
 }

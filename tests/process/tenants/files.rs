@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::support::doctor::DoctorReport;
-use crate::support::{World, await_status, eventually, http_get, problems, s};
+use crate::support::{World, await_status, create_tenants, eventually, execute, http_get, problems, s};
 
 const EMIT: &str = "INSERT INTO outboxd_emit (event_type, aggregate_type, aggregate_id, data)
     VALUES ('order.changed', 'order', '7', '{}');";
@@ -49,10 +49,7 @@ impl Saas {
         let world = World::new();
         let mut node = world.node("saas");
         configure(&mut node);
-        let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-        for name in names {
-            tenants.create(name).expect("create");
-        }
+        let tenants = create_tenants(&mut node, FLAT, names);
         Self { node, tenants, stored: 0, world }
     }
 
@@ -126,7 +123,7 @@ fn await_empty_wal(path: &Path) {
 #[test]
 fn copies_of_a_template_get_their_own_sources() {
     let mut saas = Saas::start(&[]);
-    application::open(saas.tenants.template()).expect("open").execute_batch(EMIT).expect("seed the template");
+    execute(saas.tenants.template(), EMIT);
     let [a, b] = ["a", "b"].map(|name| {
         saas.tenants.create(name).expect("create");
         saas.next_message(name)
@@ -355,7 +352,7 @@ fn file_that_replaces_an_open_one_does_not_inherit_its_wal() {
     let (mut saas, receiver) = with_open_file();
     let replacement = saas.node.dir().join("replacement.db");
     std::fs::copy(saas.tenants.template(), &replacement).expect("copy");
-    application::open(&replacement).expect("open").execute_batch(EMIT).expect("emit");
+    execute(&replacement, EMIT);
     receiver.always(Response::ok());
     std::fs::rename(replacement, saas.tenants.path("a")).expect("replace");
     saas.next_message("a");
@@ -400,10 +397,10 @@ fn file_moves_to_a_daemon_of_its_own_and_back() {
     single.unset("source").set("relay.subject", "events.single.{aggregate_type}.{aggregate_id}.{event}");
     std::fs::rename(saas.tenants.path("a"), single.database()).expect("move out");
     single.start().expect("daemon starts");
-    application::open(&single.database()).expect("open").execute_batch(EMIT).expect("emit");
+    execute(&single, EMIT);
     let away = saas.next_message("single");
     assert!(single.stop(s(30)).expect("stop").success());
-    application::open(&single.database()).expect("open").execute_batch(EMIT).expect("emit");
+    execute(&single, EMIT);
     std::fs::rename(single.database(), saas.tenants.path("a")).expect("move back");
     let back = saas.next_message("a");
     assert_eq!([&away, &back].map(|m| (source(m), version(m))), [(source(&first), "2"), (source(&first), "3")]);

@@ -8,18 +8,18 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 
-use super::commands::{assert_contains, expect, node_with, sql};
+use super::commands::node_with;
 use super::commands_with_daemon::await_published;
 use super::removal::entries;
-use crate::support::{World, await_status, s};
+use crate::support::{World, assert_contains, await_status, execute, query_string, run_expecting, s};
 
 /// Returns a daemon whose tenants have each published one row of the captured table `orders`.
 fn started_with_a_row(world: &World, names: &[&str]) -> (Node, Tenants) {
     let (mut node, tenants) = node_with(world, FLAT, &[]);
-    expect(&node, &format!("--database {} capture add orders", tenants.template().display()), 0);
+    run_expecting(&node, &format!("--database {} capture add orders", tenants.template().display()), 0);
     node.start().expect("the daemon starts");
     for name in names {
-        sql(&tenants.create(name).expect("created"), "INSERT INTO orders VALUES (71, 1)");
+        execute(&tenants.create(name).expect("created"), "INSERT INTO orders VALUES (71, 1)");
         await_published(&tenants, name, 1);
     }
     (node, tenants)
@@ -38,7 +38,7 @@ fn begin_maintenance(node: &Node) -> Child {
 
 fn event_types(tenants: &Tenants, name: &str) -> String {
     let query = "SELECT group_concat(event_type || ' ' || aggregate_id, ', ' ORDER BY seq) FROM outbox_events";
-    application::query_string(&tenants.path(name), query).expect("read")
+    query_string(&tenants.path(name), query)
 }
 
 #[test]
@@ -46,15 +46,19 @@ fn next_tenant_inherits_nothing_from_a_file_that_was_removed_or_moved() {
     let world = World::new();
     let (node, tenants) = started_with_a_row(&world, &["removed", "moved", "reset"]);
     let path = |name| tenants.path(name).display().to_string();
-    expect(&node, &format!("maintenance --tenant removed -- rm {}", path("removed")), 0);
-    expect(&node, &format!("maintenance --tenant moved -- mv {} {}", path("moved"), path("target")), 0);
-    expect(&node, &format!("maintenance --tenant reset -- cp {} {}", tenants.template().display(), path("reset")), 0);
+    run_expecting(&node, &format!("maintenance --tenant removed -- rm {}", path("removed")), 0);
+    run_expecting(&node, &format!("maintenance --tenant moved -- mv {} {}", path("moved"), path("target")), 0);
+    run_expecting(
+        &node,
+        &format!("maintenance --tenant reset -- cp {} {}", tenants.template().display(), path("reset")),
+        0,
+    );
     for name in ["removed", "moved"] {
         assert_eq!(entries(&tenants, name), [""; 0]);
         tenants.create(name).expect("created");
     }
     for name in ["removed", "moved", "reset", "target"] {
-        sql(&tenants.path(name), "INSERT INTO orders VALUES (5, 1)");
+        execute(&tenants.path(name), "INSERT INTO orders VALUES (5, 1)");
         let earlier = if name == "target" { "orders.created 71, " } else { "" };
         await_published(&tenants, name, 1 + i64::from(name == "target"));
         assert_eq!(event_types(&tenants, name), format!("{earlier}orders.created 5"));
@@ -69,12 +73,12 @@ fn wal_that_a_moved_file_needs_is_set_aside() {
     reader.execute_batch("BEGIN; SELECT * FROM orders").expect("read");
     let moved = node.dir().join("moved.db");
     let command = format!("maintenance --tenant a -- mv {} {}", tenants.path("a").display(), moved.display());
-    let output = expect(&node, &command, 0);
+    let output = run_expecting(&node, &command, 0);
     drop(reader);
     let [kept] = &entries(&tenants, "a")[..] else { panic!("{:?}", entries(&tenants, "a")) };
     assert_contains(&output, &[kept, ".replaced-"]);
     std::fs::rename(tenants.root().join(kept), sidecar(&moved, "-wal")).expect("renamed");
-    assert_eq!(application::query_string(&moved, "SELECT detail FROM outboxd_audit").expect("read"), "started");
+    assert_eq!(query_string(&moved, "SELECT detail FROM outboxd_audit"), "started");
 }
 
 #[test]
@@ -85,14 +89,14 @@ fn one_command_migrates_creates_and_removes_tenants() {
     let mut maintenance = begin_maintenance(&node);
     assert_eq!(node.state().expect("a status"), "maintenance");
     for command in ["maintenance -- true", "maintenance --tenant a -- true", "pause", "events list --tenant a"] {
-        assert_contains(&expect(&node, command, 69), &["closed for `outboxd maintenance`"]);
+        assert_contains(&run_expecting(&node, command, 69), &["closed for `outboxd maintenance`"]);
     }
     for name in ["a", "b"] {
-        sql(&tenants.path(name), "PRAGMA locking_mode = EXCLUSIVE; UPDATE orders SET total = 2");
+        execute(&tenants.path(name), "PRAGMA locking_mode = EXCLUSIVE; UPDATE orders SET total = 2");
     }
     std::fs::remove_file(tenants.path("removed")).expect("removed");
-    sql(&tenants.create("new").expect("created"), "INSERT INTO orders VALUES (1, 1)");
-    expect(&node, "db init --tenant empty", 0);
+    execute(&tenants.create("new").expect("created"), "INSERT INTO orders VALUES (1, 1)");
+    run_expecting(&node, "db init --tenant empty", 0);
     assert_eq!(world.client().count("EVENTS").expect("counted"), 3);
 
     assert!(maintenance.wait().expect("ended").success());
@@ -112,12 +116,12 @@ fn daemon_finishes_a_maintenance_that_was_killed() {
     let world = World::new();
     let (node, tenants) = started_with_a_row(&world, &["a", "b"]);
     let mut maintenance = begin_maintenance(&node);
-    sql(&tenants.path("a"), "DELETE FROM orders");
+    execute(&tenants.path("a"), "DELETE FROM orders");
     maintenance.kill().expect("killed");
     maintenance.wait().expect("ended");
     await_published(&tenants, "a", 2);
     assert_eq!(event_types(&tenants, "a"), "orders.created 71, orders.deleted 71");
-    sql(&tenants.path("b"), "INSERT INTO orders VALUES (5, 1)");
+    execute(&tenants.path("b"), "INSERT INTO orders VALUES (5, 1)");
     await_published(&tenants, "b", 2);
 }
 
@@ -125,9 +129,9 @@ fn daemon_finishes_a_maintenance_that_was_killed() {
 fn command_is_not_run_unless_every_tenant_is_prepared() {
     let world = World::new();
     let (node, tenants) = node_with(&world, FLAT, &["a", "newer"]);
-    sql(&tenants.path("newer"), "UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'");
+    execute(&tenants.path("newer"), "UPDATE outboxd_meta SET value = 99 WHERE key = 'schema_version'");
     let marker = node.dir().join("ran");
-    let output = expect(&node, &format!("maintenance -- touch {}", marker.display()), 1);
+    let output = run_expecting(&node, &format!("maintenance -- touch {}", marker.display()), 1);
     assert_contains(&output, &["tenant newer", "the command was not run"]);
     assert!(!marker.exists() && entries(&tenants, "a.db.outboxd.baseline").is_empty());
 }
@@ -138,7 +142,7 @@ fn many_files_need_few_descriptors() {
     let (mut node, tenants) = node_with(&world, FLAT, &[]);
     tenants.create_many(150).expect("created");
     node.limit_descriptors(128);
-    let output = expect(&node, "maintenance -- false", 1);
+    let output = run_expecting(&node, "maintenance -- false", 1);
     assert_eq!(output, "150 tenants: 150 prepared\n150 tenants: 150 finished\n");
 }
 
@@ -149,9 +153,13 @@ fn command_gets_complete_files_if_checkpoints_are_off() {
     node.set("database.checkpoint", "off").write_config().expect("written");
     for (name, selection) in [("a", "--tenant a "), ("b", "")] {
         let copy = node.dir().join(format!("{name}.copy"));
-        expect(&node, &format!("maintenance {selection}-- cp {} {}", tenants.path(name).display(), copy.display()), 0);
+        run_expecting(
+            &node,
+            &format!("maintenance {selection}-- cp {} {}", tenants.path(name).display(), copy.display()),
+            0,
+        );
         let last = "SELECT detail FROM outboxd_audit ORDER BY id DESC";
-        assert_eq!(application::query_string(&copy, last).expect("read"), "started");
+        assert_eq!(query_string(&copy, last), "started");
     }
 }
 
@@ -162,8 +170,8 @@ fn file_that_was_damaged_fails_only_that_maintenance() {
     let garbage = node.dir().join("garbage");
     std::fs::write(&garbage, [b'x'; 8_192]).expect("written");
     let damage = format!("maintenance -- cp {} {}", garbage.display(), tenants.path("a").display());
-    assert_contains(&expect(&node, &damage, 1), &["tenant a", "db restore"]);
-    assert_contains(&expect(&node, "maintenance -- true", 0), &["not a SQLite database"]);
+    assert_contains(&run_expecting(&node, &damage, 1), &["tenant a", "db restore"]);
+    assert_contains(&run_expecting(&node, "maintenance -- true", 0), &["not a SQLite database"]);
 }
 
 #[test]
@@ -171,12 +179,12 @@ fn tenant_is_not_removed_before_its_maintenance_is_finished() {
     let world = World::new();
     let (node, tenants) = node_with(&world, FLAT, &["a", "b"]);
     let mut maintenance = begin_maintenance(&node);
-    expect(&node, "tenants remove a --yes --force", 69);
+    run_expecting(&node, "tenants remove a --yes --force", 69);
     maintenance.kill().expect("killed");
     maintenance.wait().expect("ended");
-    assert_contains(&expect(&node, "tenants remove a --yes", 1), &["unfinished maintenance", "--force"]);
-    expect(&node, "maintenance --tenant a -- true", 0);
-    expect(&node, "tenants remove a --yes", 0);
-    expect(&node, "tenants remove b --yes --force", 0);
+    assert_contains(&run_expecting(&node, "tenants remove a --yes", 1), &["unfinished maintenance", "--force"]);
+    run_expecting(&node, "maintenance --tenant a -- true", 0);
+    run_expecting(&node, "tenants remove a --yes", 0);
+    run_expecting(&node, "tenants remove b --yes --force", 0);
     assert!(entries(&tenants, "a").is_empty() && entries(&tenants, "b").is_empty());
 }

@@ -6,7 +6,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::{Value, json};
 
-use crate::support::{World, await_status, eventually, http_get, s};
+use crate::support::{World, await_status, create_tenants, eventually, http_get, s};
 
 /// A name that needs escaping in a query.
 const ODD: &str = "b&c d";
@@ -16,10 +16,7 @@ const ODD_QUERY: &str = "tenant=b%26c+d";
 fn start(world: &World) -> (Node, Tenants) {
     let mut node = world.node("saas");
     node.set("http.listen", "127.0.0.1:0").set("log.level", "info").set("log.format", "json");
-    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-    for name in ["a", ODD] {
-        tenants.create(name).expect("create a tenant");
-    }
+    let tenants = create_tenants(&mut node, FLAT, &["a", ODD]);
     std::fs::write(tenants.path("damaged"), "not a database ".repeat(500)).expect("write");
     std::fs::write(tenants.path("empty"), "").expect("write");
     node.start().expect("start");

@@ -9,7 +9,7 @@ use outboxd_lab::process::{Process, write_script};
 use outboxd_lab::tenants::{self, FLAT, NESTED, Tenants, Waker};
 use serde_json::Value;
 
-use crate::support::{World, assert_delivered, await_status, eventually, executable, s};
+use crate::support::{World, assert_delivered, await_in, await_status, eventually, executable, s};
 
 #[test]
 fn descriptors_threads_and_memory_stay_flat_over_many_wakes() {
@@ -54,10 +54,7 @@ fn threads_of_a_burst_exit_although_the_daemon_keeps_polling() {
     let names = tenants.create_many(FILES).expect("create tenants");
     node.start().expect("daemon starts");
     Waker::new(&tenants, &names, &world.client()).expect("subscribe").wake(FILES).expect("every event is published");
-    eventually("the threads to exit", s(60), || match node.resource_usage().expect("read usage").threads {
-        ..=IDLE_THREADS => Ok(()),
-        threads => Err(format!("{threads} threads")),
-    });
+    await_in("the threads to exit", ..=IDLE_THREADS, s(60), || node.resource_usage().expect("read usage").threads);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
 
 use super::wire::await_messages;
-use crate::support::{World, eventually, s};
+use crate::support::{World, await_status, create_tenants, execute, s};
 
 struct Scenario {
     node: Node,
@@ -22,10 +22,7 @@ impl Scenario {
         let world = World::new();
         let mut node = world.node("saas");
         configure(&mut node);
-        let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-        for name in ["acme", "busy"] {
-            tenants.create(name).expect("create");
-        }
+        let tenants = create_tenants(&mut node, FLAT, &["acme", "busy"]);
         node.start().expect("daemon starts");
         Self { node, tenants, stored: 0, world }
     }
@@ -51,10 +48,7 @@ impl Scenario {
     fn await_more(&mut self, count: usize) -> outboxd_lab::nats_client::StoredMessage {
         self.stored += count;
         let last = await_messages(&self.world, self.stored).pop().expect("a message");
-        eventually("all files to be closed", s(30), || match self.node.status() {
-            Ok(status) if status["tenants"]["active"] == 0 => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        await_status(&self.node, "all files to be closed", s(30), |status| status["tenants"]["active"] == 0);
         last
     }
 
@@ -62,8 +56,8 @@ impl Scenario {
     fn copy(&self, tenant: &str) -> PathBuf {
         let backup = self.node.dir().join("backup.db");
         let sql = format!("VACUUM INTO '{}'", backup.display());
-        application::open(&self.tenants.path(tenant)).expect("open").execute_batch(&sql).expect("copy");
-        application::open(&backup).expect("open").execute_batch("PRAGMA journal_mode = WAL").expect("set WAL mode");
+        execute(&self.tenants.path(tenant), &sql);
+        execute(&backup, "PRAGMA journal_mode = WAL");
         backup
     }
 

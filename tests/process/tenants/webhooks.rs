@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::application::EventGenerator;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request, Response};
 use outboxd_lab::tenants::{FLAT, Tenants};
 
 use crate::support::webhooks::{Site, TIMEOUT, assert_received, await_webhook};
-use crate::support::{await_status, eventually};
+use crate::support::{await_outbox, await_status, eventually, run, run_args};
 
 const WEBHOOK: &str = "billing";
 
@@ -22,9 +22,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Self {
-        let site = Site::new();
-        let mut node = site.node("saas");
-        let receiver = site.webhook(&mut node, WEBHOOK);
+        let (site, mut node, receiver) = Site::with_webhook("saas", WEBHOOK);
         node.set("tenants.max_active", 8);
         let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
         Self { node, receiver, tenants, site }
@@ -124,7 +122,7 @@ fn endpoint_that_is_down_is_probed_and_costs_no_attempts() {
     let elapsed = seconds_between(&requests[before], &requests[before + 23]);
     assert!(elapsed >= 1.0, "24 requests in {elapsed:.2} s");
     scenario.receiver.always(Response::ok());
-    scenario.node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("reload accepted");
+    run(&scenario.node, "reload --wait");
     scenario.assert_received();
     await_webhook(&scenario.node, WEBHOOK, "recovery", |webhook| webhook["state"] == "active");
 }
@@ -135,10 +133,7 @@ fn events_wait_for_an_unreachable_endpoint() {
     scenario.receiver.stop();
     scenario.start_with(20, 1);
     await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
-    eventually("all files to be closed", TIMEOUT, || match scenario.node.status() {
-        Ok(status) if status["tenants"]["active"] == 0 => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_status(&scenario.node, "all files to be closed", TIMEOUT, |status| status["tenants"]["active"] == 0);
     scenario.receiver.restart().expect("receiver restarts");
     scenario.assert_received();
 }
@@ -192,12 +187,7 @@ fn backoff_and_attempts_of_an_event_outlast_the_closing_of_its_file() {
     let mut application = scenario.tenants.application("acme", &scenario.site.expected).expect("open");
     application.commit(&EventGenerator::new("good", 1).take(1)).expect("commit");
     drop(application);
-    eventually("the event to fail, since another one has succeeded", TIMEOUT, || {
-        match application::count_by_status(&scenario.tenants.path("acme"), "failed") {
-            Ok(1) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_outbox(&scenario.tenants.path("acme"), "failed", 1..=1, TIMEOUT);
 }
 
 #[test]
@@ -222,7 +212,7 @@ fn resume_ends_retry_after_for_all_tenants() {
     await_webhook(&scenario.node, WEBHOOK, "the delay", |webhook| webhook["retry_after"].is_string());
     scenario.receiver.always(Response::ok());
     scenario.add("later", 1);
-    scenario.node.cli(&["resume", "--webhook", WEBHOOK]).expect("command runs").ok().expect("resumed");
+    run_args(&scenario.node, &["resume", "--webhook", WEBHOOK]);
     scenario.assert_received();
 }
 
@@ -245,7 +235,7 @@ fn refused_tenant_is_closed_between_retries_and_its_outage_ends_with_a_discard()
     await_webhook(&scenario.node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
     await_status(&scenario.node, "the file to be closed", TIMEOUT, |status| status["tenants"]["active"] == 0);
     let discard = ["events", "discard", "--tenant", "t0", "--webhook", WEBHOOK, "--reason", "refused", &event];
-    scenario.node.cli(&discard).expect("command runs").ok().expect("discarded");
+    run_args(&scenario.node, &discard);
     await_webhook(&scenario.node, WEBHOOK, "the end of the outage", |webhook| webhook["state"] == "active");
 }
 

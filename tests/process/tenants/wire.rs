@@ -8,15 +8,12 @@ use outboxd_lab::application::{self, EventGenerator, NewEvent};
 use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::tenants::{FLAT, Tenants};
 
-use crate::support::{World, assert_delivered, eventually, s};
+use crate::support::{World, assert_delivered, await_stored, s};
 
 /// Waits until the stream has `count` messages, and returns them.
 pub(super) fn await_messages(world: &World, count: usize) -> Vec<StoredMessage> {
     let client = world.client();
-    eventually(&format!("{count} messages"), s(60), || match client.count("EVENTS") {
-        Ok(found) if found == count as u64 => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    await_stored(&client, count as u64..=count as u64, s(60));
     client.messages("EVENTS").expect("read the stream")
 }
 

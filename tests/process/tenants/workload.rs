@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rusqlite::Connection;
 
-use crate::support::{eventually, s};
+use crate::support::{eventually, query_string, s};
 
 /// Connections that the application keeps open. It closes the others after each commit.
 const KEPT_CONNECTIONS: usize = 4;
@@ -209,7 +209,7 @@ impl Workload {
         for file in &self.present {
             let path = self.tenants.path(self.files[*file].name());
             let committed = self.origins.values().filter(|origin| origin.0 == *file).count() as i64;
-            assert_eq!(application::query_string(&path, "PRAGMA integrity_check").expect("check"), "ok", "{path:?}");
+            assert_eq!(query_string(&path, "PRAGMA integrity_check"), "ok", "{path:?}");
             assert_eq!(application::count_by_status(&path, "published").expect("query"), committed, "{path:?}");
         }
     }

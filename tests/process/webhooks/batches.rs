@@ -17,9 +17,7 @@ fn accepted_events(receiver: &Receiver) -> Vec<Value> {
 #[test]
 fn batches_keep_the_order_through_a_kill_and_a_rejection_blocks_one_aggregate() {
     const GUILTY: &str = "a-evt-000000307";
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "bulk");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "bulk");
     node.set_webhook("bulk", "batch", 50).set_webhook("bulk", "concurrency", 2);
     node.set_webhook("bulk", "retry_schedule", vec!["10ms"]);
     let mut requests = 0;
@@ -53,15 +51,13 @@ fn batches_keep_the_order_through_a_kill_and_a_rejection_blocks_one_aggregate() 
         assert!((1..=50).contains(&events.len()) && aggregates.len() == events.len(), "{request:?}");
         assert!(is_signed(request, SECRET) && !request.headers.contains_key("ce-id"), "{request:?}");
     }
-    let failed = node.cli(&["events", "show", GUILTY, "--webhook", "bulk", "--json"]).unwrap().ok().unwrap();
+    let failed = run_args(&node, &["events", "show", GUILTY, "--webhook", "bulk", "--json"]);
     assert_eq!(serde_json::from_str::<Value>(&failed).unwrap()["attempt_count"], 2);
 }
 
 #[test]
 fn delivered_status_splits_a_batch_and_delivers_only_its_own_event() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "bulk");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "bulk");
     node.set_webhook("bulk", "batch", 8).set_webhook("bulk", "delivered_statuses", vec![409]);
     receiver.respond(|request| Response::status(if request.text().contains("evt-000000005") { 409 } else { 200 }));
     site.application(&node).commit(&EventGenerator::new("a", 8).take(8)).unwrap();
@@ -75,9 +71,7 @@ fn delivered_status_splits_a_batch_and_delivers_only_its_own_event() {
 
 #[test]
 fn batch_has_one_route_and_at_most_4_mib() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "bulk");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "bulk");
     node.set_webhook("bulk", "batch", 100).set_webhook("bulk", "concurrency", 1);
     node.set_webhook("bulk", "method", "iif(:aggregate_id LIKE 'gone%', 'DELETE', 'POST')");
     node.set_webhook("bulk", "path", "json_array(substr(:aggregate_id, 1, 4))");
@@ -107,9 +101,7 @@ fn batch_has_one_route_and_at_most_4_mib() {
 #[test]
 fn batch_body_is_signed_and_its_failure_is_narrowed_down_to_one_event() {
     const GUILTY: &str = "a-evt-000000007";
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "bulk");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "bulk");
     let batch_body = format!("iif(instr(:batch, '{GUILTY}'), NULL, json_object('records', json(:batch)))");
     node.set_webhook("bulk", "batch", 10).set_webhook("bulk", "batch_body", batch_body);
     node.set_webhook("bulk", "retry_schedule", vec!["10ms"]);
@@ -121,6 +113,6 @@ fn batch_body_is_signed_and_its_failure_is_narrowed_down_to_one_event() {
     let records: usize = requests.iter().map(|request| request.json()["records"].as_array().unwrap().len()).sum();
     assert_eq!(records, 39);
     assert!(requests.len() < 20 && requests.iter().all(|request| is_signed(request, SECRET)), "{requests:?}");
-    let failed = node.cli(&["events", "show", GUILTY, "--webhook", "bulk"]).unwrap().ok().unwrap();
+    let failed = run_args(&node, &["events", "show", GUILTY, "--webhook", "bulk"]);
     assert!(failed.contains("batch_body: the result is NULL"), "{failed}");
 }

@@ -19,7 +19,7 @@ fn await_role(node: &Node, role: &str) {
 
 fn reload(node: &Node) {
     node.write_config().expect("write config");
-    node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("reload accepted");
+    run(node, "reload --wait");
 }
 
 /// Commits one event through `outboxd_emit`.
@@ -32,9 +32,7 @@ fn emit(node: &Node, order: &str, event_type: &str, data: serde_json::Value) {
 
 #[test]
 fn events_arrive_signed_once_and_in_order_over_reused_connections() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.set_webhook("billing", "concurrency", 4);
     receiver.always(Response::ok().after(Duration::from_millis(5)));
     let mut application = site.application(&node);
@@ -55,15 +53,13 @@ fn events_arrive_signed_once_and_in_order_over_reused_connections() {
 
     await_published(&node, 200, TIMEOUT);
     const ONCE: &str = "SELECT count(*) FROM outbox_events WHERE attempt_count = 1 AND published_at IS NOT NULL";
-    assert_eq!(application::query_i64(&node.database(), ONCE).expect("query"), 200);
+    assert_eq!(query_i64(&node, ONCE), 200);
     await_webhook(&node, "billing", "no backlog", |w| w["state"] == "active" && w["pending"] == 0 && w["failed"] == 0);
 }
 
 #[test]
 fn kill_repeats_at_most_the_last_event_of_an_aggregate() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let mut application = site.application(&node);
     let mut events = EventGenerator::new("a", 12);
     for round in 1..=4 {
@@ -94,9 +90,7 @@ fn kill_repeats_at_most_the_last_event_of_an_aggregate() {
 
 #[test]
 fn shutdown_waits_for_responses_so_that_nothing_is_repeated() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::ok().after(Duration::from_millis(300)));
     site.application(&node).commit(&EventGenerator::new("a", 8).take(160)).expect("commit");
     node.spawn().expect("spawn");
@@ -140,9 +134,7 @@ fn two_webhooks_and_a_stream_do_not_wait_for_each_other() {
 
 #[test]
 fn secret_is_rotated_without_a_request_that_the_endpoint_cannot_verify() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.start().expect("start");
     let mut application = site.application(&node);
     let mut events = EventGenerator::new("a", 1);
@@ -170,9 +162,7 @@ fn secret_is_rotated_without_a_request_that_the_endpoint_cannot_verify() {
 
 #[test]
 fn event_types_filter_and_body_decide_what_is_sent() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let chat = site.webhook(&mut node, "chat");
+    let (site, mut node, chat) = Site::with_webhook("shop", "chat");
     let audit = site.webhook(&mut node, "audit");
     node.set_webhook("chat", "event_types", vec!["order.*"]);
     node.set_webhook("chat", "filter", "json_extract(:data, '$.total') > 100");
@@ -197,9 +187,7 @@ fn event_types_filter_and_body_decide_what_is_sent() {
 
 #[test]
 fn scheduled_event_is_not_sent_early_even_after_a_kill() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.start().expect("start");
     let mut application = site.application(&node);
     let due_ms = (now_ns() / 1_000_000) as i64 + 3_000;
@@ -220,9 +208,7 @@ fn scheduled_event_is_not_sent_early_even_after_a_kill() {
 
 #[test]
 fn rate_limit_is_enforced_until_a_reload_removes_it() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let limit = |events: i64| toml::Table::from_iter([("events".to_owned(), events.into())]);
     node.set_webhook("billing", "max_rate", limit(20));
     node.start().expect("start");
@@ -307,16 +293,14 @@ fn schema_migrations_under_load_lose_nothing_and_keep_the_order() {
     const EXCLUSIVE: &str =
         "PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; CREATE TABLE copy AS SELECT * FROM assets;
         DROP TABLE assets; ALTER TABLE copy RENAME TO assets; COMMIT";
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::ok().after(Duration::from_millis(20)));
     node.start().expect("start");
     let application = site.application(&node).with_assets();
     let producer = Producer::start(application, EventGenerator::new("a", 10), 1, Duration::from_millis(20));
     for statement in ONLINE {
         receiver.wait_for_requests(receiver.requests().len() + 15, TIMEOUT).expect("requests");
-        application::open(&node.database()).expect("open database").execute_batch(statement).expect(statement);
+        execute(&node, statement);
     }
     await_published(&node, producer.stop().expect("every commit succeeds"), TIMEOUT);
     // A schema change starts a new epoch, which abandons the requests in flight as a crash does.
@@ -326,7 +310,7 @@ fn schema_migrations_under_load_lose_nothing_and_keep_the_order() {
     receiver.always(Response::ok().after(Duration::from_millis(300)));
     site.application(&node).commit(&EventGenerator::new("b", 4).take(100)).expect("commit");
     let script = "import sqlite3, sys; sqlite3.connect('app.db').executescript(sys.argv[1])";
-    node.cli(&["maintenance", "--", "python3", "-c", script, EXCLUSIVE]).expect("command runs").ok().expect("migrated");
+    run_args(&node, &["maintenance", "--", "python3", "-c", script, EXCLUSIVE]);
     receiver.always(Response::ok());
     site.application(&node).commit(&EventGenerator::new("c", 2).take(10)).expect("commit");
     await_published(&node, site.expected.count(), TIMEOUT);

@@ -23,9 +23,7 @@ struct Scenario {
 
 impl Scenario {
     fn new() -> Self {
-        let site = Site::new();
-        let mut node = site.node("shop");
-        let receiver = site.webhook(&mut node, WEBHOOK);
+        let (site, mut node, receiver) = Site::with_webhook("shop", WEBHOOK);
         let headers_file = write_file(&node, "headers", &format!("Authorization: Bearer {HEADER_TOKEN}\n"));
         node.set("log.level", "trace").set("http.listen", "127.0.0.1:0");
         node.set_webhook(WEBHOOK, "url", format!("{}/{PATH_TOKEN}?key={QUERY_TOKEN}", receiver.origin()));
@@ -92,7 +90,7 @@ impl Scenario {
     }
 
     fn retry(&self, event_id: &str) {
-        self.node.cli(&["events", "retry", event_id]).expect("command runs").ok().expect("retried");
+        run_args(&self.node, &["events", "retry", event_id]);
     }
 }
 
@@ -290,7 +288,7 @@ fn gone_pauses_the_webhook_and_drops_nothing() {
     assert!(webhook["pending"] == 6 && webhook["failed"] == 0, "{webhook}");
     assert!(scenario.receiver.requests().len() <= 2, "requests were sent after the 410");
     scenario.receiver.always(Response::ok());
-    scenario.node.cli(&["resume", "--webhook", WEBHOOK]).expect("command runs").ok().expect("resumed");
+    run_args(&scenario.node, &["resume", "--webhook", WEBHOOK]);
     scenario.assert_delivered_at_first_attempt();
 }
 
@@ -305,7 +303,7 @@ fn sql_error_fails_only_that_event() {
     assert_eq!(scenario.receiver.requests().len(), 6);
 
     scenario.node.set_webhook(WEBHOOK, "filter", "true").write_config().expect("write config");
-    scenario.node.cli(&["reload", "--wait"]).expect("command runs").ok().expect("reload accepted");
+    run(&scenario.node, "reload --wait");
     scenario.retry("poison");
     scenario.assert_delivered();
 }
@@ -344,9 +342,7 @@ fn event_text_becomes_neither_a_header_nor_part_of_the_url() {
 #[test]
 fn first_rejection_of_an_event_is_logged_at_a_bounded_rate() {
     const LINE: &str = "the webhook rejected an event";
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "crm");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "crm");
     receiver.respond(|request| Response::status(422).body(format!("quoted: {}", request.text())));
     node.set_webhook("crm", "retry_schedule", vec!["100ms", "100ms", "10h"]).start().expect("start");
     site.application(&node).commit(&poison_and_successor()).expect("commit");

@@ -1,13 +1,8 @@
 //! Events that a webhook's `filter` leaves out can be told from those that its endpoint received.
 
-use outboxd_lab::node::CommandOutput;
 use serde_json::Value;
 
 use super::*;
-
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).and_then(CommandOutput::ok).expect("a command")
-}
 
 fn get(node: &Node, path: &str) -> Value {
     let response = node.http_with_key().and_then(|mut http| http.send("GET", path, &[], b"")).expect(path);
@@ -31,16 +26,14 @@ fn await_filtered(node: &Node, total: usize, expected: &[&str]) {
 
 #[test]
 fn filtered_events_stay_marked_after_the_filter_changes_until_they_are_replayed() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "chat");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "chat");
     node.set("http.listen", "127.0.0.1:0").set_webhook("chat", "filter", ":aggregate_id = 'tank'");
     node.start().expect("start");
     let events = [NewEvent::asset("evt-1", "tank", 1, "Tank"), NewEvent::asset("evt-2", "pump", 1, "Pump")];
     site.application(&node).commit(&events).expect("commit");
     await_filtered(&node, 2, &["evt-2"]);
     let delivery = |id: &str| {
-        let shown: Value = serde_json::from_str(&run(&node, &["events", "show", id, "--json"])).expect("JSON");
+        let shown: Value = serde_json::from_str(&run_args(&node, &["events", "show", id, "--json"])).expect("JSON");
         (shown["webhooks"][0]["status"].clone(), shown["webhooks"][0]["filtered"].clone())
     };
     assert_eq!(delivery("evt-1"), ("published".into(), Value::Null));
@@ -48,7 +41,7 @@ fn filtered_events_stay_marked_after_the_filter_changes_until_they_are_replayed(
     assert_eq!(get(&node, "/v1/events/2?by=seq")["timeline"][1]["what"], "filtered at chat");
 
     node.set_webhook("chat", "filter", ":aggregate_id = 'pump'").write_config().expect("write config");
-    run(&node, &["reload"]);
+    run(&node, "reload");
     site.application(&node).commit(&[NewEvent::asset("evt-3", "tank", 2, "Tank")]).expect("commit");
     await_filtered(&node, 3, &["evt-3", "evt-2"]);
 

@@ -71,9 +71,7 @@ impl UnusedBroker {
 
 #[test]
 fn reload_adds_changes_and_removes_a_webhook() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let billing = site.webhook(&mut node, "billing");
+    let (site, mut node, billing) = Site::with_webhook("shop", "billing");
     node.start().unwrap();
     let mut application = site.application(&node);
     let mut events = EventGenerator::new("a", 1);
@@ -111,9 +109,7 @@ fn reload_adds_changes_and_removes_a_webhook() {
 
 #[test]
 fn reload_of_an_unchanged_file_picks_up_a_new_secret_and_certificate() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.start().unwrap();
     let ca = Authority::new();
     receiver.set_tls(ca.server(&["127.0.0.1"]));
@@ -128,9 +124,7 @@ fn reload_of_an_unchanged_file_picks_up_a_new_secret_and_certificate() {
 
 #[test]
 fn invalid_webhook_rejects_the_whole_reload_and_prevents_a_start() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.start().unwrap();
     let unused = Receiver::start().unwrap();
     let not_pem = write_file(&node, "broken.pem", "not a certificate");
@@ -154,9 +148,7 @@ fn invalid_webhook_rejects_the_whole_reload_and_prevents_a_start() {
 
 #[test]
 fn shutdown_waits_for_responses_so_that_nothing_is_repeated() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::ok().after(Duration::from_millis(500)));
     site.application(&node).commit(&EventGenerator::new("a", 4).take(200)).unwrap();
     node.start().unwrap();
@@ -172,9 +164,7 @@ fn shutdown_waits_for_responses_so_that_nothing_is_repeated() {
 
 #[test]
 fn delivery_continues_after_maintenance_with_the_reloaded_webhooks() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let billing = site.webhook(&mut node, "billing");
+    let (site, mut node, billing) = Site::with_webhook("shop", "billing");
     billing.always(Response::ok().after(Duration::from_millis(200)));
     node.start().unwrap();
     let audit = site.webhook(&mut node, "audit");
@@ -183,7 +173,7 @@ fn delivery_continues_after_maintenance_with_the_reloaded_webhooks() {
     site.application(&node).commit(&events.take(100)).unwrap();
     billing.wait_for_requests(4, TIMEOUT).unwrap();
 
-    node.cli(&["maintenance", "--", "true"]).unwrap().ok().unwrap();
+    run_args(&node, &["maintenance", "--", "true"]);
     billing.always(Response::ok());
     site.application(&node).commit(&events.take(8)).unwrap();
     for receiver in [&billing, &audit] {
@@ -196,9 +186,7 @@ fn delivery_continues_after_maintenance_with_the_reloaded_webhooks() {
 
 #[test]
 fn daemon_without_a_broker_is_healthy_and_never_mentions_nats() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let broker = UnusedBroker::new();
     let notify_path = site.path().join("notify");
     let notify = UnixDatagram::bind(&notify_path).unwrap();
@@ -232,11 +220,11 @@ fn daemon_without_a_broker_is_healthy_and_never_mentions_nats() {
     let doctor = DoctorReport::run(&node);
     doctor.assert_finding("nats", "ok", "not used", "");
     doctor.assert_finding("webhook", "ok", "HTTP 204", "");
-    let verify = node.cli(&["verify"]).unwrap().ok().unwrap();
+    let verify = run_args(&node, &["verify"]);
     assert!(verify.contains("there is no stream"), "{verify}");
-    node.cli(&["db", "backup", "copy.db"]).unwrap().ok().unwrap();
+    run_args(&node, &["db", "backup", "copy.db"]);
     assert!(node.stop(TIMEOUT).unwrap().success());
-    let restore = node.cli(&["db", "restore", "copy.db"]).unwrap().ok().unwrap();
+    let restore = run_args(&node, &["db", "restore", "copy.db"]);
     assert!(!restore.contains("not yet compared"), "{restore}");
 
     assert!(!messages.contains("NATS"), "{messages}");
@@ -357,9 +345,7 @@ fn doctor_reports_each_problem_of_a_webhook_with_its_fix() {
 
 #[test]
 fn doctor_checks_the_files_and_url_of_a_webhook_before_the_first_start() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let secret = node.dir().join("billing.secret");
     std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o644)).unwrap();
     // No daemon runs, so this host is never resolved.

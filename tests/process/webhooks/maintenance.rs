@@ -4,28 +4,8 @@ use outboxd_lab::application;
 
 use super::*;
 
-/// Runs a command that must succeed, and returns its output.
-fn run(node: &Node, command: &str) -> String {
-    let output = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("command runs");
-    assert_eq!(output.code, Some(0), "{command}: {output:?}");
-    output.stdout
-}
-
-fn execute(node: &Node, sql: &str) {
-    application::open(&node.database()).expect("open").execute_batch(sql).expect(sql);
-}
-
 fn await_count(node: &Node, rows: &str, expected: i64) {
-    eventually(rows, TIMEOUT, || {
-        match application::query_i64(&node.database(), &format!("SELECT count(*) FROM {rows}")) {
-            Ok(count) if count == expected => Ok(()),
-            other => Err(format!("{other:?} instead of {expected}\n{}", node.log())),
-        }
-    });
-}
-
-fn await_log(node: &Node, text: &str) {
-    eventually(text, TIMEOUT, || if node.log().contains(text) { Ok(()) } else { Err(node.log()) });
+    await_i64(node, &format!("SELECT count(*) FROM {rows}"), expected..=expected, TIMEOUT);
 }
 
 fn assert_no_findings(node: &Node) {
@@ -36,20 +16,12 @@ fn assert_no_findings(node: &Node) {
 
 /// Writes an event of the aggregate `order` 1, which gets its version from the counter.
 fn emit(node: &Node, id: &str) {
-    execute(
-        node,
-        &format!(
-            "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
-            VALUES ('{id}', 'order', 1, 'order.changed', '{{}}')"
-        ),
-    );
+    emit_event(node, id, "1", "order.changed", "{}");
 }
 
 #[test]
 fn daemon_prunes_only_delivered_events_without_a_stream() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.respond(|request| if request.event_id() == "poison" { Response::status(422) } else { Response::ok() });
     node.set("retention.published", "1s").set_webhook("billing", "retry_schedule", Vec::<String>::new());
     let poison = NewEvent::asset("poison", "a", 1, "x");
@@ -141,9 +113,7 @@ fn back_up_and_continue(node: &mut Node, receiver: &Receiver) {
 
 #[test]
 fn restore_sends_again_what_it_announces_and_versions_continue() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "billing");
     back_up_and_continue(&mut node, &receiver);
     node.stop(TIMEOUT).expect("stopped");
 
@@ -164,9 +134,7 @@ fn restore_sends_again_what_it_announces_and_versions_continue() {
 
 #[test]
 fn restore_in_place_under_a_running_daemon_skips_no_event() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "billing");
     back_up_and_continue(&mut node, &receiver);
 
     // This is what `.restore` in the sqlite3 shell does.
@@ -192,13 +160,13 @@ fn dropped_index_and_tables_are_restored_and_no_pending_event_is_lost() {
     let mut receiver = site.webhook(&mut node, "billing");
     receiver.stop();
     node.start().expect("daemon starts");
-    await_log(&node, "update the list for Prisma");
+    await_log(&node, "update the list for Prisma", TIMEOUT);
     site.application(&node).commit(&EventGenerator::new("a", 3).take(9)).expect("committed");
 
     execute(&node, "DROP INDEX outboxd_webhook_queue");
     await_count(&node, "sqlite_master WHERE name = 'outboxd_webhook_queue'", 1);
     execute(&node, "BEGIN IMMEDIATE; DROP TABLE outboxd_webhooks; DROP TABLE outboxd_webhook_deliveries; COMMIT");
-    await_log(&node, "outboxd's tables were dropped");
+    await_log(&node, "outboxd's tables were dropped", TIMEOUT);
     let status = node.status().expect("status");
     assert!(status["troubles"].to_string().contains("outboxd_webhook_deliveries were dropped"), "{status}");
     let output = run(&node, "db init");

@@ -1,23 +1,10 @@
 //! Operator commands at webhooks, through a running daemon and without one.
 
-use outboxd_lab::application;
 use outboxd_lab::tenants::{FLAT, Tenants};
 use serde_json::{Value, json};
 
 use super::*;
 use crate::support::{await_published, count_by_status};
-
-/// Runs a command, asserts its exit code, and returns its standard output followed by its standard error.
-fn run(node: &Node, command: &str, code: i32) -> String {
-    let output = node.cli(&command.split(' ').collect::<Vec<_>>()).expect("run the command");
-    assert_eq!(output.code, Some(code), "{command}: {}{}", output.stdout, output.stderr);
-    output.stdout + &output.stderr
-}
-
-fn run_json(node: &Node, command: &str) -> Value {
-    let arguments: Vec<&str> = command.split(' ').chain(["--json"]).collect();
-    serde_json::from_str(&node.cli(&arguments).expect("run the command").ok().expect("success")).expect("JSON")
-}
 
 /// Returns one field of each object in an array.
 fn column<'a>(rows: &'a Value, field: &str) -> Vec<&'a str> {
@@ -78,15 +65,17 @@ fn rejected_event_blocks_one_aggregate_at_one_webhook_until_it_is_retried() {
         (&shown["status"], column(&shown["webhooks"], "status")),
         (&json!("published"), vec!["published", "failed"])
     );
-    assert!(run(&node, "events show a3", 0).lines().any(|line| line.starts_with("picky") && line.ends_with("a2")));
-    assert!(run(&node, "events retry --webhook pick a2", 1).contains("known webhooks: easy, picky"));
-    assert!(run(&node, "events retry a2", 1).contains("--webhook picky"));
-    assert!(run(&node, "events retry --all", 0).contains("--webhook picky"));
+    assert!(
+        run_expecting(&node, "events show a3", 0).lines().any(|line| line.starts_with("picky") && line.ends_with("a2"))
+    );
+    assert!(run_expecting(&node, "events retry --webhook pick a2", 1).contains("known webhooks: easy, picky"));
+    assert!(run_expecting(&node, "events retry a2", 1).contains("--webhook picky"));
+    assert!(run_expecting(&node, "events retry --all", 0).contains("--webhook picky"));
     assert_eq!(column(&run_json(&node, "events retry --webhook picky --all --dry-run"), "id"), ["a2"]);
     assert_eq!(column(&run_json(&node, "events list --webhook picky --status failed"), "event_id"), ["a2"]);
 
     picky.always(Response::ok());
-    run(&node, "events retry --webhook picky a2", 0);
+    run_expecting(&node, "events retry --webhook picky a2", 0);
     assert_received(&picky, &world.expected);
     assert_eq!(easy.accepted().len(), 4);
     assert!(world.check_delivery().passed());
@@ -102,12 +91,12 @@ fn without_a_stream_retry_and_replay_act_on_every_webhook_concerned() {
     await_published(&node, 4, TIMEOUT);
     assert_eq!(easy.accepted().len(), 4);
 
-    run(&node, "events replay --from 1h --webhook easy", 0);
+    run_expecting(&node, "events replay --from 1h --webhook easy", 0);
     await_published(&node, 4, TIMEOUT);
     assert_eq!((easy.accepted().len(), picky.accepted().len()), (8, 4));
     let replayed: Vec<String> = easy.accepted_ids().into_iter().skip(4).filter(|id| id.starts_with('a')).collect();
     assert_eq!(replayed, ["a1", "a2", "a3"]);
-    assert!(!run(&node, "events replay --from 1h", 0).contains("duplicate window"));
+    assert!(!run_expecting(&node, "events replay --from 1h", 0).contains("duplicate window"));
     await_published(&node, 4, TIMEOUT);
     assert_eq!((easy.accepted().len(), picky.accepted().len()), (12, 8));
 }
@@ -118,9 +107,9 @@ fn discard_at_a_webhook_works_without_a_daemon() {
     let (mut node, easy, picky) = start_with_failure(&site);
     node.stop(TIMEOUT).expect("stop");
     site.application(&node).commit(&events(&["a4", "a5"])).expect("commit");
-    assert!(run(&node, "events discard --webhook picky a4", 2).contains("--reason"));
-    run(&node, "events discard --webhook picky a4 --reason obsolete", 0);
-    run(&node, "events discard --webhook picky a2", 0);
+    assert!(run_expecting(&node, "events discard --webhook picky a4", 2).contains("--reason"));
+    run_expecting(&node, "events discard --webhook picky a4 --reason obsolete", 0);
+    run_expecting(&node, "events discard --webhook picky a2", 0);
     assert_eq!(column(&run_json(&node, "audit"), "target")[..2], ["a2", "a4"]);
 
     node.start().expect("start");
@@ -135,24 +124,22 @@ fn discard_at_a_webhook_works_without_a_daemon() {
 fn plain_discard_unblocks_the_webhook() {
     let site = Site::new();
     let (node, _easy, picky) = start_with_failure(&site);
-    run(&node, "events discard a2", 0);
+    run_expecting(&node, "events discard a2", 0);
     site.expected.remove("a2");
     assert_received(&picky, &site.expected);
     await_drained(&node, "picky");
-    run(&node, "events show a2", 1);
+    run_expecting(&node, "events show a2", 1);
 }
 
 #[test]
 fn pause_waits_for_the_request_in_flight_and_stops_only_its_webhook() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let easy = site.webhook(&mut node, "easy");
+    let (site, mut node, easy) = Site::with_webhook("shop", "easy");
     let slow = site.webhook(&mut node, "slow");
     slow.always(Response::ok().after(s(1)));
     node.start().expect("start");
     site.application(&node).commit(&events(&["a1"])).expect("commit");
     slow.wait_for_requests(1, TIMEOUT).expect("a request");
-    run(&node, "pause --webhook slow", 0);
+    run_expecting(&node, "pause --webhook slow", 0);
     assert_eq!(run_json(&node, "events show a1 --webhook slow")["status"], "published");
 
     slow.always(Response::ok());
@@ -163,27 +150,25 @@ fn pause_waits_for_the_request_in_flight_and_stops_only_its_webhook() {
     assert_eq!(column(&run_json(&node, "webhook list"), "state"), ["active", "paused"]);
 
     // A pause with a duration replaces the indefinite one, and ends by itself.
-    run(&node, "pause --webhook slow --for 300ms", 0);
+    run_expecting(&node, "pause --webhook slow --for 300ms", 0);
     assert_received(&slow, &site.expected);
 }
 
 #[test]
 fn gone_response_pauses_the_webhook_until_it_is_resumed() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::status(410));
     node.start().expect("start");
     site.application(&node).commit(&events(&["a1", "a2", "b1"])).expect("commit");
     let paused = await_webhook(&node, "billing", "a pause", |webhook| webhook["state"] == "paused");
     assert!(paused["pause_reason"].as_str().is_some_and(|reason| reason.contains("410")), "{paused}");
     assert_eq!((&paused["pending"], &paused["failed"]), (&json!(3), &json!(0)));
-    assert!(run(&node, "resume", 0).contains("outboxd resume --webhook billing"));
+    assert!(run_expecting(&node, "resume", 0).contains("outboxd resume --webhook billing"));
 
-    run(&node, "pause", 0);
+    run_expecting(&node, "pause", 0);
     receiver.always(Response::ok());
-    assert!(run(&node, "resume --webhook billing", 0).contains("all publishing remains paused"));
-    assert_eq!(run(&node, "resume", 0), "resumed\n");
+    assert!(run_expecting(&node, "resume --webhook billing", 0).contains("all publishing remains paused"));
+    assert_eq!(run_expecting(&node, "resume", 0), "resumed\n");
     assert_received(&receiver, &site.expected);
 }
 
@@ -191,16 +176,18 @@ fn gone_response_pauses_the_webhook_until_it_is_resumed() {
 fn webhook_is_removed_once_it_is_no_longer_configured() {
     let site = Site::new();
     let (mut node, _easy, _picky) = start_with_failure(&site);
-    assert!(run(&node, "webhook remove picky", 1).contains("still configured"));
+    assert!(run_expecting(&node, "webhook remove picky", 1).contains("still configured"));
     node.remove_webhook("picky").write_config().expect("write config");
-    assert!(run(&node, "webhook remove picky", 1).contains("outboxd reload"));
-    run(&node, "reload", 0);
+    assert!(run_expecting(&node, "webhook remove picky", 1).contains("outboxd reload"));
+    run_expecting(&node, "reload", 0);
     await_webhook(&node, "picky", "the reload", |webhook| webhook["state"] == "removed");
 
     let planned = run_json(&node, "webhook remove picky --dry-run");
     assert_eq!(planned, json!({"name": "picky", "pending": 1, "failed": 1, "removed": false}));
-    assert!(run(&node, "webhook list", 0).lines().any(|line| line.starts_with("picky") && line.contains("422")));
-    assert!(run(&node, "webhook remove picky", 0).contains("gave up 1 pending and 1 failed"));
+    assert!(
+        run_expecting(&node, "webhook list", 0).lines().any(|line| line.starts_with("picky") && line.contains("422"))
+    );
+    assert!(run_expecting(&node, "webhook remove picky", 0).contains("gave up 1 pending and 1 failed"));
     assert_eq!(column(&run_json(&node, "webhook list"), "name"), ["easy"]);
     assert_eq!(count_by_status(&node, "published"), 4);
 }
@@ -211,18 +198,14 @@ fn webhook_is_removed_while_the_daemon_is_stopped() {
     let (mut node, _easy, _picky) = start_with_failure(&site);
     node.stop(TIMEOUT).expect("stop");
     node.remove_webhook("picky").write_config().expect("write config");
-    run(&node, "webhook remove picky", 0);
+    run_expecting(&node, "webhook remove picky", 0);
     assert_eq!(count_by_status(&node, "published"), 4);
-    assert!(run(&node, "webhook remove picky", 1).contains("known webhooks: easy"));
-}
-
-fn sql(node: &Node, script: &str) {
-    application::open(&node.database()).expect("open the database").execute_batch(script).expect("run the script");
+    assert!(run_expecting(&node, "webhook remove picky", 1).contains("known webhooks: easy"));
 }
 
 /// Inserts the events `PREFIX1` to `PREFIXcount`, each of its own aggregate, which are due after `delay`.
 fn insert_many(node: &Node, prefix: &str, count: u32, delay: &str) {
-    sql(
+    execute(
         node,
         &format!(
             "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
@@ -237,7 +220,7 @@ fn insert_many(node: &Node, prefix: &str, count: u32, delay: &str) {
 /// Waits until `events list` shows a rejection by `picky` for this many events.
 fn await_rejections(node: &Node, count: usize) {
     eventually("the rejections to be listed", TIMEOUT, || {
-        let listed = run(node, "events list", 0);
+        let listed = run_expecting(node, "events list", 0);
         if listed.matches("picky: HTTP 400").count() == count { Ok(()) } else { Err(listed) }
     });
 }
@@ -260,10 +243,10 @@ fn retry_sends_rejected_events_now_and_in_order_but_no_scheduled_one() {
     node.set("http.listen", "127.0.0.1:0").start().expect("start");
     await_rejections(&node, 5);
     picky.always(Response::ok());
-    assert!(run(&node, "events retry later1 a2", 1).contains("it is pending at picky"));
+    assert!(run_expecting(&node, "events retry later1 a2", 1).contains("it is pending at picky"));
 
     assert_eq!(column(&run_json(&node, "events retry --aggregate asset/a"), "id"), ["a1"]);
-    run(&node, "events retry --webhook picky b1", 0);
+    run_expecting(&node, "events retry --webhook picky b1", 0);
     picky.wait_for_accepted(4, TIMEOUT).expect("two aggregates");
     await_rejections(&node, 3);
 
@@ -290,7 +273,7 @@ fn with_a_stream_retry_ends_the_waits_there_and_at_the_webhooks() {
     let picky = add_rejecting_webhook(&mut node);
     world.application(&node).commit(&events(&["a1", "b1", "b2"])).expect("commit");
     // This is how the relay records a rejection.
-    sql(
+    execute(
         &node,
         "UPDATE outbox_events SET attempt_count = 1, last_error = 'rejected', failing_since = 1,
             available_at = datetime('now', '+1 hour') WHERE event_id = 'b1'",
@@ -319,7 +302,7 @@ fn retry_at_a_webhook_covers_one_tenant_or_all() {
     node.start().expect("start");
     await_rejections(&node, 3);
     picky.always(Response::ok());
-    run(&node, "events retry --tenant acme --all", 0);
+    run_expecting(&node, "events retry --tenant acme --all", 0);
     await_rejections(&node, 2);
     assert_eq!(column(&run_json(&node, "events retry --webhook picky --all"), "tenant"), ["bolt", "core"]);
     assert_received(&picky, &site.expected);
@@ -329,22 +312,24 @@ fn retry_at_a_webhook_covers_one_tenant_or_all() {
 fn pending_events_are_discarded_only_with_their_own_flag() {
     let site = Site::new();
     let (mut node, _easy, picky) = start_with_failure(&site);
-    run(&node, "pause", 0);
+    run_expecting(&node, "pause", 0);
     insert_many(&node, "old", 10_100, "-1 hour");
-    assert!(run(&node, "events discard --type asset.due --reason full", 0).contains("--pending"));
-    assert!(run(&node, "events discard --pending --all", 2).contains("--reason"));
-    assert!(run(&node, "events discard --pending --all --reason full --dry-run", 0).contains("10101 discarded"));
+    assert!(run_expecting(&node, "events discard --type asset.due --reason full", 0).contains("--pending"));
+    assert!(run_expecting(&node, "events discard --pending --all", 2).contains("--reason"));
+    assert!(
+        run_expecting(&node, "events discard --pending --all --reason full --dry-run", 0).contains("10101 discarded")
+    );
 
     let discarded = run_json(&node, "events discard --pending --type asset.due --reason full");
     assert_eq!(column(&discarded, "state"), ["discarded"; 10_100]);
     assert_eq!((count_by_status(&node, "pending"), count_by_status(&node, "failed")), (1, 1));
-    assert!(!run(&node, "audit --json", 0).contains("payload_json"));
+    assert!(!run_expecting(&node, "audit --json", 0).contains("payload_json"));
 
     node.stop(TIMEOUT).expect("stop");
     assert_eq!(column(&run_json(&node, "events discard --pending --all --webhook picky --reason full"), "id"), ["a3"]);
     picky.always(Response::ok());
-    run(&node, "resume", 0);
-    run(&node, "events retry --all", 0);
+    run_expecting(&node, "resume", 0);
+    run_expecting(&node, "events retry --all", 0);
     node.start().expect("start");
     await_published(&node, 4, TIMEOUT);
     assert_eq!(picky.accepted_ids().iter().filter(|id| *id != "b1").collect::<Vec<_>>(), ["a1", "a2"]);
@@ -358,7 +343,7 @@ fn backlog_of_the_only_destination_is_deleted_at_once() {
     site.application(&node).commit(&events(&["a1", "a2", "b1"])).expect("commit");
     node.start().expect("start");
     await_rejections(&node, 2);
-    run(&node, "events discard --pending --all --webhook picky --reason full", 0);
+    run_expecting(&node, "events discard --pending --all --webhook picky --reason full", 0);
     assert_eq!(run_json(&node, "events list"), json!([]));
     picky.always(Response::ok());
     site.application(&node).commit(&events(&["a3"])).expect("commit");
@@ -374,9 +359,9 @@ fn only_webhook_is_removed_once_its_daemon_has_stopped() {
         let _picky = add_rejecting_webhook(&mut node);
         node.start().expect("start");
         await_webhook(&node, "picky", "its registration", |webhook| webhook["state"] == "active");
-        assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
+        assert!(run_expecting(&node, "webhook remove picky", 1).contains("stop the daemon"));
         node.remove_webhook("picky").write_config().expect("write config");
-        assert!(run(&node, "webhook remove picky", 1).contains("stop the daemon"));
+        assert!(run_expecting(&node, "webhook remove picky", 1).contains("stop the daemon"));
         node.stop(TIMEOUT).expect("stop");
         site.application(&node).commit(&events(&["a1", "a2"])).expect("commit");
 
@@ -398,10 +383,10 @@ fn new_webhook_gets_the_old_pending_events_but_not_the_history_after_them() {
     await_published(&node, 4, TIMEOUT);
 
     let added = site.webhook(&mut node, "added");
-    run(&node, "reload", 0);
+    run_expecting(&node, "reload", 0);
     site.application(&node).commit(&events(&["b3"])).expect("commit");
     await_webhook(&node, "added", "only scheduled events", |w| w["scheduled"] == 1_200 && w["pending"] == 1_200);
-    sql(&node, "UPDATE outbox_events SET available_at = created_at WHERE event_id = 'later1'");
+    execute(&node, "UPDATE outbox_events SET available_at = created_at WHERE event_id = 'later1'");
     added.wait_for_accepted(3, TIMEOUT).expect("the rescheduled event");
     easy.wait_for_accepted(8, TIMEOUT).expect("the other webhook continues");
     let mut received = added.accepted_ids();
@@ -415,12 +400,12 @@ fn reload_says_what_a_removed_or_renamed_webhook_leaves_behind() {
     let (mut node, _easy, _picky) = start_with_failure(&site);
     node.remove_webhook("picky");
     let _renamed = site.webhook(&mut node, "fussy");
-    let output = run(&node, "reload", 0);
+    let output = run_expecting(&node, "reload", 0);
     for part in ["1 pending and 1 failed events", "a renamed webhook is a new one", "`outboxd webhook remove picky`"] {
         assert!(output.contains(part) && node.log().contains(part), "{part}: {output}{}", node.log());
     }
     node.remove_webhook("easy").write_config().expect("write config");
-    let output = run(&node, "reload", 0);
+    let output = run_expecting(&node, "reload", 0);
     assert!(output.contains("`outboxd webhook remove easy`") && !output.contains("backlog"), "{output}");
-    assert!(!run(&node, "reload", 0).contains("warning"));
+    assert!(!run_expecting(&node, "reload", 0).contains("warning"));
 }

@@ -7,9 +7,7 @@ use super::*;
 
 #[test]
 fn each_webhook_shows_what_became_of_an_event_also_after_a_restart() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let taken = site.webhook(&mut node, "taken");
+    let (site, mut node, taken) = Site::with_webhook("shop", "taken");
     let _picky = site.webhook(&mut node, "picky");
     let _narrow = site.webhook(&mut node, "narrow");
     let refusing = site.webhook(&mut node, "refusing");
@@ -18,10 +16,8 @@ fn each_webhook_shows_what_became_of_an_event_also_after_a_restart() {
     node.start().unwrap();
     site.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Tank")]).unwrap();
     await_webhook(&node, "refusing", "a rejection", |webhook| webhook["retries"]["events"] == 1);
-    node.cli(&["events", "discard", "--webhook", "refusing", "--reason", "test", "evt-1"]).unwrap().ok().unwrap();
-    let show = |node: &Node| -> Value {
-        serde_json::from_str(&node.cli(&["events", "show", "evt-1", "--json"]).unwrap().ok().unwrap()).unwrap()
-    };
+    run(&node, "events discard --webhook refusing --reason test evt-1");
+    let show = |node: &Node| -> Value { serde_json::from_str(&run(node, "events show evt-1 --json")).unwrap() };
     eventually("the event to be finished", TIMEOUT, || match show(&node) {
         shown if shown["status"] == "published" => Ok(()),
         shown => Err(shown.to_string()),
@@ -42,9 +38,9 @@ fn each_webhook_shows_what_became_of_an_event_also_after_a_restart() {
         });
     };
     await_outcomes("never_owed");
-    let text = node.cli(&["events", "show", "evt-1"]).unwrap().ok().unwrap();
+    let text = run(&node, "events show evt-1");
     assert!(text.starts_with("event_id") && text.contains("never owed"), "{text}");
-    node.cli(&["events", "replay", "--webhook", "late", "evt-1"]).unwrap().ok().unwrap();
+    run(&node, "events replay --webhook late evt-1");
     await_outcomes("delivered");
     assert_eq!([taken.accepted_ids(), late.accepted_ids()], [["evt-1"], ["evt-1"]]);
 }

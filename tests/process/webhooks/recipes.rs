@@ -10,13 +10,6 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Returns the first code block of the recipes that is in `language` and contains `text`.
-fn code_block(language: &str, text: &str) -> &'static str {
-    let fenced = include_str!("../../../docs/recipes.md").split("```").skip(1).step_by(2);
-    let mut blocks = fenced.filter_map(|block| block.strip_prefix(language));
-    blocks.find(|block| block.contains(text)).expect("a block")
-}
-
 /// Starts the daemon, and waits until it captures the table.
 fn start(node: &mut Node, application: &Connection, table: &str) {
     node.start().unwrap();
@@ -126,7 +119,7 @@ fn paid_order_is_sent_with_its_lines_until_it_is_refunded() {
     let (mut node, application) = site.recipe("fulfillment", &receiver.origin());
     write_file(&node, "fulfillment.headers", "Authorization: Bearer token\n");
     receiver.respond(|request| Response::status(if request.method == "DELETE" { 404 } else { 200 }));
-    application.execute_batch(code_block("sql", "TABLE order_lines")).unwrap();
+    application.execute_batch(code_block(RECIPES, "sql", "TABLE order_lines")).unwrap();
     // The lines of the unpaid order 3 make the table large enough to need the recipe's index.
     let existing = "INSERT INTO products VALUES ('hat', 'Hat', 7.5), ('tie', 'Tie', 2.5);
         INSERT INTO orders VALUES (1, 'Ann', 'new', 17.5), (2, 'Bob', 'paid', 0.5), (3, 'Eve', 'new', 1);
@@ -136,11 +129,9 @@ fn paid_order_is_sent_with_its_lines_until_it_is_refunded() {
     // A verification would hide a missed change.
     node.set("capture.verify", false);
     node.start().unwrap();
-    eventually("the first pass", TIMEOUT, || {
-        let status = node.status().map_err(|error| error.to_string())?;
+    await_status(&node, "the first pass", TIMEOUT, |status| {
         let capture = &status["capture"]["external"];
-        let has_ended = capture["queries"] == json!(["paid_order"]) && capture["comparing"] == json!([]);
-        if has_ended { Ok(()) } else { Err(capture.to_string()) }
+        capture["queries"] == json!(["paid_order"]) && capture["comparing"] == json!([])
     });
 
     let mut count = 0;
@@ -157,7 +148,7 @@ fn paid_order_is_sent_with_its_lines_until_it_is_refunded() {
         INSERT INTO order_lines VALUES (1, 1, 'hat', 2), (2, 1, 'tie', 1);
         COMMIT";
     application.execute_batch(payment).unwrap();
-    let mut order: Value = serde_json::from_str(code_block("json", "quantity")).unwrap();
+    let mut order: Value = serde_json::from_str(code_block(RECIPES, "json", "quantity")).unwrap();
     assert_eq!(next_request("PUT", 1).json(), order);
 
     let invisible = "UPDATE orders SET status = 'shipped' WHERE id = 1; UPDATE products SET price = price + 1";
@@ -173,7 +164,7 @@ fn paid_order_is_sent_with_its_lines_until_it_is_refunded() {
     application.execute_batch("UPDATE orders SET status = 'refunded' WHERE id = 1").unwrap();
     assert!(next_request("DELETE", 1).body.is_empty());
 
-    node.cli(&["capture", "backfill", "paid_order"]).unwrap().ok().unwrap();
+    run(&node, "capture backfill paid_order");
     assert_eq!(next_request("PUT", 2).json(), json!({"id": 2, "customer": "Bob", "total": 0.5, "lines": []}));
     await_webhook(&node, "fulfillment", "an empty backlog", |webhook| {
         webhook["pending"] == 0 && webhook["failed"] == 0

@@ -7,14 +7,12 @@ use super::*;
 
 fn log(node: &Node, options: &[&str]) -> Vec<Value> {
     let arguments = [&["webhook", "log", "billing", "--json"], options].concat();
-    serde_json::from_str(&node.cli(&arguments).unwrap().ok().unwrap()).unwrap()
+    serde_json::from_str(&run_args(node, &arguments)).unwrap()
 }
 
 #[test]
 fn log_shows_what_was_sent_and_answered_without_secrets() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let headers_file = write_file(&node, "headers", "Authorization: Bearer hunter2-token\n");
     node.set_webhook("billing", "url", receiver.url() + "?key=hunter2-key").set("http.listen", "127.0.0.1:0");
     node.set_webhook("billing", "headers_file", headers_file).set_webhook("billing", "method", "PUT");
@@ -33,7 +31,7 @@ fn log_shows_what_was_sent_and_answered_without_secrets() {
     site.application(&node).commit(&events).unwrap();
     await_webhook(&node, "billing", "a failed event", |webhook| webhook["failed"] == 1);
     node.set_webhook("billing", "concurrency", 2).write_config().unwrap();
-    node.cli(&["reload"]).unwrap().ok().unwrap();
+    run(&node, "reload");
 
     let requests = log(&node, &[]);
     let summary = |it: &Value| json!([it["events"], it["method"], it["path"], it["result"], it["status"]]);
@@ -43,7 +41,7 @@ fn log_shows_what_was_sent_and_answered_without_secrets() {
     assert_eq!(log(&node, &["--failed"]), requests[..1]);
     assert_eq!(log(&node, &["--limit", "1"]), requests[..1]);
     assert_eq!(log(&node, &["--event", "evt-1"]), requests[1..]);
-    let text = node.cli(&["webhook", "log", "billing"]).unwrap().ok().unwrap();
+    let text = run(&node, "webhook log billing");
     assert!(text.contains("task 7") && !text.contains("hunter2") && !text.contains('\x1b'), "{text}");
     let unknown = node.cli(&["webhook", "log", "biling"]).unwrap();
     assert!(unknown.code == Some(1) && unknown.stderr.contains(r#"did you mean "billing"?"#), "{unknown:?}");
@@ -58,9 +56,7 @@ fn log_shows_what_was_sent_and_answered_without_secrets() {
 
 #[test]
 fn log_has_every_event_of_a_batch_and_requests_without_a_response() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let mut receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, mut receiver) = Site::with_webhook("shop", "billing");
     node.set_webhook("billing", "batch", 10);
     receiver.stop();
     site.application(&node).commit(&EventGenerator::new("a", 3).take(3)).unwrap();
@@ -74,15 +70,13 @@ fn log_has_every_event_of_a_batch_and_requests_without_a_response() {
     let first = &requests[requests.len() - 1];
     assert!(last["status"] == 204 && last["events"].as_array().unwrap().len() == 3, "{last}");
     assert!(first["status"].is_null() && first["response"].as_str().unwrap().contains("refused"), "{first}");
-    let text = node.cli(&["webhook", "log", "billing"]).unwrap().ok().unwrap();
+    let text = run(&node, "webhook log billing");
     assert!(text.contains("a-evt-000000000 +2"), "{text}");
 }
 
 #[test]
 fn erasure_empties_the_log() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     receiver.always(Response::status(200).body("Tank"));
     node.set("http.listen", "127.0.0.1:0").start().unwrap();
     let deliver = |id: &str| {
@@ -92,7 +86,7 @@ fn erasure_empties_the_log() {
         });
     };
     deliver("a");
-    let erase = |flag| node.cli(&["erase", "--aggregate", "asset/a", "--reason", "test", flag]).unwrap().ok().unwrap();
+    let erase = |flag| run_args(&node, &["erase", "--aggregate", "asset/a", "--reason", "test", flag]);
     erase("--dry-run");
     assert_eq!(log(&node, &[]).len(), 1);
     erase("--yes");

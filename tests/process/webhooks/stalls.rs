@@ -11,19 +11,13 @@ use crate::support::{await_published, problems};
 const WEBHOOK: &str = "billing";
 
 fn setup() -> (Site, Node, Receiver) {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, WEBHOOK);
+    let (site, node, receiver) = Site::with_webhook("shop", WEBHOOK);
     (site, node, receiver)
 }
 
 /// Commits one event each for `count` new aggregates. Their IDs start with `prefix`.
 fn commit(site: &Site, node: &Node, prefix: &str, count: usize) {
     site.application(node).commit(&EventGenerator::new(prefix, count).take(count)).expect("commit");
-}
-
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).expect("command runs").ok().expect("command succeeds")
 }
 
 /// Creates and drops a table, and waits for the takeover that follows.
@@ -49,7 +43,7 @@ fn events_behind_thousands_of_refused_ones_arrive() {
         await_published(&node, 55, TIMEOUT);
 
         receiver.always(Response::ok());
-        run(&node, &["events", "retry", "--webhook", WEBHOOK, "--all"]);
+        run_args(&node, &["events", "retry", "--webhook", WEBHOOK, "--all"]);
         assert_received(&receiver, &site.expected);
     }
 }
@@ -67,7 +61,7 @@ fn events_that_always_get_a_503_do_not_stop_those_between_them() {
     node.start().expect("start");
     await_published(&node, acceptable, TIMEOUT);
     let attempts = "SELECT max(attempts) FROM outboxd_webhook_deliveries";
-    assert_eq!(application::query_i64(&node.database(), attempts).expect("query"), 0);
+    assert_eq!(query_i64(&node, attempts), 0);
 }
 
 #[test]
@@ -89,7 +83,7 @@ fn retry_after_is_shown_outlasts_a_schema_change_and_ends_with_resume() {
         assert_eq!((&after["retry_after"], &after["outage_since"]), (&before["retry_after"], &before["outage_since"]));
         assert_eq!(receiver.requests().len(), 1);
 
-        run(&node, resume);
+        run_args(&node, resume);
         assert_received(&receiver, &site.expected);
         await_webhook(&node, WEBHOOK, "recovery", |w| w["state"] == "active" && w["retry_after"].is_null());
     }
@@ -124,10 +118,7 @@ fn every_refused_event_shows_its_last_response() {
         receiver.always(response.body("no, thanks"));
         commit(&site, &node, "a", 1);
         node.start().expect("start");
-        eventually("the response in the list", TIMEOUT, || {
-            let list = run(&node, &["events", "list", "--webhook", WEBHOOK]);
-            if list.contains("no, thanks") { Ok(()) } else { Err(list) }
-        });
+        await_containing("no, thanks", TIMEOUT, || run_args(&node, &["events", "list", "--webhook", WEBHOOK]));
     }
 }
 
@@ -138,6 +129,6 @@ fn outage_ends_when_nothing_is_owed() {
     site.application(&node).commit(&[NewEvent::asset("broken", "tank", 1, "Tank")]).expect("commit");
     node.start().expect("start");
     await_webhook(&node, WEBHOOK, "an outage", |webhook| webhook["state"] == "outage");
-    run(&node, &["events", "discard", "--webhook", WEBHOOK, "--reason", "cannot be handled", "broken"]);
+    run_args(&node, &["events", "discard", "--webhook", WEBHOOK, "--reason", "cannot be handled", "broken"]);
     await_status(&node, "no problem", TIMEOUT, |status| problems(status).is_empty());
 }

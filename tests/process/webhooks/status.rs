@@ -1,13 +1,8 @@
 //! What `status` and the metrics report about webhooks.
 
-use outboxd_lab::node::CommandOutput;
 use serde_json::{Value, json};
 
 use super::*;
-
-fn run(node: &Node, command: &str) -> String {
-    node.cli(&command.split(' ').collect::<Vec<_>>()).and_then(CommandOutput::ok).expect(command)
-}
 
 fn get(node: &Node, path: &str) -> String {
     node.http_with_key().and_then(|mut http| http.send("GET", path, &[], b"")).expect(path).body
@@ -29,18 +24,9 @@ fn suggested_command(node: &Node, text: &str) -> String {
     command.split('`').next().unwrap_or_default().to_owned()
 }
 
-#[track_caller]
-fn assert_contains(text: &str, parts: &[&str]) {
-    for part in parts {
-        assert!(text.contains(part), "no {part:?} in\n{text}");
-    }
-}
-
 #[test]
 fn daemon_without_a_broker_reports_deliveries_and_nothing_about_nats() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.set("http.listen", "127.0.0.1:0").write_config().expect("write config");
     let webhook = node.webhook_status("billing").expect("listed before the first start");
     assert_eq!(fields(&webhook, &["state", "url"]), json!(["stopped", receiver.origin()]));
@@ -76,9 +62,7 @@ fn daemon_without_a_broker_reports_deliveries_and_nothing_about_nats() {
 
 #[test]
 fn each_problem_names_the_command_that_fixes_it() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let _other = site.webhook(&mut node, "crm");
     node.set_webhook("billing", "retry_schedule", vec!["100ms"]);
     receiver.always(Response::status(503).body("deploying"));
@@ -121,9 +105,7 @@ fn each_problem_names_the_command_that_fixes_it() {
 
 #[test]
 fn standby_and_stopped_daemon_report_the_stored_backlog() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "picky");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "picky");
     receiver.always(Response::status(422).body("no"));
     node.set_webhook("picky", "retry_schedule", vec!["100ms"]);
     node.start().expect("start");

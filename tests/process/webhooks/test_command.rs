@@ -22,19 +22,17 @@ fn test_with(node: &Node, environment: &[(&str, &str)]) -> (Option<i32>, Value) 
 
 #[test]
 fn sample_is_signed_and_marked_and_bypasses_the_filters() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (_site, mut node, receiver) = Site::with_webhook("shop", "billing");
     node.set_webhook("billing", "event_types", vec!["order.*"]).set_webhook("billing", "filter", "0");
     node.write_config().unwrap();
-    let text = node.cli(&["webhook", "test", "billing"]).unwrap().ok().unwrap();
+    let text = run_args(&node, &["webhook", "test", "billing"]);
     assert!(text.contains("HTTP 204") && text.contains("as delivered") && !text.contains("/events"), "{text}");
     let (code, report) = test(&node);
     let [first, second] = &receiver.requests()[..] else { panic!("expected two requests") };
     assert!(is_signed(first, SECRET) && first.header("webhook-id") != second.header("webhook-id"));
     assert_eq!((first.header("ce-type"), &first.json()["data"]["test"]), ("outboxd.test", &json!(true)));
     assert_eq!((code, &report["webhook_id"]), (Some(0), &json!(second.header("webhook-id"))));
-    assert_eq!(node.cli(&["events", "list", "--json"]).unwrap().ok().unwrap().trim(), "[]");
+    assert_eq!(run_args(&node, &["events", "list", "--json"]).trim(), "[]");
 }
 
 #[test]
@@ -75,14 +73,14 @@ fn daemon_tests_the_webhook_of_its_flag_and_keeps_the_url_to_itself() {
     let _daemon = Process::spawn(run.stderr(Stdio::null()), "outboxd run").unwrap();
     await_webhook(&node, "default", "the daemon", |webhook| webhook["state"] == "active");
 
-    let text = node.cli(&["webhook", "test", "default", "--data", r#"{"n": 1}"#]).unwrap().ok().unwrap();
+    let text = run_args(&node, &["webhook", "test", "default", "--data", r#"{"n": 1}"#]);
     assert!(text.contains("HTTP 204") && text.contains(", signed") && !text.contains("hunter2"), "{text}");
     let [sample] = &receiver.requests()[..] else { panic!("expected one request") };
     assert!(is_signed(sample, SECRET) && sample.json()["data"]["n"] == 1, "{sample:?}");
     let event = NewEvent::asset("evt-1", "tank", 1, "Tank");
     site.application(&node).commit(std::slice::from_ref(&event)).unwrap();
     receiver.wait_for_requests(2, TIMEOUT).unwrap();
-    let text = node.cli(&["webhook", "test", "default", "--event", "evt-1", "--dry-run"]).unwrap().ok().unwrap();
+    let text = run_args(&node, &["webhook", "test", "default", "--event", "evt-1", "--dry-run"]);
     assert!(text.contains(&event.payload) && !text.contains("hunter2") && receiver.requests().len() == 2, "{text}");
     receiver.always(Response::status(503));
     assert_eq!(node.cli(&["webhook", "test", "default"]).unwrap().code, Some(69));
@@ -99,15 +97,13 @@ fn body_expression_is_applied_to_the_given_data() {
     let (code, error) = test(&node);
     assert!(code == Some(1) && error.as_str().unwrap().contains("--data"), "{error}");
     assert_eq!(node.cli(&["webhook", "test", "billing", "--data", "[]"]).unwrap().code, Some(2));
-    node.cli(&["webhook", "test", "billing", "--data", r#"{"total": 7}"#]).unwrap().ok().unwrap();
+    run_args(&node, &["webhook", "test", "billing", "--data", r#"{"total": 7}"#]);
     assert_eq!(receiver.requests().iter().map(Request::text).collect::<Vec<_>>(), ["Total: 7"]);
 }
 
 #[test]
 fn stored_event_is_previewed_without_secrets_or_sent_without_a_trace() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let receiver = site.webhook(&mut node, "billing");
+    let (site, mut node, receiver) = Site::with_webhook("shop", "billing");
     let headers_file = write_file(&node, "headers", "Authorization: Bearer hunter2\n");
     node.set_webhook("billing", "url", receiver.url() + "?key=hunter2").set_webhook("billing", "method", "PUT");
     node.set_webhook("billing", "headers_file", headers_file).set_webhook("billing", "batch", 10);

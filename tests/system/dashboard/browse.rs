@@ -3,24 +3,24 @@
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::inline::backfill;
 use outboxd_lab::application;
-use outboxd_lab::node::CommandOutput;
 use outboxd_lab::receiver::Response;
 use serde_json::Value;
 
 use super::{Duration, Fixture, assert_accessible, wait};
 use crate::browser::Browser;
 use crate::support::webhooks::{Site, await_webhook};
+use crate::support::{execute, run_args};
 
 /// A value that would change the page if it were treated as markup.
 const MARKUP: &str = "<h1 id=injected>Ann</h1>";
 
 impl Fixture {
     fn execute(&self, sql: &str) {
-        application::open(&self.node.database()).expect("opened").execute_batch(sql).expect("executed");
+        execute(&self.node, sql);
     }
 
     fn outboxd(&self, arguments: &[&str]) {
-        self.node.cli(arguments).and_then(CommandOutput::ok).expect("a successful command");
+        run_args(&self.node, arguments);
     }
 
     fn open_view(&self, view: &str) {
@@ -163,9 +163,7 @@ fn counts_of_a_large_backlog_are_marked_as_inexact() {
 
 #[test]
 fn each_webhook_has_its_own_counts_and_no_subject() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let billing = site.webhook(&mut node, "billing");
+    let (site, mut node, billing) = Site::with_webhook("shop", "billing");
     let _crm = site.webhook(&mut node, "crm");
     billing.always(Response::status(422));
     node.set("http.listen", "127.0.0.1:0").set_webhook("billing", "retry_schedule", vec!["100ms"]);

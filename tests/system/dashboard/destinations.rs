@@ -1,25 +1,21 @@
 //! The dashboard agrees with the status about every destination, and stays current at a bounded cost.
 
 use outboxd_lab::application::{EventGenerator, NewEvent};
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Response;
-use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_lab::tenants::FLAT;
 
 use super::assert_accessible;
 use super::overview::await_texts;
 use crate::browser::Browser;
 use crate::support::webhooks::{Site, TIMEOUT, add_tls_webhook};
-use crate::support::{World, await_status, eventually};
-
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).and_then(CommandOutput::ok).expect("the command succeeds")
-}
+use crate::support::{World, await_eq, await_status, create_tenants, eventually, run};
 
 /// Starts the daemon, and opens its dashboard with a key.
 fn open(node: &mut Node) -> (Browser, String) {
     node.set("http.listen", "127.0.0.1:0").start().expect("start");
     let browser = Browser::start(node.dir());
-    browser.open(run(node, &["dashboard"]).trim());
+    browser.open(run(node, "dashboard").trim());
     (browser, format!("http://{}/", node.http_address().expect("an HTTP address")))
 }
 
@@ -59,14 +55,14 @@ fn open_event_follows_its_deliveries_and_keeps_its_payload() {
     let _receivers = [site.webhook(&mut node, "chat"), site.webhook(&mut node, "crm")];
     node.set_webhook("chat", "filter", ":aggregate_id = 'pump'");
     let (browser, address) = open(&mut node);
-    run(&node, &["pause"]);
+    run(&node, "pause");
     site.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Big tank")]).expect("commit");
     browser.open(&format!("{address}#/events?event=evt-1"));
     await_texts(&browser, "dialog h2 .badge", &["pending"]);
     browser.run("document.querySelector('.payload button').click()");
     await_texts(&browser, ".payload button", &[]);
 
-    run(&node, &["resume"]);
+    run(&node, "resume");
     await_texts(&browser, "dialog .badge", &["published", "filtered", "delivered"]);
     let payload = browser.run("return document.activeElement.textContent");
     assert!(payload.as_str().is_some_and(|text| text.starts_with('{') && text.contains("Big tank")), "{payload}");
@@ -81,10 +77,7 @@ fn links_in_the_overview_of_tenants_lead_to_the_events_of_one() {
     let mut node = site.bare_node("saas");
     let crm = site.webhook(&mut node, "crm");
     crm.always(Response::status(503));
-    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-    for name in ["acme", "globex"] {
-        tenants.create(name).expect("create a tenant");
-    }
+    let tenants = create_tenants(&mut node, FLAT, &["acme", "globex"]);
     let event = NewEvent::asset("evt-1", "tank", 1, "Tank");
     tenants.application("globex", &site.expected).expect("open").commit(&[event]).expect("commit");
     let (browser, address) = open(&mut node);
@@ -117,9 +110,7 @@ fn expensive_list_is_refreshed_in_proportion_to_its_cost() {
             seen.searches += 1;
             return new Response(response.body, { headers: { 'Server-Timing': 'cpu;dur=1500' } });
         }";
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let _crm = site.webhook(&mut node, "crm");
+    let (site, mut node, _crm) = Site::with_webhook("shop", "crm");
     site.application(&node).commit(&[NewEvent::asset("evt-1", "tank", 1, "Tank")]).expect("commit");
     let (browser, _) = open(&mut node);
     browser.await_text("Webhooks");
@@ -133,10 +124,7 @@ fn expensive_list_is_refreshed_in_proportion_to_its_cost() {
     assert_eq!(browser.run("return seen.searches"), 1);
     browser.click("×");
     browser.click("Search again");
-    eventually("a second search", TIMEOUT, || match browser.run("return seen.searches") {
-        searches if searches == 2 => Ok(()),
-        searches => Err(searches),
-    });
+    await_eq("a second search", 2, TIMEOUT, || browser.run("return seen.searches"));
 }
 
 #[test]

@@ -1,13 +1,13 @@
 //! The overview's charts and problems, on nodes that publish, consume or have only webhooks.
 
 use outboxd_lab::application::{self, EventGenerator};
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use serde_json::{Value, json};
 
 use super::assert_accessible;
 use crate::browser::Browser;
 use crate::support::webhooks::Site;
-use crate::support::{World, await_published, await_status, eventually, http_get, s};
+use crate::support::{World, await_eq, await_published, await_status, http_get, run, run_args, s};
 
 /// Starts the daemon and returns the address of its dashboard.
 fn start(node: &mut Node) -> String {
@@ -15,18 +15,11 @@ fn start(node: &mut Node) -> String {
     format!("http://{}/", node.http_address().expect("an HTTP address"))
 }
 
-fn run(node: &Node, arguments: &[&str]) -> String {
-    node.cli(arguments).and_then(CommandOutput::ok).expect("the command succeeds")
-}
-
 /// Waits until the elements that match `selector` have these texts.
 #[track_caller]
 pub(super) fn await_texts(browser: &Browser, selector: &str, expected: &[&str]) {
     let script = format!("return [...document.querySelectorAll({})].map((e) => e.textContent)", json!(selector));
-    eventually(selector, s(40), || match browser.run(&script) {
-        texts if texts == json!(expected) => Ok(()),
-        texts => Err(texts),
-    });
+    await_eq(selector, json!(expected), s(40), || browser.run(&script));
 }
 
 #[test]
@@ -38,7 +31,7 @@ fn charts_of_a_young_daemon_have_axes_and_the_chosen_range() {
         return Math.round(((minute(b) - minute(a) + 1440) % 1440) / share)";
     let mut world = World::new();
     let mut node = world.node("shop");
-    run(&node, &["pause"]);
+    run(&node, "pause");
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(130)).expect("commit");
     let address = start(&mut node);
     let browser = Browser::start(world.path());
@@ -85,9 +78,7 @@ fn consuming_node_shows_publishing_charts_only_once_it_publishes() {
 
 #[test]
 fn node_with_only_webhooks_charts_deliveries() {
-    let site = Site::new();
-    let mut node = site.node("shop");
-    let _receiver = site.webhook(&mut node, "crm");
+    let (site, mut node, _receiver) = Site::with_webhook("shop", "crm");
     let address = start(&mut node);
     let browser = Browser::start(site.path());
     browser.open(&address);
@@ -105,7 +96,7 @@ fn migration_of_many_tables_is_one_listed_problem_and_keeps_the_connection_time(
     let tables = Vec::from_iter((1..=8).map(|n| format!("t{n}")));
     for table in &tables {
         database.execute_batch(&format!("CREATE TABLE {table} (id INTEGER PRIMARY KEY)")).expect("a table");
-        run(&node, &["capture", "add", table]);
+        run_args(&node, &["capture", "add", table]);
     }
     node.set("capture.restore", false);
     let address = start(&mut node);
@@ -125,7 +116,7 @@ fn migration_of_many_tables_is_one_listed_problem_and_keeps_the_connection_time(
     let browser = Browser::start(world.path());
     browser.open(&address);
     await_texts(&browser, ".verdict .items li", &Vec::from_iter(items.iter().map(String::as_str)));
-    let text = run(&node, &["status"]);
+    let text = run(&node, "status");
     let expected = format!("Captures are out of date\n       - {}\n", items.join("\n       - "));
     assert!(text.contains(&expected), "{text}");
     assert_accessible(&browser, &address, &[("", "Run outboxd capture refresh.")]);

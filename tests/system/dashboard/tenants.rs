@@ -1,13 +1,12 @@
 //! The list of tenants, and the views of one tenant.
 
 use outboxd_lab::application::NewEvent;
-use outboxd_lab::node::CommandOutput;
-use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_lab::tenants::FLAT;
 
 use super::assert_accessible;
 use super::overview::await_texts;
 use crate::browser::Browser;
-use crate::support::{World, await_status, s};
+use crate::support::{World, await_status, create_tenants, run, s};
 
 /// A name with markup, and with characters that are special in an address and in a shell.
 const ODD: &str = "<b>ann's #1&co";
@@ -17,10 +16,7 @@ fn operator_finds_a_tenant_and_discards_its_failed_event() {
     let world = World::with_server_config("max_payload: 64KB");
     let mut node = world.node("saas");
     node.set("http.listen", "127.0.0.1:0");
-    let tenants = Tenants::configure(&mut node, FLAT).expect("configure");
-    for name in ["acme", "globex", ODD] {
-        tenants.create(name).expect("create a tenant");
-    }
+    let tenants = create_tenants(&mut node, FLAT, &["acme", "globex", ODD]);
     std::fs::write(tenants.path("rotten"), "not a database ".repeat(500)).expect("write");
     let large = NewEvent::asset("evt-large", "tank", 1, &"x".repeat(100_000));
     tenants.application(ODD, &world.expected).expect("open").commit(&[large]).expect("commit");
@@ -28,7 +24,7 @@ fn operator_finds_a_tenant_and_discards_its_failed_event() {
     await_status(&node, "the event fails", s(30), |status| status["outbox"]["failed"] == 1);
     let address = format!("http://{}/", node.http_address().expect("an HTTP address"));
     let browser = Browser::start(world.path());
-    browser.open(node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address").trim());
+    browser.open(run(&node, "dashboard").trim());
     browser.await_text("1 tenant is not served");
     await_texts(&browser, "td:first-child", &["rotten", ODD, "acme", "globex"]);
     assert_accessible(&browser, &address, &[("", "globex"), ("tenants", "Name contains")]);

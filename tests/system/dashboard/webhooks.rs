@@ -1,13 +1,13 @@
 //! The dashboard of a daemon that delivers to webhooks and has no broker.
 
 use outboxd_lab::application::NewEvent;
-use outboxd_lab::node::{CommandOutput, Node};
+use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
 
 use super::assert_accessible;
 use crate::browser::Browser;
-use crate::support::eventually;
 use crate::support::webhooks::{Site, TIMEOUT, await_webhook};
+use crate::support::{eventually, run, run_args};
 
 /// A response body that would change the page if it were treated as markup.
 const MARKUP: &str = "bad <h1 id=injected>total</h1>";
@@ -25,9 +25,7 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        let site = Site::new();
-        let mut node = site.node("shop");
-        let billing = site.webhook(&mut node, "billing");
+        let (site, mut node, billing) = Site::with_webhook("shop", "billing");
         let crm = site.webhook(&mut node, "crm");
         billing.always(Response::status(422).body(format!("{MARKUP}{}", "x".repeat(300))));
         node.set("http.listen", "127.0.0.1:0").set_webhook("billing", "retry_schedule", vec!["100ms"]);
@@ -37,7 +35,7 @@ impl Fixture {
         await_webhook(&node, "billing", "a failed event", |webhook| webhook["held_aggregates"] == 1);
         await_webhook(&node, "crm", "an empty backlog", |webhook| webhook["pending"] == 0);
         let browser = Browser::start(site.path());
-        browser.open(node.cli(&["dashboard"]).and_then(CommandOutput::ok).expect("an address").trim());
+        browser.open(run(&node, "dashboard").trim());
         let address = format!("http://{}/", node.http_address().expect("an HTTP address"));
         Self { browser, node, billing, crm, address, site }
     }
@@ -143,14 +141,14 @@ fn operator_pauses_discards_and_resumes_at_one_webhook() {
 fn operator_sends_the_events_that_wait_for_a_retry() {
     let mut fixture = Fixture::new();
     fixture.node.set_webhook("crm", "retry_schedule", vec!["10h"]).write_config().expect("write config");
-    fixture.node.cli(&["reload"]).and_then(CommandOutput::ok).expect("reload");
+    run(&fixture.node, "reload");
     let Fixture { browser, node, crm, site, .. } = &fixture;
     crm.always(Response::status(400));
     let events = [("evt-3", "pump", 1), ("evt-4", "pump", 2), ("evt-5", "pipe", 1)];
     let events = events.map(|(id, asset, version)| NewEvent::asset(id, asset, version, "Part"));
     site.application(node).commit(&events).expect("commit");
     eventually("both rejections to be recorded", TIMEOUT, || {
-        let listed = node.cli(&["events", "list"]).and_then(CommandOutput::ok).expect("a list");
+        let listed = run(node, "events list");
         if listed.matches("crm: HTTP 400").count() == 2 { Ok(()) } else { Err(listed) }
     });
     fixture.open("events?webhook=crm&event=evt-3");
@@ -175,7 +173,7 @@ fn every_view_counts_the_events_that_wait_for_a_retry_and_the_banner_sends_them(
     fixture.billing.always(Response::ok());
     fixture.node.set_webhook("crm", "retry_schedule", vec!["10h"]).write_config().expect("write config");
     for command in [&["reload"][..], &["events", "retry", "--webhook", "billing", "--all"]] {
-        fixture.node.cli(command).and_then(CommandOutput::ok).expect("a command");
+        run_args(&fixture.node, command);
     }
     let Fixture { browser, node, crm, site, .. } = &fixture;
     crm.always(Response::status(400));

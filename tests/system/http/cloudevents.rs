@@ -2,12 +2,11 @@
 
 use std::process::{Command, Stdio};
 
-use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
 use super::combined_output;
 use crate::examples::python_with;
-use crate::support::{World, await_published, eventually, s};
+use crate::support::{World, await_i64, await_published, eventually, s};
 
 const PACKAGES: [&str; 2] = ["cloudevents==2.2.0", "nats-py==2.17.0"];
 
@@ -39,12 +38,7 @@ fn consumer(world: &World) -> Node {
 }
 
 fn await_received(node: &Node, expected: i64) {
-    eventually("received events", s(20), || {
-        match application::query_i64(&node.database(), "SELECT count(*) FROM received") {
-            Ok(count) if count == expected => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    await_i64(node, "SELECT count(*) FROM received", expected..=expected, s(20));
 }
 
 #[test]

@@ -5,9 +5,9 @@ use std::path::Path;
 use outboxd_lab::receiver::{Receiver, Request, Response};
 use serde_json::{Value, json};
 
-use super::{block, build_package, paste};
+use super::{PAGE, build_package, paste};
 use crate::machine::Machine;
-use crate::support::{eventually, s};
+use crate::support::{await_containing, code_block, eventually, s};
 
 /// A machine with the application `shop`, and the endpoint of its webhook.
 struct Server {
@@ -46,7 +46,7 @@ impl Server {
         self.machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
         paste(&self.machine, "install ./outboxd.deb");
         paste(&self.machine, "outboxd.service.d/capture.conf");
-        let config = block("toml", "[capture]").replace("https://example.com/events", &self.receiver.url());
+        let config = code_block(PAGE, "toml", "[capture]").replace("https://example.com/events", &self.receiver.url());
         // Tests run in parallel, so HTTP cannot use its default port.
         let config = format!("{config}\n{webhook_keys}\n[http]\nlisten = \"127.0.0.1:0\"\n");
         self.machine.write("etc/outboxd/config.toml", &config);
@@ -63,10 +63,7 @@ impl Server {
         );
         self.machine.run(&["sh", "-c", &script]);
         let log = self.machine.path(&format!("run/{subcommand}.log"));
-        eventually(ready, s(60), || match std::fs::read_to_string(&log).unwrap_or_default() {
-            log if log.contains(ready) => Ok(()),
-            log => Err(log),
-        });
+        await_containing(ready, s(60), || std::fs::read_to_string(&log).unwrap_or_default());
     }
 
     fn await_accepted(&self, count: usize) -> Vec<Request> {

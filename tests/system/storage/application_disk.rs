@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use super::Tmpfs;
 use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::{Site, TIMEOUT};
-use crate::support::{await_status, eventually, http_get};
+use crate::support::{await_eq, await_status, eventually, http_get, run};
 
 #[test]
 fn every_view_reports_the_disk_and_names_the_file() {
@@ -64,10 +64,7 @@ fn delivered_custom_events_are_deleted_from_a_full_disk() {
 
         // Until the daemon responds, `status` opens the file itself. That can look like a copy, which postpones a prune.
         node.spawn().expect("start daemon");
-        eventually("the start", TIMEOUT, || match node.log() {
-            log if log.matches("outboxd started").count() == 2 => Ok(()),
-            log => Err(log),
-        });
+        await_eq("the start", 2, TIMEOUT, || node.log().matches("outboxd started").count());
         await_status(&node, "the deliveries", TIMEOUT, |status| {
             receiver.accepted().len() as i64 >= EVENTS && status["outbox"]["pending"] == 0
         });
@@ -76,7 +73,7 @@ fn delivered_custom_events_are_deleted_from_a_full_disk() {
         }
         std::fs::remove_file(&reserve).expect("free a little space");
         if !has_daemon {
-            node.cli(&["db", "prune"]).expect("run command").ok().expect("prune");
+            run(&node, "db prune");
         }
         eventually("an empty table", TIMEOUT, || {
             match conn.query_row("SELECT count(*) FROM outboxd_emit", [], |row| row.get::<_, i64>(0)) {

@@ -10,7 +10,7 @@ use rusqlite::types::Value;
 use rustix::process::Signal;
 
 use crate::support::latency::await_undelayed_events;
-use crate::support::{World, assert_delivered, await_published, eventually, s};
+use crate::support::{World, assert_delivered, await_published, eventually, query_string, s};
 
 const BACKLOG: usize = 10_000;
 
@@ -88,7 +88,7 @@ fn litestream_does_not_slow_the_relay_and_its_replica_restores_completely() {
     });
     await_restored("every change is replicated");
 
-    assert_eq!(application::query_string(&restored, "PRAGMA integrity_check").expect("readable"), "ok");
+    assert_eq!(query_string(&restored, "PRAGMA integrity_check"), "ok");
     assert_eq!(application::count_by_status(&restored, "published").expect("readable"), total as i64);
     stop(litestream);
     assert!(!node.log().contains("ERROR"), "{}", node.log());

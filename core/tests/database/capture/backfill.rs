@@ -19,7 +19,8 @@ use rusqlite::functions::FunctionFlags;
 use serde_json::{Value, json};
 
 use super::statements::{items, statement};
-use super::{ITEMS, TestDb, file, of, texts};
+use super::{ITEMS, TestDb, file, of};
+use crate::support::texts;
 
 impl TestDb {
     fn slice(&mut self, table: &str) -> BackfillProgress {

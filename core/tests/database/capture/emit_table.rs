@@ -13,7 +13,8 @@ use outboxd_core::{EnqueueError, Event};
 use serde_json::{Value, json};
 
 use super::kinds::{self, JOURNAL_MODES, external_file, replace_file};
-use super::{TestDb, file, of, texts};
+use super::{TestDb, file, of};
+use crate::support::texts;
 
 const ORDERS: &str = "CREATE TABLE orders (id INTEGER PRIMARY KEY, n INTEGER);";
 const ROWS: &str = "SELECT count(*) FROM outboxd_emit";

@@ -8,7 +8,8 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 
 use super::kinds::{KINDS, Kind};
-use super::{TestDb, names, of, replay_events, texts};
+use super::{TestDb, names, of, replay_events};
+use crate::support::texts;
 
 #[test]
 fn every_kind_of_write_creates_an_event_unless_rolled_back() {

@@ -14,7 +14,8 @@ use rusqlite::Connection;
 use serde_json::json;
 
 use super::kinds::{KINDS, Kind};
-use super::{TestDb, names, of, texts};
+use super::{TestDb, names, of};
+use crate::support::{in_transaction, texts};
 
 const TABLE: &str = r#"CREATE TABLE t (id INTEGER PRIMARY KEY, before, "pho""ne.'" BLOB)"#;
 const PHONE: &str = "pho\"ne.'";
@@ -22,9 +23,7 @@ const PHONE: &str = "pho\"ne.'";
 /// Finishes the exclusion, and returns how many events have lost the columns and how many have not.
 fn finish(outbox: &Connection) -> (u64, u64) {
     while let Some(unfinished) = Exclusion::unfinished(outbox).unwrap() {
-        let tx = outbox.unchecked_transaction().unwrap();
-        columns::advance(&tx, &unfinished.aggregate_type).unwrap();
-        tx.commit().unwrap();
+        in_transaction(outbox, |tx| columns::advance(tx, &unfinished.aggregate_type)).unwrap();
     }
     Exclusion::read(outbox, "t").unwrap().map(|done| (done.removed_from, done.still_in)).unwrap_or_default()
 }

@@ -5,7 +5,8 @@ use outboxd_core::capture::{CaptureOptions, Image};
 use serde_json::json;
 
 use super::kinds::{Gap, Kind, backup};
-use super::{TestDb, of, texts};
+use super::{TestDb, of};
+use crate::support::texts;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a, b)";
 

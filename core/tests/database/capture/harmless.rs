@@ -13,7 +13,8 @@ use outboxd_core::sqlite::connection::sidecar;
 use serde_json::json;
 
 use super::kinds::{JOURNAL_MODES, Kind, ROLLBACK_MODES, backup, external_file};
-use super::{TestDb, connect, of, texts};
+use super::{TestDb, connect, of};
+use crate::support::texts;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 

@@ -20,7 +20,8 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
-use super::{TestDb, connect, file, python, texts};
+use super::{TestDb, connect, file, python};
+use crate::support::{in_transaction, texts};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -318,9 +319,10 @@ impl TestDb {
 
     /// Registers a webhook for all events, as a leader does.
     pub(super) fn add_webhook(&self, has_stream: bool) {
-        let tx = self.outbox().unchecked_transaction().unwrap();
-        webhook::store::register(&tx, &[WebhookSettings::new("all").into()], has_stream).unwrap();
-        tx.commit().unwrap();
+        in_transaction(self.outbox(), |tx| {
+            webhook::store::register(tx, &[WebhookSettings::new("all").into()], has_stream)
+        })
+        .unwrap();
     }
 
     pub(super) fn payloads(&self) -> Vec<String> {

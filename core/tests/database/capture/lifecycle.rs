@@ -6,7 +6,8 @@ use outboxd_core::reports::browse;
 use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
-use super::{ITEMS, TestDb, file, of, texts};
+use super::{ITEMS, TestDb, file, of};
+use crate::support::texts;
 
 #[test]
 fn versions_survive_purges_removals_and_manual_events() {

@@ -7,7 +7,8 @@ use outboxd_core::sqlite::error::StoreError;
 use serde_json::json;
 
 use super::kinds::{Daemon, Kind, backup, replace_file};
-use super::{TestDb, connect, names, of, texts};
+use super::{TestDb, connect, names, of};
+use crate::support::texts;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 

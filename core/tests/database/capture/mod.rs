@@ -36,10 +36,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Captures};
-use outboxd_core::maintenance;
 use outboxd_core::sqlite::error::StoreError;
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::Connection;
 use serde_json::{Value, json};
+
+use crate::support::{in_transaction, new_outbox, texts};
 
 pub(crate) struct TestDb {
     /// Only for an external capture.
@@ -58,9 +59,7 @@ fn connect(path: &Path) -> Connection {
 }
 
 fn file(tables: &str) -> TestDb {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("app.db");
-    maintenance::init(&path, "test", false).unwrap();
+    let (dir, path) = new_outbox();
     let conn = connect(&path);
     conn.execute_batch(tables).unwrap();
     TestDb { daemon: None, conn, path, journal_mode: None, _dir: dir }
@@ -86,9 +85,7 @@ impl TestDb {
         &mut self,
         job: impl FnOnce(&rusqlite::Transaction<'_>) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let tx = self.conn.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
-        let answer = job(&tx)?;
-        tx.commit().unwrap();
+        let answer = in_transaction(&self.conn, job)?;
         capture::inline::sidecar::save(&self.conn);
         Ok(answer)
     }
@@ -131,10 +128,6 @@ impl TestDb {
     fn number(&self, sql: &str) -> i64 {
         self.conn.query_row(sql, [], |r| r.get(0)).unwrap()
     }
-}
-
-fn texts(conn: &Connection, sql: &str) -> Vec<String> {
-    conn.prepare(sql).unwrap().query_map([], |r| r.get(0)).unwrap().map(Result::unwrap).collect()
 }
 
 /// Replays the events and returns the resulting rows, or an error if an event is inconsistent with earlier ones.

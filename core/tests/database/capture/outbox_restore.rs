@@ -11,7 +11,8 @@ use outboxd_core::webhook::store;
 use serde_json::Value;
 
 use super::kinds::{self, Daemon, Kind, replace_file};
-use super::{TestDb, connect, of, texts};
+use super::{TestDb, connect, of};
+use crate::support::texts;
 
 const ORDERS: &str = "CREATE TABLE orders (id INTEGER PRIMARY KEY, note TEXT);";
 const EMIT: &str =

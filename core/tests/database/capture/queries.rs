@@ -9,7 +9,8 @@ use outboxd_core::capture::external::admin::report;
 use serde_json::{Value, json};
 
 use super::kinds::{Gap, Kind, backup};
-use super::{TestDb, names, of, texts};
+use super::{TestDb, names, of};
+use crate::support::{in_transaction, texts};
 
 const KINDS: [Kind; 2] = [Kind::External, Kind::ReadOnly];
 
@@ -377,9 +378,8 @@ fn backfill_sends_a_snapshot_of_each_document() {
         file.reconfigure(|settings| settings.declarations.backfill = true);
         file.declare_query(query(ORDER));
         file.expect_documents("", &["order.snapshot 1", "order.snapshot 2"]);
-        let tx = file.outbox().unchecked_transaction().unwrap();
-        report::request_backfill(&tx, "test", "order", BackfillKind::Snapshot).unwrap();
-        tx.commit().unwrap();
+        in_transaction(file.outbox(), |tx| report::request_backfill(tx, "test", "order", BackfillKind::Snapshot))
+            .unwrap();
         file.expect_documents("", &["order.snapshot 1", "order.snapshot 2"]);
     }
 }

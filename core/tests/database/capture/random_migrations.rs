@@ -11,7 +11,8 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::kinds::{Gap, Kind, gap, journal_mode};
-use super::{TestDb, names, of, texts};
+use super::{TestDb, names, of};
+use crate::support::texts;
 
 const TABLE: &str = "CREATE TABLE t (id TEXT PRIMARY KEY, a, b, hidden); INSERT INTO t VALUES ('0', 0, 0, 'HIDDEN')";
 

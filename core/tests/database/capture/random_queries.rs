@@ -19,8 +19,10 @@ use rusqlite::{Connection, ErrorCode};
 use serde_json::{Map, Value};
 
 use super::kinds::{JOURNAL_MODES, external_file};
-use super::{TestDb, of, texts};
+use super::{TestDb, of};
 use rng::Rng;
+
+use crate::support::texts;
 
 const TRANSACTIONS: usize = 200;
 

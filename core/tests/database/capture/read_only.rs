@@ -11,7 +11,8 @@ use rusqlite::functions::FunctionFlags;
 use serde_json::json;
 
 use super::kinds::{JOURNAL_MODES, Kind, backup};
-use super::{TestDb, names, of, texts};
+use super::{TestDb, names, of};
+use crate::support::{in_transaction, texts};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a); INSERT INTO t VALUES (1, 1), (2, 2), (3, 3)";
 const NO_EVENTS: [&str; 0] = [];
@@ -59,9 +60,7 @@ fn events_flow_while_other_tables_come_and_go() {
 #[test]
 fn backfill_does_not_swallow_a_change() {
     let file = Kind::ReadOnly.captured(TABLE, &of("t"));
-    let tx = file.outbox().unchecked_transaction().unwrap();
-    report::request_backfill(&tx, "test", "t", BackfillKind::Snapshot).unwrap();
-    tx.commit().unwrap();
+    in_transaction(file.outbox(), |tx| report::request_backfill(tx, "test", "t", BackfillKind::Snapshot)).unwrap();
     file.run("INSERT INTO t VALUES (4, 4)");
     assert_eq!(file.history()[2..], ["t.snapshot 3 1", "t.created 4 1", "t.snapshot 4 2"]);
 }

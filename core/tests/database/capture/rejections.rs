@@ -3,7 +3,8 @@
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::schema;
 
-use super::{TestDb, file, names, of, texts};
+use super::{TestDb, file, names, of};
+use crate::support::texts;
 
 #[test]
 fn unsupported_captures_are_rejected_with_a_reason() {

@@ -9,7 +9,8 @@ use outboxd_core::schema::portable::migration_script;
 use rusqlite::Connection;
 use serde_json::json;
 
-use super::{TestDb, file, names, of, texts};
+use super::{TestDb, file, names, of};
+use crate::support::texts;
 
 const USERS: &str = "CREATE TABLE users (id INTEGER PRIMARY KEY, name TEXT, pin TEXT);";
 

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::kinds::Kind;
 use super::{TestDb, file, names, of};
+use crate::support::texts;
 
 const SETTINGS: &str = "CREATE TABLE settings (setting_key TEXT PRIMARY KEY, setting_value, updated_at);
     INSERT INTO settings VALUES ('theme', 'dark', 0), ('Reset your password', '', 0), ('token_expiry', 60, 0),
@@ -77,7 +78,7 @@ impl HasEvents for Read {
 /// Returns all events as the relay would send them.
 pub(super) fn sent_events(file: &mut TestDb) -> Vec<Value> {
     file.daemon.iter().for_each(|daemon| daemon.settle());
-    let seqs = super::texts(file.outbox(), "SELECT seq || '' FROM outbox_events ORDER BY seq");
+    let seqs = texts(file.outbox(), "SELECT seq || '' FROM outbox_events ORDER BY seq");
     let seqs = Vec::from_iter(seqs.iter().map(|seq| seq.parse().unwrap()));
     let mut read = Fenced::Applied(Read(rows::read_rows(file.outbox(), &seqs, usize::MAX).unwrap()));
     if let Some(flagged) = FlaggedEvents::find(file.outbox(), &mut read).unwrap() {

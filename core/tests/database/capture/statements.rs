@@ -8,7 +8,8 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::kinds::{Gap, KINDS, Kind, backup, external_kind, gap, journal_mode};
-use super::{ITEMS, of, replay_events, replay_events_across, texts};
+use super::{ITEMS, of, replay_events, replay_events_across};
+use crate::support::texts;
 
 pub(super) fn statement() -> impl Strategy<Value = String> {
     let id = || (0u8..4).prop_map(|n| format!("'i{n}'"));

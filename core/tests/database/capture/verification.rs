@@ -10,7 +10,8 @@ use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 use super::kinds::{Gap, Kind, external_file, journal_mode};
-use super::{ITEMS, TestDb, names, of, replay_events_across, texts};
+use super::{ITEMS, TestDb, names, of, replay_events_across};
+use crate::support::texts;
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 const NO_EVENTS: [&str; 0] = [];

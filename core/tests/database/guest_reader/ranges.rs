@@ -11,6 +11,7 @@ use outboxd_core::maintenance::{self, direct};
 use rusqlite::Connection;
 
 use super::{Bank, connect};
+use crate::support::texts;
 
 /// Each account as `id balance moves`.
 const ACCOUNTS: &str = "SELECT printf('%d %d %d', id, balance, moves) FROM accounts ORDER BY id";
@@ -73,10 +74,6 @@ impl Capture {
             self.step(true);
         }
     }
-}
-
-fn texts(conn: &Connection, sql: &str) -> Vec<String> {
-    conn.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
 }
 
 fn stress(journal_mode: &str, habits: &[&str]) {

@@ -16,6 +16,7 @@ use super::random::shuffle;
 use super::{Receiver, dump, take_events, tick};
 use crate::capture::TestDb;
 use crate::capture::kinds::{self, Kind};
+use crate::support::in_transaction;
 
 const SOURCE: &str = "test";
 
@@ -162,10 +163,7 @@ impl Deployment {
     }
 
     pub(super) fn in_outbox<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-        let tx = self.source.outbox().unchecked_transaction().unwrap();
-        let result = work(&tx)?;
-        tx.commit().unwrap();
-        Ok(result)
+        in_transaction(self.source.outbox(), work)
     }
 
     /// Begins a resync, and publishes its first event.

@@ -38,6 +38,7 @@ use outboxd_core::sqlite::error::Result;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::kinds::real_time;
+use crate::support::{in_transaction, texts};
 
 /// A database in memory, with outboxd's tables.
 struct Site {
@@ -77,10 +78,7 @@ impl Site {
     }
 
     fn write<T>(&self, work: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
-        let tx = self.conn.unchecked_transaction().unwrap();
-        let result = work(&tx).unwrap();
-        tx.commit().unwrap();
-        result
+        in_transaction(&self.conn, work).unwrap()
     }
 
     fn run(&self, sql: &str) {
@@ -99,7 +97,7 @@ impl Site {
 
     /// Returns the first column of a query.
     fn texts(&self, query: &str) -> Vec<String> {
-        self.conn.prepare(query).unwrap().query_map([], |row| row.get(0)).unwrap().map(|row| row.unwrap()).collect()
+        texts(&self.conn, query)
     }
 }
 

@@ -22,6 +22,8 @@ use outboxd_core::tenants::types::{FileState, Inspection, Task, WithStats};
 use outboxd_core::webhook::settings::WebhookSettings;
 use rusqlite::{Connection, Transaction};
 
+use crate::support::in_transaction;
+
 const HOUR: Millis = 3_600_000;
 
 /// The closed file of the tenant `acme`.
@@ -70,11 +72,7 @@ impl TenantFile {
     }
 
     fn write<T>(&self, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> T {
-        let mut conn = self.connect();
-        let tx = conn.transaction().unwrap();
-        let result = job(&tx).unwrap();
-        tx.commit().unwrap();
-        result
+        in_transaction(&self.connect(), job).unwrap()
     }
 
     fn add_webhook(&mut self, name: &str) {

@@ -15,6 +15,7 @@ use proptest::test_runner::TestRunner;
 use rusqlite::Connection;
 
 use super::{WAYS, new_database, times};
+use crate::support::in_transaction;
 
 /// Replaces the current triggers with the released ones.
 const RELEASED: &str = include_str!("released_triggers.sql");
@@ -215,10 +216,8 @@ fn no_repair_leaves_a_mix_of_released_and_current_triggers() {
         |path| drop(maintenance::init(path, "", false).unwrap()),
         |path| drop(migrate::migrate(path, &MigrateOptions::default()).unwrap()),
         |path| {
-            let mut conn = Connection::open(path).unwrap();
-            let tx = conn.transaction().unwrap();
-            dropped_tables::restore_objects(&tx, "test").unwrap();
-            tx.commit().unwrap();
+            let conn = Connection::open(path).unwrap();
+            in_transaction(&conn, |tx| dropped_tables::restore_objects(tx, "test")).unwrap();
         },
     ];
     for repair in repairs {

@@ -1,12 +1,11 @@
 //! The commands that work for both kinds of capture, and the move from one kind to the other.
 
-use outboxd_lab::application;
 use serde_json::json;
 
-use super::super::run_json;
-use super::{Shop, TIMEOUT, run};
+use super::{Shop, TIMEOUT};
 use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::await_webhook;
+use crate::support::{query_i64, run, run_json};
 
 const OURS: &str = "SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'";
 
@@ -14,7 +13,7 @@ const OURS: &str = "SELECT count(*) FROM sqlite_master WHERE name GLOB 'outbox*'
 fn list_and_backfill_work_with_and_without_the_daemon() {
     let mut shop = Shop::start();
     for is_running in [true, false] {
-        let listed = run_json(&shop.node, "capture list --json");
+        let listed = run_json(&shop.node, "capture list");
         assert_eq!((&listed[0]["table"], &listed[0]["state"]), (&json!("notes"), &json!("ok")), "{listed}");
         shop.run("capture backfill notes");
         for command in ["capture add notes", "capture add --all", "capture remove notes", "capture refresh"] {
@@ -73,7 +72,7 @@ fn commands_on_the_applications_file_point_to_its_outbox_and_a_copy_is_on_its_ow
     let copy = shop.node.dir().join("staging.db");
     shop.execute(&format!("VACUUM INTO '{}'", copy.display()));
     shop.run("db uninstall --yes --database staging.db");
-    assert_eq!(application::query_i64(&copy, OURS).expect("query"), 0);
+    assert_eq!(query_i64(&copy, OURS), 0);
     shop.execute("DELETE FROM notes");
     shop.assert_events(1, &["notes.deleted 1"]);
     assert!(!shop.node.log().contains("has a gap"), "{}", shop.node.log());

@@ -7,6 +7,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 
 use super::{Shop, TIMEOUT};
 use crate::support::doctor::DoctorReport;
+use crate::support::run;
 
 const ROWS: &str = "SELECT count(*) FROM outboxd_emit";
 
@@ -168,7 +169,7 @@ fn outbox_in_a_captured_file_is_reported_until_a_daemon_serves_it() {
     shop.assert_events(1, &["cart.changed 1"]);
     shop.await_problem("events_stranded", false);
     second.stop(TIMEOUT).expect("stop");
-    super::run(&second, "db uninstall --yes");
+    run(&second, "db uninstall --yes");
     shop.execute(&format!("{} {}", shop.run("db schema --emit-table"), emit(2, "{}")));
     shop.assert_events(2, &["cart.changed 2"]);
 }

@@ -7,7 +7,8 @@ use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use rusqlite::Connection;
 
-use super::{NOTES, Shop, TIMEOUT, eventually};
+use super::{NOTES, Shop, TIMEOUT};
+use crate::support::await_eq;
 
 const LOG_LENGTH: &str = "SELECT count(*) FROM outboxd_changes WHERE op <> 0";
 
@@ -21,10 +22,7 @@ impl Shop {
 
     fn await_empty_wal(&self) {
         let wal = sidecar(&self.node.database(), "-wal");
-        eventually("an empty WAL", TIMEOUT, || match wal.metadata().map_or(0, |file| file.len()) {
-            0 => Ok(()),
-            bytes => Err(bytes),
-        });
+        await_eq("an empty WAL", 0, TIMEOUT, || wal.metadata().map_or(0, |file| file.len()));
     }
 
     /// Copies the database alone, in another process, because closing it in this one would drop our locks.

@@ -5,14 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outboxd_core::sqlite::orphaned_wal;
-use outboxd_lab::application;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
 use serde_json::json;
 
-use super::{NOTES, Shop, TIMEOUT, await_status, eventually};
+use super::{NOTES, Shop, TIMEOUT, await_status};
 use crate::support::doctor::DoctorReport;
-use crate::support::{assert_no_problems, executable};
+use crate::support::{assert_no_problems, await_in, executable, query_string};
 
 const REBUILD: &str = "BEGIN; CREATE TABLE new_notes (id INTEGER PRIMARY KEY, body TEXT);
     INSERT INTO new_notes SELECT * FROM notes; DROP TABLE notes; ALTER TABLE new_notes RENAME TO notes; COMMIT;";
@@ -39,7 +38,7 @@ fn flags_alone_capture_an_application_that_knows_nothing() {
     events.sort_by_key(ToString::to_string);
     assert_eq!(events, [json!(["a,b.created", {"id": 7}]), json!(["notes.updated", {"id": 1, "body": "new"}])]);
     const OURS: &str = "SELECT group_concat(name) FROM sqlite_master WHERE type <> 'trigger' AND name GLOB 'outbox*'";
-    assert_eq!(application::query_string(&shop.node.database(), OURS).expect("query"), "outboxd_changes");
+    assert_eq!(query_string(&shop.node, OURS), "outboxd_changes");
     assert!(shop.outbox().exists());
 }
 
@@ -82,10 +81,7 @@ fn write_through_kills(mut shop: Shop) {
         is_done.store(true, Ordering::Relaxed);
         writer.join().expect("the application ends")
     });
-    eventually("every change", TIMEOUT, || match shop.events().len() {
-        count if count > changes => Ok(()),
-        count => Err(count),
-    });
+    await_in("every change", changes + 1.., TIMEOUT, || shop.events().len());
     shop.assert_replay_equals_table();
     shop.await_idle();
     assert_eq!(shop.events().len(), 1 + changes);

@@ -9,6 +9,7 @@ use rusqlite::Connection;
 use rustix::process::Signal;
 
 use super::{NOTES, Shop, TIMEOUT, eventually};
+use crate::support::await_log;
 
 const WAITING: &str = "waiting for the capture to close the application's file";
 
@@ -39,10 +40,7 @@ impl Shop {
     }
 
     fn await_logged(&self, text: &str) {
-        eventually(text, TIMEOUT, || match self.node.log() {
-            log if log.contains(text) => Ok(()),
-            log => Err(log),
-        });
+        await_log(&self.node, text, TIMEOUT);
     }
 
     /// Starts a maintenance, and returns when the daemon has been waiting for its reader for a while.

@@ -8,8 +8,8 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::unused_port;
 use serde_json::Value;
 
-use super::{NOTES, TIMEOUT, eventually, run};
-use crate::support::{World, await_status};
+use super::{NOTES, TIMEOUT, eventually};
+use crate::support::{World, await_status, execute, query_i64, run};
 
 struct Pair {
     source: Node,
@@ -38,7 +38,7 @@ impl Pair {
     }
 
     fn execute(&self, sql: &str) {
-        application::open(&self.source.database()).expect("open database").execute_batch(sql).expect(sql);
+        execute(&self.source, sql);
     }
 
     fn await_equal(&self) {
@@ -269,5 +269,5 @@ fn copy_ignores_the_documents_in_its_stream() {
     run(&pair.copy, &format!("copy compare {} app.db", pair.source.database().display()));
     let unapplied =
         "SELECT count(*) + (SELECT count(*) FROM outboxd_inbox_waiting) FROM inbox_events WHERE state = 'dead'";
-    assert_eq!(application::query_i64(&pair.copy.database(), unapplied).expect("read inbox"), 0);
+    assert_eq!(query_i64(&pair.copy, unapplied), 0);
 }

@@ -1,17 +1,15 @@
 //! Files with captured tables, whose connection is held between the steps of a wake.
 
-use outboxd_lab::application;
-
 use super::{Saas, await_empty_wal, source, version};
-use crate::support::{eventually, s};
+use crate::support::{eventually, execute, run, s};
 
 const UPDATE: &str = "UPDATE orders SET total = total + 1";
 
 fn start() -> Saas {
     let mut saas = Saas::prepare(&["acme"], |node| {
         let schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER); INSERT INTO orders VALUES (1, 0)";
-        application::open(&node.database()).expect("open").execute_batch(schema).expect("create the table");
-        node.cli(&["capture", "add", "orders"]).expect("runs").ok().expect("captured");
+        execute(node, schema);
+        run(&node, "capture add orders");
     });
     saas.node.start().expect("daemon starts");
     saas.await_closed(1);

@@ -8,12 +8,12 @@ use outboxd_lab::application;
 use outboxd_lab::node::Node;
 
 use super::{EMIT, Saas};
-use crate::support::{await_status, eventually, s};
+use crate::support::{await_status, eventually, execute, run, s};
 
 fn capture_people(node: &mut Node) {
     let table = "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT)";
-    application::open(&node.database()).expect("open").execute_batch(table).expect(table);
-    node.cli(&["capture", "add", "people"]).expect("command runs").ok().expect("exit 0");
+    execute(node, table);
+    run(node, "capture add people");
 }
 
 #[test]

@@ -1,10 +1,9 @@
 //! What an idle tenant's file contains, and what happens to it when it is moved, replaced or removed.
 
-use outboxd_lab::application;
 use outboxd_lab::receiver::{Receiver, Response};
 
 use super::{EMIT, Saas, await_empty_wal, sidecar, with_open_file};
-use crate::support::{await_status, eventually, s};
+use crate::support::{await_status, eventually, execute, run, s};
 
 const IS_INTACT: &str = "SELECT integrity_check = 'ok' FROM pragma_integrity_check";
 
@@ -71,7 +70,7 @@ fn backup_can_be_copied_over_a_file_that_waits_for_a_response() {
     await_empty_wal(&path);
     std::fs::copy(&path, &backup).expect("back up");
     let larger = "DROP TABLE t; CREATE TABLE restored AS SELECT zeroblob(1000000)";
-    application::open(&backup).expect("open").execute_batch(larger).expect(larger);
+    execute(&backup, larger);
     receiver.always(Response::ok());
     std::fs::copy(&backup, &path).expect("restore");
     receiver.wait_for_accepted(1, s(20)).expect("a request from the restored file");
@@ -86,7 +85,7 @@ fn file_that_disappears_with_pending_events_is_logged_and_counted() {
     let mut saas = Saas::prepare(&names, |node| _ = node.set("http.listen", "127.0.0.1:0"));
     saas.node.start().expect("daemon starts");
     names.iter().for_each(|name| drop(saas.emit(name)));
-    saas.node.cli(&["pause"]).expect("run").ok().expect("paused");
+    run(&saas.node, "pause");
     names[..3].iter().for_each(|name| saas.execute(name, &EMIT.repeat(2)));
     await_status(&saas.node, "the events to be counted", s(30), |status| status["outbox"]["pending"] == 6);
     saas.await_closed(4);

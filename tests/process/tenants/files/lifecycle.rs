@@ -6,7 +6,7 @@ use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
 
 use super::{EMIT, Saas};
-use crate::support::{await_status, eventually, s};
+use crate::support::{await_status, eventually, run, s};
 
 const PENDING: &str = "SELECT count(*) FROM outbox_events WHERE status = 'pending'";
 
@@ -26,7 +26,7 @@ fn reload_applies_to_open_and_closed_files() {
     let receiver = Receiver::start().expect("a receiver");
     saas.node.set("relay.subject", "events.{tenant}.v2.{event}").add_webhook("audit", &receiver.url());
     saas.node.write_config().expect("written");
-    saas.node.cli(&["reload"]).expect("run").ok().expect("reloaded");
+    run(&saas.node, "reload");
     connection.execute_batch(EMIT).expect("emit");
     assert_eq!(saas.next_message("open").subject, "events.open.v2.changed");
     assert_eq!(saas.emit("closed").subject, "events.closed.v2.changed");
@@ -57,7 +57,7 @@ fn reload_of_the_subject_waits_for_a_locked_file_but_not_forever() {
     connection.execute_batch("BEGIN IMMEDIATE").expect("locked");
     saas.node.set("relay.subject", "events.{tenant}.v2.{event}").write_config().expect("written");
     let began = Instant::now();
-    saas.node.cli(&["reload"]).expect("run").ok().expect("reloaded");
+    run(&saas.node, "reload");
     assert!(began.elapsed() >= s(1), "the reload did not wait until the subject was recorded");
 }
 

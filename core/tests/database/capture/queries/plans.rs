@@ -3,8 +3,9 @@
 use serde_json::json;
 
 use super::super::kinds::Kind;
-use super::super::{TestDb, of, texts, warnings};
+use super::super::{TestDb, of, warnings};
 use super::{KINDS, query};
+use crate::support::texts;
 
 fn numbers(count: usize) -> String {
     format!("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count})")

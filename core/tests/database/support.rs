@@ -1,0 +1,33 @@
+//! Shared helpers.
+
+use std::path::PathBuf;
+
+use outboxd_core::maintenance;
+use outboxd_core::sqlite::error::Result;
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+use tempfile::TempDir;
+
+/// Creates `app.db` with outboxd's tables and the source `test`, in a new directory.
+pub(crate) fn new_outbox() -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("app.db");
+    maintenance::init(&path, "test", false).unwrap();
+    (dir, path)
+}
+
+/// Runs `job` in an IMMEDIATE transaction, which is committed unless the job fails.
+pub(crate) fn in_transaction<T>(conn: &Connection, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    let tx = Transaction::new_unchecked(conn, TransactionBehavior::Immediate).unwrap();
+    let value = job(&tx)?;
+    tx.commit().unwrap();
+    Ok(value)
+}
+
+/// Returns the first column of every row.
+pub(crate) fn texts(conn: &Connection, sql: &str) -> Vec<String> {
+    conn.prepare(sql).unwrap().query_map([], |row| row.get(0)).unwrap().map(|text| text.unwrap()).collect()
+}
+
+pub(crate) fn ids(ids: &[&str]) -> Vec<String> {
+    ids.iter().map(|id| (*id).to_owned()).collect()
+}
