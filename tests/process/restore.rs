@@ -4,11 +4,9 @@ mod checkpoints;
 mod file_systems;
 mod schemas;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use outboxd_lab::application::{self, NewEvent};
-use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 
 use super::support::proxy::Proxy;
@@ -80,27 +78,6 @@ impl Pair {
     }
 }
 
-/// Runs a command that must fail in a new PID namespace, and returns its standard error. Returns `None` if this machine
-/// does not permit namespaces.
-fn from_another_container(node: &Node, arguments: &[&str]) -> Option<String> {
-    let unshare = || {
-        let mut command = isolated_command("unshare");
-        if std::fs::metadata("/proc/self").expect("Linux").uid() != 0 {
-            command.args(["--user", "--map-root-user"]);
-        }
-        command.args(["--pid", "--fork", "--mount-proc"]).current_dir(node.dir());
-        command
-    };
-    if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: unshare is not permitted here");
-        return None;
-    }
-    let inner = node.command(arguments);
-    let output = unshare().arg(inner.get_program()).args(inner.get_args()).output().expect("unshare runs");
-    assert!(!output.status.success(), "{output:?}");
-    Some(String::from_utf8_lossy(&output.stderr).into_owned())
-}
-
 fn asset(node: &Node, subcommand: &str, id: &str, version: Option<i64>) {
     let version = version.map(|v| v.to_string());
     let name = format!("{id} {}", rand::random::<u32>());
@@ -134,9 +111,6 @@ fn receivers_apply_every_change_after_db_restore() {
     let items_before: i64 = connection.query_row("SELECT count(*) FROM items", [], |row| row.get(0)).expect("readable");
     let refused = pair.producer.cli(&restore).expect("command runs");
     assert!(refused.code == Some(1) && refused.stderr.contains(&std::process::id().to_string()), "{refused:?}");
-    if let Some(refused) = from_another_container(&pair.producer, &restore) {
-        assert!(refused.contains("a process in another container has"), "{refused}");
-    }
     drop(connection);
 
     let output = run_args(&pair.producer, &restore);

@@ -24,6 +24,7 @@ mod meilisearch;
 mod migrations;
 mod monitoring;
 mod mounts;
+mod namespaces;
 mod nats_disk;
 mod nats_versions;
 mod network_namespace;
@@ -34,6 +35,7 @@ mod privileges;
 mod rest;
 mod slow_disk;
 mod storage;
+mod system_calls;
 mod systemd;
 mod wheel;
 

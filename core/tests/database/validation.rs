@@ -358,11 +358,9 @@ fn assert_script_creates_the_schema(program: &mut Command, dir: &Path) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "full"), ignore = "needs --features full and sqlite3")]
 fn schema_works_with_the_sqlite_shell() {
-    let Ok(version) = Command::new("sqlite3").arg("--version").output() else {
-        eprintln!("sqlite3 is not installed; the Python test covers the same library");
-        return;
-    };
+    let version = Command::new("sqlite3").arg("--version").output().expect("sqlite3 is installed");
     let (dir, path) = new_outbox();
     for (sql, passes) in SCRIPT {
         let run = Command::new("sqlite3").arg("-bail").arg(&path).arg(sql).output().unwrap();

@@ -2,37 +2,11 @@
 
 use std::time::Duration;
 
-use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::{CommandOutput, Node};
 use serde_json::json;
 
 use super::{World, count_events, s};
 use crate::support::{open, run, run_json};
-
-/// Each connection parses the triggers of all tables, so one per table would take quadratic time.
-#[test]
-fn backfill_all_opens_no_connection_per_table() {
-    if !isolated_command("strace").args(["-o", "/dev/null", "true"]).status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: strace is not available here");
-        return;
-    }
-    let world = World::new();
-    let opens = |tables: usize| {
-        let node = world.node(&format!("shop{tables}"));
-        let create = |n| format!("CREATE TABLE t{n} (id INTEGER PRIMARY KEY); INSERT INTO t{n} VALUES (1);");
-        open(&node).execute_batch(&String::from_iter((0..tables).map(create))).expect("create tables");
-        run(&node, "capture add --all");
-        let backfill = node.command(&["capture", "backfill", "--all"]);
-        let mut strace = isolated_command("strace");
-        strace.current_dir(node.dir()).args(["-f", "-o", "trace", "-e", "trace=/^open"]);
-        assert!(strace.arg(backfill.get_program()).args(backfill.get_args()).output().expect("ran").status.success());
-        // SQLite reuses descriptors of the database itself, but each connection opens the WAL.
-        std::fs::read_to_string(node.dir().join("trace")).expect("a trace").matches("/app.db-wal\"").count()
-    };
-    let few = opens(2);
-    let many = opens(8);
-    assert!(few > 0 && many == few, "{few} and {many}");
-}
 
 #[test]
 fn backfill_all_reports_skipped_tables() {

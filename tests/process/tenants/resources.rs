@@ -1,15 +1,12 @@
 //! What a daemon with many files holds and needs, as seen in `/proc`.
 
-use std::process::Command;
-
-use outboxd_lab::application::EventGenerator;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
-use outboxd_lab::process::{Process, write_script};
-use outboxd_lab::tenants::{self, FLAT, NESTED, Tenants, Waker};
+use outboxd_lab::process::Process;
+use outboxd_lab::tenants::{self, FLAT, Tenants, Waker};
 use serde_json::Value;
 
-use crate::support::{World, assert_delivered, await_in, await_status, eventually, executable, s};
+use crate::support::{World, await_in, eventually, executable, s};
 
 #[test]
 fn descriptors_threads_and_memory_stay_flat_over_many_wakes() {
@@ -55,42 +52,6 @@ fn threads_of_a_burst_exit_although_the_daemon_keeps_polling() {
     node.start().expect("daemon starts");
     Waker::new(&tenants, &names, &world.client()).expect("subscribe").wake(FILES).expect("every event is published");
     await_in("the threads to exit", ..=IDLE_THREADS, s(60), || node.resource_usage().expect("read usage").threads);
-}
-
-#[test]
-fn files_beyond_the_kernels_watch_limit_are_polled() {
-    const FILES: usize = 8;
-    // A user namespace has a limit of its own, so other processes are not affected.
-    const LIMITED: &str =
-        r#"unshare --user --map-root-user sh -c 'echo 4 > /proc/sys/user/max_inotify_watches && exec "$@"' sh"#;
-    if !Command::new("sh").arg("-c").arg(format!("{LIMITED} true")).output().is_ok_and(|run| run.status.success()) {
-        return eprintln!("skipped: user namespaces are not available");
-    }
-    let world = World::new();
-    let wrapper = world.path().join("limited");
-    write_script(&wrapper, &format!("#!/bin/sh\nexec {LIMITED} '{}' \"$@\"\n", executable().display()))
-        .expect("written");
-    let mut node = Node::new(&wrapper, world.path(), "saas", &world.nats.url()).expect("create node");
-    let tenants = Tenants::configure(&mut node, NESTED).expect("configure tenants");
-    let names = tenants.create_many(FILES).expect("create tenants");
-    node.start().expect("daemon starts");
-    tenants::wait_until_idle(&node, FILES).expect("every file is read");
-
-    // The root and three tenants' directories are watched.
-    let status = await_status(&node, "five polled tenants", s(30), |status| status["tenants"]["polled"] == FILES - 3);
-    for text in [status["tenants"]["watch_problem"].to_string(), node.log()] {
-        assert!(text.contains("fs.inotify.max_user_watches"), "{text}");
-    }
-    for name in &names {
-        let mut application = tenants.application(name, &world.expected).expect("open tenant");
-        application.commit(&EventGenerator::new(name, 1).take(2)).expect("committed");
-    }
-    // This ends before the first periodic sweep would find the commits.
-    eventually("all events", s(40), || match world.check_delivery() {
-        report if report.lost.is_empty() => Ok(()),
-        report => Err(report.to_string()),
-    });
-    assert_delivered(&world);
 }
 
 #[test]
