@@ -20,8 +20,6 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     ("tests/process/chaos.rs", "random_sleep"),
     ("tests/process/lifecycle.rs", "signals_within_milliseconds_count_as_one"),
     ("tests/process/reload.rs", "sighup_storm_under_load_loses_no_event"),
-    ("tests/process/shared_database/yielding.rs", "edit_is_locked_out"),
-    ("tests/process/shared_database/yielding.rs", "migrate_beside_the_relay"),
     // The length of a fault.
     ("core/src/sqlite/wal.rs", "waiting_for_a_writer_is_exempt_from_the_timeout"),
     ("src/database/commit_watcher.rs", "own_commit_is_reported_after_a_slow_fsync"),

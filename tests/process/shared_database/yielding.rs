@@ -1,48 +1,83 @@
 //! The daemon's writes yield to deferred transactions that read before they write, but do not wait for plain readers.
+//!
+//! Yielding cannot protect a transaction that begins during one of the daemon's commits. The tests exclude that race by
+//! freezing the daemon while they begin or end a transaction. The policy's unit tests cover the limits of the wait.
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::http::HttpClient;
 use outboxd_lab::node::Node;
-use rusqlite::{Connection, ErrorCode};
+use rusqlite::Connection;
+use rustix::process::Signal;
+use serde_json::Value;
 
 use crate::support::latency::await_undelayed_events;
-use crate::support::{World, assert_delivered, await_published, eventually, s};
+use crate::support::{
+    World, assert_delivered, await_i64, await_in, await_published, eventually, execute, freeze_outside_transaction,
+    open, s,
+};
 
 const ROUNDS: usize = 40;
-/// A transaction that begins during one of the daemon's commits still fails. Without yielding, most rounds do.
-const TOLERATED: usize = 4;
-/// The application's work between its read and its write, and its pause between two transactions.
+/// How long the daemon runs between the application's read and its write.
 const WORK: Duration = Duration::from_millis(50);
-const PAUSE: Duration = Duration::from_millis(20);
+const LEASES: &str = "SELECT count(*) FROM outboxd_leases";
 
-fn open_with_table(node: &Node) -> Connection {
-    let connection = application::open(&node.database()).expect("a connection");
-    connection.execute_batch("CREATE TABLE pages (title TEXT)").expect("a table");
-    connection
+/// An application with deferred transactions, and the daemon on its database.
+struct Editor {
+    connection: Connection,
+    http: HttpClient,
+    node: Node,
 }
 
-/// Runs a deferred transaction that reads, calls `meanwhile`, sleeps and writes. Returns whether it failed with
-/// `SQLITE_BUSY`.
-fn edit_is_locked_out(connection: &Connection, meanwhile: impl FnOnce()) -> bool {
-    connection.execute_batch("BEGIN; SELECT count(*) FROM pages").expect("read");
-    meanwhile();
-    std::thread::sleep(WORK);
-    let written = connection.execute_batch("INSERT INTO pages VALUES ('edited'); COMMIT");
-    if let Err(error) = &written {
-        assert_eq!(error.sqlite_error_code(), Some(ErrorCode::DatabaseBusy), "{error}");
-        connection.execute_batch("ROLLBACK").expect("rolled back");
+impl Editor {
+    fn start(mut node: Node) -> Self {
+        execute(&node, "CREATE TABLE pages (title TEXT)");
+        node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
+        Self { connection: open(&node), http: node.http_with_key().expect("connected"), node }
     }
-    std::thread::sleep(PAUSE);
-    written.is_err()
+
+    /// Freezes the daemon, calls `prepare`, and begins a transaction with a read.
+    fn begin(&mut self, prepare: impl FnOnce()) {
+        self.while_frozen(|connection| {
+            // After a schema change the daemon waits for five seconds instead of 250 ms, which a busy machine needs.
+            connection.execute_batch("CREATE TABLE scratch (a); DROP TABLE scratch").expect("schema changed");
+            prepare();
+            connection.execute_batch("BEGIN; SELECT count(*) FROM pages").expect("read");
+        });
+    }
+
+    /// Lets the daemon run for `work` by its own clock, and then runs `script`, which fails if the daemon has committed.
+    fn write_after(&mut self, work: Duration, script: &str) {
+        let mut uptime = || {
+            let body = self.http.send("GET", "/v1/status", &[], b"").expect("a status").body;
+            serde_json::from_str::<Value>(&body).expect("JSON")["uptime_seconds"].as_f64().expect("a number")
+        };
+        await_in("the daemon to run", uptime() + work.as_secs_f64().., s(20), uptime);
+        self.while_frozen(|connection| connection.execute_batch(script).expect("the daemon has yielded"));
+    }
+
+    /// Runs a transaction that reads and then writes. `prepare` gives the daemon a reason to write in between.
+    fn edit(&mut self, prepare: impl FnOnce()) {
+        self.begin(prepare);
+        self.write_after(WORK, "INSERT INTO pages VALUES ('edited'); COMMIT");
+    }
+
+    fn while_frozen(&mut self, action: impl FnOnce(&Connection)) {
+        let database = self.node.database();
+        freeze_outside_transaction(&mut self.node, &database);
+        action(&self.connection);
+        self.node.signal(Signal::CONT).expect("resumed");
+    }
 }
 
-/// Starts a daemon with two publishers. It has no open lease, so every event needs a write before it is sent.
-fn start_relay(world: &World, watch: &str) -> Node {
+/// Creates a node with two publishers. It has no open lease, so every event needs a write before it is sent.
+fn relay(world: &World, watch: &str) -> Node {
     let mut node = world.node("plant-a");
     node.set("relay.publishers", 2).set("database.watch", watch);
-    node.start().expect("daemon starts");
+    // Neither may expire while the daemon or the server is frozen.
+    node.set("relay.lease", "60s").set("relay.ack_wait", "20s");
     node
 }
 
@@ -57,53 +92,58 @@ fn leases_and_row_updates_do_not_fail_deferred_transactions_with_polling() {
 }
 
 fn edit_beside_the_relay(watch: &str) {
-    let world = World::new();
-    let node = start_relay(&world, watch);
-    let editor = open_with_table(&node);
-    let mut application = world.application(&node);
+    let mut world = World::new();
+    let mut editor = Editor::start(relay(&world, watch));
+    let mut application = world.application(&editor.node);
     let mut events = EventGenerator::new("asset", 10);
-    let failed = (0..ROUNDS).filter(|_| {
+    let mut commit = || {
         application.commit(&events.take(1)).expect("committed");
-        edit_is_locked_out(&editor, || ())
-    });
-    let failed = failed.count();
-    assert!(failed <= TOLERATED, "{failed} of {ROUNDS} transactions failed");
-    await_published(&node, ROUNDS, s(20));
+    };
+    commit();
+    await_published(&editor.node, 1, s(20));
+    for round in 1..=ROUNDS / 2 {
+        // The event's lease meets a transaction.
+        editor.edit(&mut commit);
+        await_published(&editor.node, 2 * round, s(20));
+        await_i64(&editor.node, LEASES, 0..=0, s(20));
+
+        // The frozen server holds back the ack, so that the row update meets a transaction.
+        world.nats.freeze().expect("frozen");
+        commit();
+        await_i64(&editor.node, LEASES, 1.., s(20));
+        editor.edit(|| world.nats.thaw().expect("thawed"));
+        await_published(&editor.node, 2 * round + 1, s(20));
+    }
     assert_delivered(&world);
 }
 
 #[test]
 fn inbox_does_not_fail_deferred_transactions() {
+    const APPLIED: &str = "SELECT count(*) FROM pages WHERE title <> 'edited'";
     let world = World::new();
     let mut node = world.node("plant-a");
     node.add_handler("asset.*", "sql", "INSERT INTO pages VALUES (:event_id)");
-    let editor = open_with_table(&node);
-    node.start().expect("daemon starts");
+    let mut editor = Editor::start(node);
     let client = world.client();
     let mut events = EventGenerator::new("asset", 10);
     let mut publish = || {
         let event = events.next_event();
         client.publish(&format!("events.asset.{}.created", event.aggregate_id), &[], event.payload.as_bytes())
     };
-    let await_applied = |expected: usize| {
-        eventually("events are applied once", s(20), || {
-            match application::query_i64(&node.database(), "SELECT count(*) FROM pages WHERE title <> 'edited'") {
-                Ok(applied) if applied == expected as i64 => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
-    };
     eventually("the stream exists", s(20), || client.count("EVENTS").and_then(|_| publish()));
-    await_applied(1);
-    let failed = (0..ROUNDS).filter(|_| edit_is_locked_out(&editor, || assert!(publish().is_ok()))).count();
-    assert!(failed <= TOLERATED, "{failed} of {ROUNDS} transactions failed");
-    await_applied(1 + ROUNDS);
+    await_i64(&editor.node, APPLIED, 1..=1, s(20));
+    for _ in 0..ROUNDS {
+        editor.edit(|| assert!(publish().is_ok()));
+    }
+    let expected = 1 + ROUNDS as i64;
+    await_i64(&editor.node, APPLIED, expected..=expected, s(20));
 }
 
 #[test]
 fn continuous_readers_do_not_delay_the_relay() {
     let world = World::new();
-    let node = start_relay(&world, "auto");
+    let mut node = relay(&world, "auto");
+    node.start().expect("daemon starts");
     let client = world.client();
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 10);
@@ -140,20 +180,23 @@ fn migration_with_back_to_back_deferred_transactions_completes_with_polling() {
 
 fn migrate_beside_the_relay(watch: &str) {
     let world = World::new();
-    let node = start_relay(&world, watch);
-    let mut application = world.application(&node);
+    let mut editor = Editor::start(relay(&world, watch));
+    let mut application = world.application(&editor.node);
     let mut events = EventGenerator::new("asset", 10);
-    application.commit(&events.take(1)).expect("committed");
-    await_published(&node, 1, s(20));
-    let migration = application::open(&node.database()).expect("a connection");
+    let mut commit = || {
+        application.commit(&events.take(1)).expect("committed");
+    };
+    commit();
+    await_published(&editor.node, 1, s(20));
+    editor.begin(commit);
     for step in 0..10 {
         // Like Django, each step reads the schema, computes, and then writes. One step outlasts the daemon's usual
         // wait.
-        migration.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema").expect("read");
-        std::thread::sleep(if step == 5 { WORK * 10 } else { WORK });
-        migration.execute_batch(&format!("CREATE TABLE step_{step} (a); COMMIT")).expect("no lock error");
+        let work = if step == 5 { WORK * 10 } else { WORK };
+        let script = format!("CREATE TABLE step_{step} (a); COMMIT; BEGIN; SELECT count(*) FROM sqlite_schema");
+        editor.write_after(work, &script);
     }
-    application.commit(&events.take(1)).expect("committed");
-    await_published(&node, 2, s(20));
+    editor.connection.execute_batch("COMMIT").expect("committed");
+    await_published(&editor.node, 2, s(20));
     assert_delivered(&world);
 }
