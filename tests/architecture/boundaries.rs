@@ -247,3 +247,33 @@ fn commands_resolve_the_broker_in_one_place() {
     let violators = sources("src").into_iter().filter(is_command).filter(asks_configuration);
     assert_none(violators.map(|source| format!("{}: use Context::uses_nats", source.path.display())));
 }
+
+/// Reports the string literals that match, except in the `allowed` files.
+fn assert_no_sql(matches: impl Fn(&str) -> bool, allowed: &[&str], advice: &str) {
+    let checked = sources("core/src").into_iter().filter(|source| !source.is_in(allowed.iter().copied()));
+    assert_none(checked.flat_map(|source| {
+        let found = source.strings.iter().filter(|(text, _)| matches(text));
+        found.map(|(_, line)| source.violation(*line, advice)).collect::<Vec<_>>()
+    }));
+}
+
+#[test]
+fn status_of_an_event_changes_in_one_file() {
+    let sets_status = |sql: &str| sql.contains("UPDATE outbox_events") && sql.contains("SET status");
+    assert_no_sql(sets_status, &["core/src/outbox/status.rs"], "add the transition to outbox/status.rs");
+}
+
+#[test]
+fn keys_of_outboxd_meta_come_from_their_list() {
+    // Text that is stored or printed as SQL, or is put together at compile time, has no parameters.
+    const ALLOWED: &[&str] = &[
+        "core/src/capture/inline/triggers.rs",
+        "core/src/maintenance/check.rs",
+        "core/src/outbox/commit_times.rs",
+        "core/src/schema/mod.rs",
+        "core/src/schema/portable/migration.rs",
+    ];
+    let spellings = ["key = '", "key GLOB '", "key IN ('", "(key, value) VALUES ('"];
+    let spells_key = |sql: &str| sql.contains("outboxd_meta") && spellings.iter().any(|start| sql.contains(start));
+    assert_no_sql(spells_key, ALLOWED, "add the key to schema/meta/mod.rs");
+}
