@@ -221,6 +221,9 @@ pub(crate) struct DatabaseStatus {
     /// The same as a list. Known only to the process that has read the database.
     #[serde(skip)]
     pub missing_objects: Vec<String>,
+    /// The stored records that cannot be decoded, each with its remedy. Present if there are any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreadable_records: Vec<String>,
     /// Known only without a daemon, because a daemon finishes the maintenance before it does anything else.
     #[serde(skip)]
     pub is_maintenance_unfinished: bool,
@@ -397,6 +400,7 @@ impl Status {
                 application: stats.application.clone(),
                 missing: missing.join(", "),
                 missing_objects: missing.to_vec(),
+                unreadable_records: stats.unreadable.iter().map(ToString::to_string).collect(),
                 orphaned_wals: stats.orphaned_wals.to_vec(),
                 ..DatabaseStatus::default()
             },

@@ -274,6 +274,23 @@ fn discard_above_the_position_is_remembered() {
 }
 
 #[test]
+fn unreadable_event_types_stop_only_the_operations_on_their_webhook() {
+    let mut db = TestDb::with_failure(true);
+    db.insert("c1", "user.created");
+    db.advance("easy", 5, &[]);
+    db.advance("picky", 5, &[]);
+    db.conn.execute("UPDATE outboxd_webhooks SET event_types = '[\"order' WHERE name = 'picky'", []).unwrap();
+    let error = operations::replay_candidates(&db.conn, Some("picky"), &ids(&["c1"])).unwrap_err();
+    assert!(
+        matches!(&error, StoreError::Unreadable(record) if record.remedy.contains("webhook remove picky")),
+        "{error}"
+    );
+    assert_eq!(db.replay(Some("easy"), &["c1"]).done, ["c1"]);
+    db.configure(&["easy", "picky"]);
+    assert!(operations::replay_candidates(&db.conn, Some("picky"), &ids(&["c1"])).unwrap().is_empty());
+}
+
+#[test]
 fn replay_queues_an_event_at_its_place() {
     let mut db = TestDb::with_failure(false);
     assert_eq!(db.replay(Some("easy"), &["a3", "a2", "b1"]).done.len(), 3);

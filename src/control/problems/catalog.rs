@@ -89,6 +89,7 @@ catalog! {
     Stuck: "stuck", Stuck, FAIL, Check::new("daemon", Fail), Some(Stalled);
     TablesDropped: "tables_dropped", Dropped, FAIL, Check::probed("schema", Fail), Some(Stalled);
     ObjectsMissing: "objects_missing", Schema, FAIL, Check::probed("schema", Fail), Some(Warning);
+    StateUnreadable: "state_unreadable", Schema, FAIL, Check::new("stored state", Fail), Some(Warning);
     Halted: "halted", Halted, FAIL, Check::new("daemon", Fail), None;
     Unwritable: "unwritable", Unwritable, FAIL, Check::new("database", Fail), Some(Stalled);
     Locked: "locked", Locked, WARN, Check::new("write lock", Warn), None;

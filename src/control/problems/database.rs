@@ -21,6 +21,11 @@ pub(super) fn objects_missing(objects: &[String]) -> Description {
     Description::listing("Some of outboxd's views, triggers or indexes are missing", objects, ", ", &advice)
 }
 
+pub(super) fn state_unreadable(records: &[String]) -> Description {
+    let advice = "The work that depends on such a record is held back, and all other work continues.";
+    Description::listing("Some of outboxd's stored state cannot be decoded", records, ". ", advice)
+}
+
 pub(super) fn halted(status: &Status) -> Description {
     let fix = "look for the first error in `journalctl -u outboxd`";
     Description::with_fix("The daemon has halted", &status.last_error, fix)

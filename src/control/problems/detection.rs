@@ -154,6 +154,7 @@ fn find_in_database<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     }
     found.add_if(TablesDropped, present(&problems.dropped), database::tables_dropped);
     found.add_if(ObjectsMissing, any(facts.missing_objects), database::objects_missing);
+    found.add_if(StateUnreadable, any(facts.unreadable_records), database::state_unreadable);
     match facts.status {
         Some(status) if status.state == DaemonState::Halted => found.add(Halted, || database::halted(status)),
         _ => found.add_if(Unwritable, present(&problems.unwritable), database::unwritable),

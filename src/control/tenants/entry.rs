@@ -184,7 +184,8 @@ impl<'a> Row<'a> {
         let unread = Reading::default();
         let parked = entry.parked();
         let reading = entry.reading.as_deref().unwrap_or(&unread);
-        let DatabaseStats { counts, captures, missing, .. } = &reading.stats;
+        let DatabaseStats { counts, captures, missing, unreadable, .. } = &reading.stats;
+        let unreadable = Vec::from_iter(unreadable.iter().map(ToString::to_string));
         let webhooks = counts.webhooks.iter().map(|webhook| WebhookFacts {
             status: None,
             name: &webhook.name,
@@ -201,6 +202,7 @@ impl<'a> Row<'a> {
             problems: &problems,
             locked_seconds: locked_since.map_or(0.0, |since: Millis| (now - since) as f64 / 1000.0),
             missing_objects: missing,
+            unreadable_records: &unreadable,
             is_maintenance_unfinished: entry.is_maintenance_unfinished,
             has_stream: !counts.is_summarizing,
             paused_until: reading.paused_until(now),

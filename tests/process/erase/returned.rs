@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::MARK;
 use super::shop::{Kind, Shop};
-use crate::support::{await_status, execute, s, try_run};
+use crate::support::{await_status, execute, has_problem, s, try_run};
 
 const DELETE: &str = "DELETE FROM people WHERE id = 'p1'";
 
@@ -78,6 +78,34 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
             shop.erase("");
             shop.assert_no_report();
         }
+    }
+}
+
+#[test]
+fn unreadable_tombstone_withholds_only_its_row_until_it_is_given_up() {
+    const DAMAGE: &str =
+        "UPDATE outboxd_meta SET value = json_set(value, '$.status', 'archived') WHERE key GLOB 'tombstone *'";
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut shop = Shop::with_people(kind, false);
+        shop.back_up_application();
+        shop.change(DELETE, 1);
+        shop.erase("");
+        shop.stop();
+        execute(&shop.outbox(), DAMAGE);
+        shop.restore_application();
+        shop.restart();
+        let status = await_status(&shop.node, "the report", s(60), |status| has_problem(status, "state_unreadable"));
+        shop.await_idle();
+        shop.change("UPDATE people SET small = 8", 1);
+        shop.change(DELETE, 1);
+        shop.erase("");
+        assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
+        assert!(!shop.stored().contains(MARK));
+
+        let (_, remedy) = status["database"]["unreadable_records"][0].as_str().unwrap().split_once("run: ").unwrap();
+        execute(&shop.outbox(), remedy);
+        shop.change("INSERT INTO people (id, note) VALUES ('p1', 'somebody else')", 1);
+        await_status(&shop.node, "no report", s(60), |status| !has_problem(status, "state_unreadable"));
     }
 }
 

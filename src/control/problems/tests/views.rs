@@ -19,6 +19,7 @@ use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceC
 use outboxd_core::event::Millis;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
+use outboxd_core::sqlite::error::UnreadableRecord;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
@@ -59,6 +60,9 @@ impl Scene {
             Stuck => scene.is_stuck = true,
             TablesDropped => database.dropped_tables = vec!["outbox_events"],
             ObjectsMissing => stats.missing = ["view outboxd_emit".into()].into(),
+            StateUnreadable => {
+                stats.unreadable = [UnreadableRecord { record: why(), why: why(), remedy: why() }].into()
+            }
             Halted => database.phase = DatabasePhase::Halted,
             Unwritable => database.problems.unwritable = why(),
             Locked => database.locked_since = Some(NOW - 2_000),
