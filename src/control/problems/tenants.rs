@@ -30,8 +30,7 @@ pub(super) fn wal_large(name: &str, size: u64) -> Description {
 }
 
 pub(super) fn uninitialized(name: &str) -> Description {
-    let reason =
-        format!("nothing is published until `{}` or the application creates outboxd's tables", suggest!(DbInit));
+    let reason = format!("it lacks outboxd's tables, so nothing is published; run `{}`", suggest!(DbInit));
     of_tenant(name, "does not have outboxd's tables", reason)
 }
 
