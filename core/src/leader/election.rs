@@ -22,6 +22,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::backoff::doubled;
 use crate::event::Millis;
 use crate::jetstream::subject::SubjectTemplate;
 use crate::leader::jobs::LeaderJob;
@@ -438,7 +439,8 @@ impl LeaderElection {
         self.push(if crashes > limits::RESTARTS {
             LeaderEffect::GiveUp(message)
         } else {
-            LeaderEffect::Write(LeaderJob::RecoverLeases(epoch, publisher), Duration::from_millis(50 << crashes))
+            let delay = doubled(Duration::from_millis(50), crashes as u32, Duration::MAX);
+            LeaderEffect::Write(LeaderJob::RecoverLeases(epoch, publisher), delay)
         });
     }
 

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::backoff::doubled;
+
 /// The time from a write to the round that it causes, and the shortest time between two rounds.
 const DELAY: Duration = Duration::from_secs(10);
 
@@ -60,7 +62,7 @@ impl Rounds {
     /// Records that no table is being compared.
     pub(super) fn finish(&mut self, now: Instant) {
         let Some(began_at) = self.began_at.take() else { return };
-        let spacing = DELAY.saturating_mul(2u32.saturating_pow(self.clean_rounds));
+        let spacing = doubled(DELAY, self.clean_rounds, MAX_INTERVAL);
         let pause = (now - began_at).saturating_mul(PAUSE_FACTOR);
         self.earliest = Some(now + spacing.max(pause).min(MAX_INTERVAL));
     }
