@@ -15,6 +15,7 @@ use crate::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefiniti
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::{mentions, quote, tokens};
+use crate::sqlite::statements::message_of;
 
 const STEP: &str = "create the table of a copy";
 
@@ -323,8 +324,5 @@ fn scratch() -> Result<Connection> {
 /// Runs a statement on a scratch database, and returns SQLite's message if it fails.
 fn compile_error(scratch: &Connection, sql: &str) -> Option<String> {
     let run = || scratch.prepare(sql)?.query([])?.next().map(drop);
-    run().err().map(|error| match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg,
-        other => other.to_string(),
-    })
+    run().err().map(|error| message_of(&error))
 }

@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{quote, tokens};
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::statements::{CachedStatements, message_of};
 
 const STEP: &str = "check the database";
 
@@ -70,10 +70,7 @@ pub(crate) fn ordinary_tables(conn: &Connection) -> Result<Vec<String>> {
 pub(crate) fn attempt<T>(result: rusqlite::Result<T>) -> Result<Result<T, String>> {
     match result.step(STEP) {
         Err(StoreError::Sqlite(fault)) if fault.cause.sqlite_error_code() != Some(ErrorCode::OperationInterrupted) => {
-            Ok(Err(match &*fault.cause {
-                rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
-                other => other.to_string(),
-            }))
+            Ok(Err(message_of(&fault.cause)))
         }
         other => other.map(Ok),
     }

@@ -53,3 +53,11 @@ impl CachedStatements for Connection {
         self.prepare_cached(sql)?.query_map(values, read)?.collect()
     }
 }
+
+/// Returns SQLite's message without the statement, which rusqlite appends.
+pub(crate) fn message_of(error: &rusqlite::Error) -> String {
+    match error {
+        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
+        other => other.to_string(),
+    }
+}

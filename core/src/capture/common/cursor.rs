@@ -7,6 +7,7 @@ use super::plan::TriggerPlan;
 use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::message_of;
 
 /// Returns the columns of the cursor, qualified with the table alias `x`.
 ///
@@ -70,10 +71,7 @@ pub(crate) fn count_after(conn: &Connection, plan: &TriggerPlan, cursor: &[Owned
 
 /// Returns SQLite's message if a statement needs a collation or function that only the application defines.
 pub(crate) fn missing_definition(error: &rusqlite::Error) -> Option<String> {
-    let reason = match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
-        other => other.to_string(),
-    };
+    let reason = message_of(error);
     ["no such collation", "no such function", "unknown function"]
         .iter()
         .any(|text| reason.contains(text))

@@ -5,6 +5,7 @@ use rusqlite::Transaction;
 use super::{cursor, table};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{tokens, unquoted};
+use crate::sqlite::statements::message_of;
 use crate::suggest;
 
 const STEP: &str = "change what is captured";
@@ -18,10 +19,7 @@ pub(crate) fn create_triggers(tx: &Transaction<'_>, table: &str, triggers: &[(St
     let mut writes = table::sample_writes(tx, table)?;
     writes.retain(|sql| tx.prepare(sql).is_ok());
     let unwritable = |error: rusqlite::Error| {
-        let reason = match error {
-            rusqlite::Error::SqlInputError { msg, .. } => msg,
-            other => other.to_string(),
-        };
+        let reason = message_of(&error);
         StoreError::UnsupportedTable(format!(
             "capture triggers would make writes to {table} fail ({reason}); check the expressions of its unique \
              indexes, and run `{check}`",

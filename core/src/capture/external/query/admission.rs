@@ -8,13 +8,13 @@ use super::compile::CompiledQuery;
 use super::keys::KeyScanner;
 use super::lookup::Lookup;
 use super::statement::LookupStatement;
-use super::{STEP, message_of, refused};
+use super::{STEP, refused};
 use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::warnings::ColumnWarning;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::statements::{CachedStatements, message_of};
 
 /// A table with more rows than this must be searched by an index.
 const MAX_SCANNED_ROWS: u32 = 1_000;

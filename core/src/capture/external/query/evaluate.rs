@@ -14,11 +14,12 @@ use super::keys::{KeyPlaces, KeyScanner};
 use super::read_set::DocumentKey;
 use super::record::QueryRecord;
 use super::trace::Trace;
-use super::{STEP, is_caused_by_values, message_of, take_steps, virtual_table};
+use super::{STEP, is_caused_by_values, take_steps, virtual_table};
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::Row;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
+use crate::sqlite::statements::message_of;
 
 /// The limit for one document, in millions of instructions of SQLite's virtual machine. The limit ends an endless
 /// recursion.

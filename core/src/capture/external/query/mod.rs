@@ -63,14 +63,6 @@ fn refused<T>(reason: impl Into<String>) -> Result<T> {
     Err(StoreError::UnsupportedTable(reason.into()))
 }
 
-/// Returns SQLite's message without the statement, which rusqlite appends.
-fn message_of(error: &rusqlite::Error) -> String {
-    match error {
-        rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
-        other => other.to_string(),
-    }
-}
-
 /// Returns whether an error would recur with the same rows, and leaves the other documents unaffected.
 fn is_caused_by_values(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), None | Some(ErrorCode::Unknown | ErrorCode::TooBig | ErrorCode::TypeMismatch))

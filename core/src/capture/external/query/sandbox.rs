@@ -9,12 +9,12 @@ use rusqlite::limits::Limit;
 
 use super::table::Table;
 use super::virtual_table::{self, Catalog};
-use super::{STEP, message_of, refused};
+use super::{STEP, refused};
 use crate::capture::common::table::is_outboxd_table;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::mentions;
-use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::statements::{CachedStatements, message_of};
 use crate::sqlite::table_info::TableInfo;
 
 /// The limit on the bytes that one document may read, and on the size of a single value in a document.
