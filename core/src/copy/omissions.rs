@@ -8,6 +8,7 @@ use serde::Serialize;
 use super::setup::TableDifference;
 use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
 use crate::capture;
+use crate::capture::spec::contains;
 use crate::copy::handler::registry::{self, KnownColumns};
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
@@ -90,19 +91,18 @@ impl CopyPlan {
         let mut omissions =
             Vec::from_iter(self.skipped.iter().cloned().map(|detail| Omission::SkippedTable { detail }));
         if options.tables.is_empty() {
-            let has = |names: &[String], name: &str| names.iter().any(|known| known.eq_ignore_ascii_case(name));
             let mut uncaptured = capture::application_tables(source)?;
             let mut own = capture::application_tables(receiver)?;
             if registry::is_selection(receiver)? {
                 let absent =
-                    self.tables.extract_if(.., |table| !has(&own, &table.target)).map(|table| table.source.name);
+                    self.tables.extract_if(.., |table| !contains(&own, &table.target)).map(|table| table.source.name);
                 omissions.extend(unless_empty(absent.collect()).map(|tables| Omission::UnselectedTables { tables }));
             }
             let tables = capture::list(outbox)?.into_iter().filter(|capture| capture.query.is_none());
             let captured = Vec::from_iter(tables.map(|capture| capture.table));
             let targets = Vec::from_iter(self.tables.iter().map(|table| table.target.clone()));
-            own.retain(|name| !has(&targets, name) && !has(&uncaptured, name));
-            uncaptured.retain(|name| !has(&captured, name));
+            own.retain(|name| !contains(&targets, name) && !contains(&uncaptured, name));
+            uncaptured.retain(|name| !contains(&captured, name));
             omissions.extend(unless_empty(uncaptured).map(|tables| Omission::UncapturedTables { tables }));
             omissions.extend(unless_empty(own).map(|tables| Omission::CopyTables { tables }));
         }

@@ -9,6 +9,7 @@ use serde::{Serialize, Serializer};
 use super::differences::SchemaDifference;
 use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
 use crate::capture;
+use crate::capture::spec::contains;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
 use crate::event::Millis;
@@ -206,8 +207,7 @@ impl CopySetup {
 }
 
 fn all_tables_are_among(conn: &Connection, names: &[String]) -> Result<bool> {
-    let is_named = |table: &String| names.iter().any(|name| name.eq_ignore_ascii_case(table));
-    Ok(capture::application_tables(conn)?.iter().all(is_named))
+    Ok(capture::application_tables(conn)?.iter().all(|table| contains(names, table)))
 }
 
 impl SetupResult {

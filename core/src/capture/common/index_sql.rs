@@ -21,7 +21,7 @@ pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
         if (token.text == "," && depth == 1) || depth == 0 {
             let term = match &tokens[first..at] {
                 [] => return None,
-                [term @ .., order] if !term.is_empty() && is_any(order, &["asc", "desc"]) => term,
+                [term @ .., order] if !term.is_empty() && order.is_any_of(&["asc", "desc"]) => term,
                 term => term,
             };
             terms.push(expression(term, columns, &mut used));
@@ -30,17 +30,13 @@ pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {
         if depth == 0 {
             let filter = match &tokens[first..] {
                 [] => None,
-                [word, filter @ ..] if is_any(word, &["where"]) => Some(expression(filter, columns, &mut used)),
+                [word, filter @ ..] if word.is_any_of(&["where"]) => Some(expression(filter, columns, &mut used)),
                 _ => return None,
             };
             return Some(UniqueConstraint::Expression { terms, filter, columns: used });
         }
     }
     None
-}
-
-fn is_any(token: &Token<'_>, words: &[&str]) -> bool {
-    words.iter().any(|word| token.text.eq_ignore_ascii_case(word))
 }
 
 /// Rewrites an expression without comments and table names, and adds the columns that it mentions to `used`.
@@ -62,7 +58,7 @@ fn expression(tokens: &[Token<'_>], columns: &[String], used: &mut Vec<String>) 
         used.extend(column.filter(|column| !used.contains(column)).cloned());
         // SQLite takes an unknown name in double quotes for a string, but some builds refuse that in a trigger.
         let is_value = tokens.get(at + 1).is_none_or(|next| next.text != "(")
-            && previous.is_none_or(|previous| !is_any(previous, &["collate", "as"]));
+            && previous.is_none_or(|previous| !previous.is_any_of(&["collate", "as"]));
         if token.text.starts_with('"') && column.is_none() && is_value {
             text.push_str(&literal(&name));
         } else {

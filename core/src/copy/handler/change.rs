@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::state::contains;
 use crate::capture::Image;
+use crate::capture::spec::contains;
 use crate::event::envelope::json;
 use crate::event::{Millis, time};
 use crate::inbound::identity::{EventBody, InboundEvent};

@@ -6,6 +6,7 @@ use super::displaced;
 use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, to_json};
 use crate::capture::markers::Start;
+use crate::capture::spec::contains;
 use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
 use crate::schema::{self, ddl};
@@ -107,7 +108,7 @@ pub(crate) fn register(
             continue;
         };
         let Start { key, columns, .. } = table.names.clone();
-        if let Some(column) = columns.iter().find(|name| state::contains(&copy.former_columns, name)) {
+        if let Some(column) = columns.iter().find(|name| contains(&copy.former_columns, name)) {
             copy.set_divergence(tx, &Divergence::ReturnedColumn { column: column.clone() })?;
         }
         let unaltered_since = if alters { None } else { copy.shape.as_ref().map(Shape::typed_at) };
@@ -136,7 +137,7 @@ pub(crate) fn register(
 /// Makes the copy skip the events of all tables that it does not have, if it has no others than these.
 pub(crate) fn select_only(tx: &Transaction<'_>, tables: &[String]) -> Result<()> {
     const IS_PRESENT: &str = "table_name IN (SELECT name FROM sqlite_master WHERE type = 'table')";
-    if CopiedTable::select(tx, IS_PRESENT, [])?.iter().all(|copy| state::contains(tables, &copy.table)) {
+    if CopiedTable::select(tx, IS_PRESENT, [])?.iter().all(|copy| contains(tables, &copy.table)) {
         for copy in &CopiedTable::select(tx, &format!("NOT {IS_PRESENT}"), [])? {
             copy.delete(tx)?;
         }
@@ -282,16 +283,16 @@ impl KnownColumns {
 
     /// Returns whether the column was known before the sources were last registered.
     pub(crate) fn was_published(&self, column: &str) -> bool {
-        self.previous.as_ref().is_some_and(|previous| state::contains(previous, column))
+        self.previous.as_ref().is_some_and(|previous| contains(previous, column))
     }
 
     pub(crate) fn is_former(&self, column: &str) -> bool {
-        state::contains(&self.former, column) && !state::contains(&self.current, column)
+        contains(&self.former, column) && !contains(&self.current, column)
     }
 
     /// Returns whether a column that only the copy has may have been a source's until now.
     pub(crate) fn may_have_vanished(&self, column: &str) -> bool {
-        self.previous.as_ref().is_none_or(|previous| state::contains(previous, column))
+        self.previous.as_ref().is_none_or(|previous| contains(previous, column))
     }
 }
 

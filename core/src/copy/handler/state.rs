@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::divergence::Divergence;
 use crate::capture::markers::End;
+use crate::capture::spec::contains;
 use crate::event::{Millis, Seq};
 use crate::schema::meta::{self, Json, Key};
 use crate::schema::{self, ddl};
@@ -258,11 +259,6 @@ impl CopiedTable {
         self.forget_rows(tx)?;
         tx.execute_cached("DELETE FROM outboxd_copy_tables WHERE id = ?1", [self.id]).step(WRITE).map(drop)
     }
-}
-
-/// Finds a name as SQLite does, ignoring ASCII case.
-pub(super) fn contains(names: &[String], name: &str) -> bool {
-    names.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 pub(super) fn exists(conn: &Connection) -> Result<bool> {
