@@ -16,11 +16,9 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::{mentions, quote, tokens};
 use crate::sqlite::statements::message_of;
+use crate::sqlite::table_info::is_builtin_collation;
 
 const STEP: &str = "create the table of a copy";
-
-/// The collations that every SQLite has. Others exist only in the application's process.
-const COLLATIONS: [&str; 3] = ["BINARY", "NOCASE", "RTRIM"];
 
 /// The statements that create the copy of one table. They do nothing if their object exists.
 #[derive(Clone, Debug)]
@@ -128,7 +126,7 @@ impl TableDdl {
 
     /// Adds a column that only the copy has.
     pub(super) fn add_own_column(&self, tx: &Transaction<'_>, column: &ColumnDefinition) -> Result<()> {
-        let collation = column.collation.as_deref().filter(|name| is_built_in(name));
+        let collation = column.collation.as_deref().filter(|name| is_builtin_collation(name));
         let collate = collation.map(|name| format!(" COLLATE {name}")).unwrap_or_default();
         let generated = column.expression.as_ref().map(|expression| format!(" AS {expression}"));
         let value = generated.unwrap_or_else(|| default_clause(column.default.as_deref()));
@@ -175,7 +173,7 @@ impl Generator<'_> {
                 _ => &column.declared,
             };
             let collation = match column.collation.as_deref() {
-                Some(name) if is_built_in(name) => format!(" COLLATE {}", name.to_ascii_uppercase()),
+                Some(name) if is_builtin_collation(name) => format!(" COLLATE {}", name.to_ascii_uppercase()),
                 Some(name) => {
                     self.note(format!("the column {label} lacks the application's collation {name}"));
                     String::new()
@@ -240,7 +238,7 @@ impl Generator<'_> {
         let label = quote(self.copy.source.label(name)?);
         let own = self.definition.column(name)?.collation.as_deref();
         let [own, wanted] =
-            [own, Some(collation)].map(|name| name.filter(|name| is_built_in(name)).unwrap_or("BINARY"));
+            [own, Some(collation)].map(|name| name.filter(|name| is_builtin_collation(name)).unwrap_or("BINARY"));
         Some(if own.eq_ignore_ascii_case(wanted) { label } else { format!("{label} COLLATE {wanted}") })
     }
 
@@ -288,10 +286,6 @@ impl Generator<'_> {
     fn note(&mut self, text: String) {
         self.notes.push(format!("{}: {text}", self.copy.target));
     }
-}
-
-fn is_built_in(collation: &str) -> bool {
-    COLLATIONS.iter().any(|name| name.eq_ignore_ascii_case(collation))
 }
 
 fn is_integer(column: &ColumnDefinition) -> bool {

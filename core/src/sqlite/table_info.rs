@@ -78,6 +78,11 @@ pub(crate) fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>>
     })
 }
 
+/// Returns whether every SQLite has this collation. Others exist only in the application's process.
+pub(crate) fn is_builtin_collation(name: &str) -> bool {
+    ["BINARY", "NOCASE", "RTRIM"].iter().any(|builtin| builtin.eq_ignore_ascii_case(name))
+}
+
 /// Returns the indexes in the order in which SQLite checks them.
 pub(crate) fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexInfo>> {
     const SQL: &str = r#"SELECT name, "unique", origin = 'pk', partial FROM pragma_index_list(?1)"#;

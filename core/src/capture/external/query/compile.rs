@@ -15,6 +15,7 @@ use crate::capture::common::spec::contains;
 use crate::capture::external::log::layout::Layout;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{literal, quote};
+use crate::sqlite::table_info::is_builtin_collation;
 use crate::suggestion::spelling::did_you_mean;
 
 /// A query that can be run for one key.
@@ -105,7 +106,7 @@ impl CompiledQuery {
     fn check_collations(&self) -> Result<()> {
         for (table, used) in self.inputs() {
             let mut columns = used.iter().chain(&table.order).map(|position| &table.columns[*position]);
-            if let Some(column) = columns.find(|column| !column.has_builtin_collation()) {
+            if let Some(column) = columns.find(|column| !is_builtin_collation(&column.collation)) {
                 return refused(format!(
                     "{}.{} has the collation {}, which only the application has; remove the column from the query, or \
                      capture the table itself",

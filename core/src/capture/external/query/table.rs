@@ -9,7 +9,7 @@ use crate::sqlite::affinity::Affinity;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, IndexInfo, TableInfo};
+use crate::sqlite::table_info::{self, IndexInfo, TableInfo, is_builtin_collation};
 
 #[derive(Debug)]
 pub(crate) struct Table {
@@ -52,16 +52,6 @@ pub(super) struct Index {
     pub(super) order: Vec<SortKey>,
     /// The index has only the rows in which these columns are NULL.
     pub(super) nulls: Vec<usize>,
-}
-
-fn is_builtin(collation: &str) -> bool {
-    ["BINARY", "NOCASE", "RTRIM"].iter().any(|name| collation.eq_ignore_ascii_case(name))
-}
-
-impl Column {
-    pub(super) fn has_builtin_collation(&self) -> bool {
-        is_builtin(&self.collation)
-    }
 }
 
 impl Table {
@@ -143,7 +133,7 @@ impl Table {
             conn.fetch_all(SQL, (&index.name, !is_table), |row| row.try_into()).step(STEP)?;
         let sort_key = |(id, collation, is_descending): (i64, String, bool)| {
             let column = if id == ROWID { self.rowid? } else { usize::try_from(id).ok()? };
-            is_builtin(&collation).then_some(SortKey { column, collation, is_descending })
+            is_builtin_collation(&collation).then_some(SortKey { column, collation, is_descending })
         };
         Ok(entries.into_iter().map_while(sort_key).collect())
     }
@@ -198,7 +188,7 @@ impl Table {
             };
             // BINARY is only a placeholder here, because a query that reads a column with a custom collation is
             // refused.
-            let collation = if column.has_builtin_collation() { &column.collation } else { "BINARY" };
+            let collation = if is_builtin_collation(&column.collation) { &column.collation } else { "BINARY" };
             // SQLite asks for the order that `min()` needs only if the column cannot be NULL.
             let constraint = if column.is_not_null { "NOT NULL" } else { "" };
             format!("{} {declared} COLLATE {collation} {constraint}", quote(&column.name))
