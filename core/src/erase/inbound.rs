@@ -50,7 +50,7 @@ pub(super) fn owner<'a>(message: &InboundMessage, aggregates: &'a Aggregates) ->
     {
         return find(event.aggregate_type.as_deref()?, event.aggregate_id.as_deref()?);
     }
-    let header = |name: &str| percent_decode(message.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name))?.1);
+    let header = |name: &str| percent_decode(message.headers.get(name)?);
     let by_headers = || find(&header("Outboxd-Aggregate-Type")?, &header("Outboxd-Aggregate-Id")?);
     let by_body = || {
         let Envelope { aggregate_type, aggregate_id } = serde_json::from_slice(&message.payload).ok()?;

@@ -216,8 +216,8 @@ impl Handler for SqlHandler {
     ) -> Result<Disposition, HandlerError> {
         let before = tx.total_changes();
         let mut writes = false;
-        let header = context.message.headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("Outboxd-Tenant"));
-        let tenant = header.map(|(_, raw)| decode_header(raw).unwrap_or(raw.into()));
+        let header = context.message.headers.get("Outboxd-Tenant");
+        let tenant = header.map(|raw| decode_header(raw).unwrap_or(raw.into()));
         for statement in &self.statements {
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(explain)?;
             for index in 1..=prepared.parameter_count() {

@@ -39,6 +39,11 @@ impl InboundHeaders {
         })
     }
 
+    /// Returns the value of the first header with this name, ignoring ASCII case.
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+        self.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    }
+
     /// Returns whether a header has exactly this name.
     pub fn contains(&self, name: &str) -> bool {
         let mut start = 0;

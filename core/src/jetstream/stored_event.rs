@@ -33,26 +33,22 @@ pub struct StoredEventPage {
 /// raised above the values read here, so those values must stay far from overflow.
 const MAX_COUNTER: i64 = 1 << 53;
 
-fn header<'a>(message: &'a InboundMessage, name: &str) -> Option<&'a str> {
-    message.headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-}
-
 impl StoredEvent {
     /// Returns the source of a message, provided that it is the event with this ID.
     pub fn source_of(message: &InboundMessage, event_id: &str) -> Option<String> {
-        let text = |name: &str| percent_decode(header(message, name)?);
+        let text = |name: &str| percent_decode(message.headers.get(name)?);
         text("ce-id").filter(|id| id == event_id).and(text("ce-source")).map(String::from)
     }
 
     /// Parses a message of any outbox, and also returns its source.
     pub fn with_source(message: &InboundMessage) -> Option<(Self, String)> {
-        let source = percent_decode(header(message, "ce-source")?)?;
+        let source = percent_decode(message.headers.get("ce-source")?)?;
         Some((Self::from_message(message, &source)?, source.into()))
     }
 
     /// Parses a message. Returns `None` if it is not an event published by the outbox of `source`.
     pub fn from_message(message: &InboundMessage, source: &str) -> Option<Self> {
-        let header = |name: &str| header(message, name);
+        let header = |name: &str| message.headers.get(name);
         let text = |name: &str| percent_decode(header(name)?);
         let number = |name: &str| header(name)?.parse().ok().filter(|n| (1..=MAX_COUNTER).contains(n));
         if text("ce-source")? != source {

@@ -14,7 +14,6 @@ use crate::event::{Millis, Seq, time};
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::HandlerContext;
 use crate::inbox::types::TableTarget;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
 
 pub(super) struct Arrival<'a> {
@@ -31,10 +30,6 @@ pub(super) struct Arrival<'a> {
     pub(super) at: Option<Millis>,
 }
 
-pub(super) fn header<'a>(message: &'a InboundMessage, name: &str) -> Option<&'a str> {
-    message.headers.iter().find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value)
-}
-
 impl<'a> Arrival<'a> {
     pub(super) fn new(
         tx: &'a Transaction<'a>,
@@ -45,18 +40,18 @@ impl<'a> Arrival<'a> {
     ) -> Self {
         let label = if target.source_column.is_none() {
             "".into()
-        } else if let Some(tenant) = header(context.message, "Outboxd-Tenant").filter(|raw| !raw.is_empty()) {
+        } else if let Some(tenant) = context.message.headers.get("Outboxd-Tenant").filter(|raw| !raw.is_empty()) {
             decode_header(tenant).unwrap_or(tenant.into())
         } else {
             Cow::Borrowed(&*event.source)
         };
-        let at = change::occurred_at(event).or_else(|| time::parse(header(context.message, "ce-time")?));
+        let at = change::occurred_at(event).or_else(|| time::parse(context.message.headers.get("ce-time")?));
         let aggregate_type = aggregate_type.unwrap_or_default();
         Self { tx, event, context, session: CopySession::of(context), target, aggregate_type, label, at }
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&'a str> {
-        header(self.context.message, name)
+        self.context.message.headers.get(name)
     }
 
     pub(super) fn origin<'b>(&'b self, table: &'b str) -> Origin<'b> {

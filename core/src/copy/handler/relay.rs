@@ -7,7 +7,6 @@
 use rusqlite::Transaction;
 use twox_hash::XxHash64;
 
-use super::arrival::header;
 use super::change;
 use super::session::{CopySession, Effect};
 use super::state::{OWN_CHANGES, Origin};
@@ -51,7 +50,7 @@ fn token(source: &str, table: &str) -> String {
 impl<'a> Path<'a> {
     pub(super) fn of(event: &'a InboundEvent<'_>, context: &'a HandlerContext<'_>, table: &'a str) -> Self {
         Self {
-            via: header(context.message, VIA),
+            via: context.message.headers.get(VIA),
             source: &event.source,
             table,
             own_source: &context.settings.own_source,
@@ -122,7 +121,7 @@ pub(crate) fn note_own_event(
     target: &TableTarget,
 ) -> Result<()> {
     let is_change = change::verb(event).is_some_and(|kind| kind != "snapshot");
-    let is_relayed = header(message, VIA).is_some();
+    let is_relayed = message.headers.get(VIA).is_some();
     if !is_change || is_relayed || target.source_column.is_some() {
         return Ok(());
     }
