@@ -107,7 +107,8 @@ impl FinishedRows {
     }
 }
 
-fn delete_rows(application: &Transaction<'_>, rows: &[Mark]) -> Result<Deletion> {
+/// Deletes each of the `rows` that is still unchanged in the application's table.
+pub(crate) fn delete_rows(application: &Transaction<'_>, rows: &[Mark]) -> Result<Deletion> {
     let mut deletion = Deletion::default();
     if rows.is_empty() {
         return Ok(deletion);

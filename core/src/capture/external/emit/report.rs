@@ -5,8 +5,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
-use crate::capture::external::log::emit_table::{EmitTable, STEP, aggregate_of};
+use crate::capture::external::log::emit_table::{EmitTable, STEP};
 use crate::event::AggregateKey;
+use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -73,8 +74,7 @@ pub fn aggregate_with_real_id(own: &Connection) -> Result<Option<AggregateKey>> 
     if !store::exists(own)? {
         return Ok(None);
     }
-    let read = |row: &rusqlite::Row<'_>| Ok(aggregate_of(row.get_ref(0)?, row.get_ref(1)?));
-    own.fetch_optional(SQL, [], read).step(READ)
+    own.fetch_optional(SQL, [], |row| rows::key(row, 0)).step(READ)
 }
 
 /// The size of an emit table that the daemon has not read to its end.

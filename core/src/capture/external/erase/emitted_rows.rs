@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::admin::prune::{read_if_owned, writer_if_owned};
+use crate::capture::external::emit::removal::delete_rows;
 use crate::capture::external::emit::store::{self, Outcome, READ};
-use crate::capture::external::log::emit_table::{self, EmitTable, Mark, STEP};
+use crate::capture::external::log::emit_table::{EmitTable, Mark, STEP};
 use crate::capture::external::store::CapturedFile;
 use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
+use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
@@ -50,7 +52,7 @@ impl EmittedRows {
         let mut statement = snapshot.prepare(SQL).step(STEP)?;
         let mut keys = statement.query([]).step(STEP)?;
         while let Some(key) = keys.next().step(STEP)? {
-            let aggregate = emit_table::aggregate_of(key.get_ref_unwrap(1), key.get_ref_unwrap(2));
+            let aggregate = rows::key(key, 1).step(STEP)?;
             if !wanted.contains(&aggregate) {
                 continue;
             }
@@ -73,7 +75,7 @@ impl EmittedRows {
     pub fn delete(&self, own: &Connection) -> Result<()> {
         let Some(mut writer) = writer_if_owned(own, &self.path)? else { return Ok(()) };
         for rows in self.rows.chunks(ROWS_PER_TRANSACTION) {
-            writer.write(|tx| secure_delete::with(tx, || delete(tx, rows)))?;
+            writer.write(|tx| secure_delete::with(tx, || delete_rows(tx, rows)))?;
         }
         writer.sync()
     }
@@ -95,7 +97,7 @@ pub(crate) fn aggregates(
         let mut statement = snapshot.prepare(SQL).step(STEP)?;
         let mut rows = statement.query([]).step(STEP)?;
         while let Some(row) = rows.next().step(STEP)? {
-            let aggregate = emit_table::aggregate_of(row.get_ref_unwrap(0), row.get_ref_unwrap(1));
+            let aggregate = rows::key(row, 0).step(STEP)?;
             if is_wanted(&aggregate) {
                 found.insert(aggregate);
             }
@@ -103,16 +105,6 @@ pub(crate) fn aggregates(
         Ok(found)
     };
     Ok(read_if_owned(own, &path, search)?.unwrap_or_default())
-}
-
-fn delete(application: &Transaction<'_>, rows: &[Mark]) -> Result<()> {
-    let emit_table = EmitTable::read(application)?;
-    for row in rows {
-        if row.is_intact(application, &emit_table)? {
-            emit_table::delete(application, row.number)?;
-        }
-    }
-    Ok(())
 }
 
 /// Prevents the row with this event id from getting an event, even if a restore brings the row back. Returns false if

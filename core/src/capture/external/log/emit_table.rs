@@ -2,7 +2,6 @@
 
 use std::ops::{ControlFlow, RangeInclusive};
 
-use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
@@ -103,12 +102,8 @@ impl EmitRow {
 
     /// Returns the row's aggregate, even if the row is invalid.
     pub(crate) fn aggregate(&self) -> AggregateKey {
-        aggregate_of(self.aggregate_type.as_value(), self.aggregate_id.as_value())
+        AggregateKey::new(&as_text(self.aggregate_type.as_value()), &as_text(self.aggregate_id.as_value()))
     }
-}
-
-pub(crate) fn aggregate_of(aggregate_type: ValueRef<'_>, id: ValueRef<'_>) -> AggregateKey {
-    AggregateKey::new(&as_text(aggregate_type), &as_text(id))
 }
 
 impl EmitTable {
