@@ -13,7 +13,7 @@ use super::{AggregateName, ERASE, FIND};
 use crate::capture::backfill::BackfillKind;
 use crate::capture::external::restore::returned::tombstone;
 use crate::capture::inline::backfill;
-use crate::capture::plan::{EMPTY_KEY, KeyColumn, column};
+use crate::capture::plan::{KeyColumn, column, split_id};
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures, cursor};
 use crate::event::AggregateKey;
@@ -110,14 +110,7 @@ struct RowLookup {
 impl RowLookup {
     /// Returns `None` if the id cannot be one of this key.
     fn new(key: &[KeyColumn], id: &str) -> Option<Self> {
-        let parts = match key.len() {
-            1 if id == EMPTY_KEY => vec![String::new()],
-            1 => vec![id.to_owned()],
-            _ => id.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect(),
-        };
-        if parts.len() != key.len() {
-            return None;
-        }
+        let parts = split_id(id, key.len())?;
         let mut conditions = Vec::new();
         for (part, number) in key.iter().zip(1..) {
             let value = column("x", &part.name);

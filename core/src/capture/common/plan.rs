@@ -72,6 +72,16 @@ pub(crate) struct TriggerPlan {
 /// The aggregate id of a row whose key is an empty text or blob.
 pub(crate) const EMPTY_KEY: &str = "(empty)";
 
+/// Splits an aggregate id into the parts of its key. Returns `None` unless there are `length` parts.
+pub(crate) fn split_id(id: &str, length: usize) -> Option<Vec<String>> {
+    let parts = match length {
+        1 if id == EMPTY_KEY => vec![String::new()],
+        1 => vec![id.to_owned()],
+        _ => id.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect(),
+    };
+    (parts.len() == length).then_some(parts)
+}
+
 /// Returns the name and the SQL of each trigger for a plan. Each kind of capture has its own generator.
 pub(crate) type TriggerGenerator = fn(&TriggerPlan) -> Vec<(String, String)>;
 

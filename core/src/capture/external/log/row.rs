@@ -7,7 +7,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use twox_hash::XxHash64;
 
 use super::layout::Layout;
-use crate::capture::common::plan::EMPTY_KEY;
+use crate::capture::common::plan::{EMPTY_KEY, split_id};
 use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::secrets::rows::UnsentName;
 use crate::sqlite::sql_value::OwnedValue;
@@ -102,11 +102,7 @@ pub(crate) fn write_id<'a>(key: impl ExactSizeIterator<Item = ValueRef<'a>>, id:
 /// Returns a key of `length` parts that has this aggregate id. An id does not show the storage class of a part, so each
 /// part gets the storage class of the same part in the `sample` key where possible.
 pub(crate) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Option<Vec<OwnedValue>> {
-    let parts = match length {
-        1 if id == EMPTY_KEY => vec![String::new()],
-        1 => vec![id.to_owned()],
-        _ => id.split('/').map(|part| part.replace("~1", "/").replace("~0", "~")).collect(),
-    };
+    let parts = split_id(id, length)?;
     let typed = |(index, part): (usize, &String)| {
         let value = match sample.get(index) {
             None | Some(OwnedValue::Integer(_)) => part.parse().ok().map(OwnedValue::Integer),
@@ -120,7 +116,7 @@ pub(crate) fn key_of_id(id: &str, length: usize, sample: &[OwnedValue]) -> Optio
         };
         value.filter(has_same_id).unwrap_or_else(|| OwnedValue::text(part.as_bytes()))
     };
-    if parts.len() == length { Some(parts.iter().enumerate().map(typed).collect()) } else { None }
+    Some(parts.iter().enumerate().map(typed).collect())
 }
 
 /// A row with its aggregate id.
