@@ -62,8 +62,7 @@ pub fn checkpoint(conn: &Connection) {
 /// Returns whether the checkpoint has copied every frame.
 fn checkpoint_passively(conn: &Connection) -> Result<bool> {
     separate_wal::ensure_absent(Path::new(conn.path().unwrap_or_default()))?;
-    let result = conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], checkpoint_result);
-    let (_, frames, checkpointed) = result.step("checkpoint the WAL")?;
+    let (_, frames, checkpointed) = run_checkpoint(conn, "PASSIVE")?;
     Ok(checkpointed >= frames)
 }
 
@@ -147,7 +146,6 @@ pub fn truncate<T>(
     is_writing: TimeoutExemption,
     guard: impl FnOnce() -> T,
 ) -> Result<TruncateResult> {
-    const STEP: &str = "checkpoint the WAL";
     if !checkpoint_passively(conn)? {
         return Ok(TruncateResult::BlockedByReader);
     }
@@ -155,7 +153,7 @@ pub fn truncate<T>(
     let started = Instant::now();
     set_busy_timeout_with_exemption(timeout, Box::new(move || started.elapsed() < MAX_GAP_WAIT && is_writing()));
     let result = loop {
-        match conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step(STEP) {
+        match run_checkpoint(conn, "TRUNCATE") {
             // A negative frame count means that another process is checkpointing.
             Ok((true, ..0, _)) if started.elapsed() < MAX_GAP_WAIT => std::thread::sleep(RETRY_DELAY),
             result => {
@@ -171,8 +169,7 @@ pub fn truncate<T>(
 /// snapshot, and so blocks all writers for up to `timeout`.
 pub(crate) fn truncate_after_readers(conn: &Connection, timeout: Duration) -> Result<TruncateResult> {
     set_busy_timeout(timeout);
-    let (is_busy, ..) =
-        conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step("checkpoint the WAL")?;
+    let (is_busy, ..) = run_checkpoint(conn, "TRUNCATE")?;
     Ok(if is_busy { TruncateResult::Busy } else { TruncateResult::Truncated })
 }
 
@@ -185,7 +182,6 @@ pub fn truncate_if_unused<T>(
     holders: &LockInspector,
     guard: impl FnOnce() -> Result<T>,
 ) -> Result<TruncateResult> {
-    const STEP: &str = "checkpoint the WAL";
     set_busy_timeout(Duration::ZERO);
     if !checkpoint_passively(conn)? {
         return Ok(TruncateResult::BlockedByReader);
@@ -194,14 +190,13 @@ pub fn truncate_if_unused<T>(
         return Ok(TruncateResult::Busy);
     }
     let _guard = guard()?;
-    let (is_busy, ..) = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], checkpoint_result).step(STEP)?;
+    let (is_busy, ..) = run_checkpoint(conn, "TRUNCATE")?;
     Ok(if is_busy { TruncateResult::Busy } else { TruncateResult::Truncated })
 }
 
-/// Reads the result of `PRAGMA wal_checkpoint`: whether it was blocked, the frames in the WAL, and the frames
-/// checkpointed.
-fn checkpoint_result(row: &rusqlite::Row<'_>) -> rusqlite::Result<(bool, i64, i64)> {
-    Ok((row.get(0)?, row.get(1)?, row.get(2)?))
+/// Runs `PRAGMA wal_checkpoint`. Returns whether it was blocked, the frames in the WAL, and the frames checkpointed.
+fn run_checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i64)> {
+    conn.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| row.try_into()).step("checkpoint the WAL")
 }
 
 #[cfg(test)]
