@@ -180,8 +180,8 @@ pub(crate) fn sample_writes(conn: &Connection, table: &str) -> Result<Vec<String
     ])
 }
 
-pub(crate) fn refused<T>(reason: String) -> Result<T> {
-    Err(StoreError::UnsupportedTable(reason))
+pub(crate) fn refused<T>(reason: impl Into<String>) -> Result<T> {
+    Err(StoreError::UnsupportedTable(reason.into()))
 }
 
 /// Reads a table, and rejects it if it is of a kind that cannot be captured.

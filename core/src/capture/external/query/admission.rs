@@ -4,13 +4,14 @@
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
+use super::STEP;
 use super::compile::CompiledQuery;
 use super::keys::KeyScanner;
 use super::lookup::Lookup;
 use super::statement::LookupStatement;
-use super::{STEP, refused};
 use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::spec::{CaptureSpec, contains};
+use crate::capture::common::table::refused;
 use crate::capture::common::warnings::ColumnWarning;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;

@@ -55,13 +55,7 @@ mod virtual_table;
 
 use rusqlite::{ErrorCode, Statement, StatementStatus};
 
-use crate::sqlite::error::{Result, StoreError};
-
 pub(super) const STEP: &str = "run a captured query";
-
-fn refused<T>(reason: impl Into<String>) -> Result<T> {
-    Err(StoreError::UnsupportedTable(reason.into()))
-}
 
 /// Returns whether an error would recur with the same rows, and leaves the other documents unaffected.
 fn is_caused_by_values(error: &rusqlite::Error) -> bool {

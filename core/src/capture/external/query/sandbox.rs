@@ -7,10 +7,10 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::limits::Limit;
 
+use super::STEP;
 use super::table::Table;
 use super::virtual_table::{self, Catalog};
-use super::{STEP, refused};
-use crate::capture::common::table::is_outboxd_table;
+use crate::capture::common::table::{is_outboxd_table, refused};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::mentions;
