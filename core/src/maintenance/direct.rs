@@ -46,7 +46,7 @@ pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) 
     job(&connection::begin(&mut open_to_write(path)?, path)?)
 }
 
-fn open_to_write(path: &Path) -> Result<Connection> {
+pub(super) fn open_to_write(path: &Path) -> Result<Connection> {
     let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
     upgrade::prepare_to_write(&mut conn, path)?;
     Ok(conn)

@@ -19,13 +19,13 @@ use std::time::{Duration, Instant};
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use crate::event::Millis;
-use crate::maintenance::upgrade;
+use crate::maintenance::direct;
 use crate::outbox::audit;
 use crate::outbox::lost_places;
 use crate::outbox::rows::timestamp;
 use crate::schema::meta;
 use crate::schema::webhooks;
-use crate::sqlite::connection::{self, ConnectionSettings, Synchronous};
+use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::webhook::store::outcomes;
@@ -317,8 +317,7 @@ pub fn prune(
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
-    upgrade::prepare_to_write(&mut conn, path)?;
+    let mut conn = direct::open_to_write(path)?;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;
     let mut pacer = Pacer::default();

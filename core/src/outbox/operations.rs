@@ -21,6 +21,7 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::suggest;
+use crate::text::count;
 
 /// The number of events that one audit entry names.
 pub(crate) const MAX_AUDITED_IDS: usize = 100;
@@ -217,6 +218,5 @@ pub(crate) fn write_audit(tx: &Transaction<'_>, actor: &str, verb: &str, changed
     if changed.done.len() > MAX_AUDITED_IDS {
         target.push_str(&format!(" and {} more", changed.done.len() - MAX_AUDITED_IDS));
     }
-    let plural = if changed.done.len() == 1 { "" } else { "s" };
-    audit::write(tx, actor, verb, &target, &format!("{} event{plural}", changed.done.len()))
+    audit::write(tx, actor, verb, &target, &count(changed.done.len() as u64, "event"))
 }

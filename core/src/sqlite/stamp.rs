@@ -36,7 +36,7 @@ struct Contents {
 impl Contents {
     fn new(metadata: &Metadata) -> Self {
         Self {
-            identity: FileIdentity { dev: metadata.dev(), ino: metadata.ino() },
+            identity: FileIdentity::of(metadata),
             size: metadata.len(),
             modified: Timestamp::new(metadata.mtime(), metadata.mtime_nsec()),
         }

@@ -2,14 +2,13 @@
 //!
 //! The file is never opened here, because closing a descriptor would drop SQLite's locks on it.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FileSizes, sizes};
-use crate::sqlite::connection;
+use crate::sqlite::connection::{self, FileIdentity};
 
 /// The application's file of an external capture, and its file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,6 +28,7 @@ impl ApplicationFile {
     /// `own` is outboxd's file.
     pub fn read(path: &Path, own: &Path) -> Self {
         let journal = std::fs::metadata(connection::sidecar(path, "-journal"));
+        let device = |path| FileIdentity::from_path(path).map(|file| file.dev);
         Self {
             path: path.display().to_string(),
             sizes: sizes(path),
@@ -36,8 +36,4 @@ impl ApplicationFile {
             shares_disk: device(path).is_some_and(|found| device(own) == Some(found)),
         }
     }
-}
-
-fn device(path: &Path) -> Option<u64> {
-    std::fs::metadata(path).ok().map(|metadata| metadata.dev())
 }
