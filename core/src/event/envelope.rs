@@ -250,11 +250,11 @@ fn parse_envelope(bytes: &Bytes, text: &str) -> Result<NewEvent, EnvelopeError> 
         raw.map(|raw| (name, raw)).ok_or_else(|| EnvelopeError::member(name, "is missing"))
     };
     let event = NewEvent {
-        event_id: parse_id(get("event_id")?)?,
-        event_type: parse_name(get("event_type")?)?,
+        event_id: parse_checked(get("event_id")?, id_problem)?,
+        event_type: parse_checked(get("event_type")?, name_problem)?,
         schema_version: parse_version(get("schema_version")?)?,
-        aggregate_type: parse_name(get("aggregate_type")?)?,
-        aggregate_id: parse_name(get("aggregate_id")?)?,
+        aggregate_type: parse_checked(get("aggregate_type")?, name_problem)?,
+        aggregate_id: parse_checked(get("aggregate_id")?, name_problem)?,
         aggregate_version: parse_version(get("aggregate_version")?)?,
         payload: with_utc_time(bytes, text, get("occurred_at")?)?,
     };
@@ -297,11 +297,11 @@ fn parse_string((name, raw): Member<'_>) -> Result<Cow<'_, str>, EnvelopeError> 
     }
 }
 
-/// Parses a string that becomes an outbox column and a subject token.
-fn parse_name(member: Member<'_>) -> Result<String, EnvelopeError> {
+/// Parses a string that becomes an outbox column. `problem` is [`name_problem`] or [`id_problem`].
+fn parse_checked(member: Member<'_>, problem: fn(&str) -> Option<String>) -> Result<String, EnvelopeError> {
     let name = member.0;
     let text = parse_string(member)?;
-    match name_problem(&text) {
+    match problem(&text) {
         Some(reason) => Err(EnvelopeError::member(name, reason)),
         None => Ok(text.into_owned()),
     }
@@ -317,15 +317,6 @@ pub fn name_problem(text: &str) -> Option<String> {
         return Some(format!("has more than {} characters", limits::NAME_CHARS));
     }
     text.contains('\0').then(|| "must not contain a zero byte".into())
-}
-
-fn parse_id(member: Member<'_>) -> Result<String, EnvelopeError> {
-    let name = member.0;
-    let text = parse_string(member)?;
-    match id_problem(&text) {
-        Some(reason) => Err(EnvelopeError::member(name, reason)),
-        None => Ok(text.into_owned()),
-    }
 }
 
 /// Like [`name_problem`], for an event id. The id becomes part of `Nats-Msg-Id`, which cannot contain control

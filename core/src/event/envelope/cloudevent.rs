@@ -219,7 +219,7 @@ fn validate(attributes: &Attributes<'_>, data: Data, own_source: &str) -> Result
     // Binary mode has only strings, so structured mode treats 17 and "17" alike.
     let text = |name| match optional(name) {
         Some((_, raw)) if raw.parse::<i64>().is_ok() => Ok(Some(raw.to_owned())),
-        member => member.map(super::parse_name).transpose(),
+        member => member.map(|member| super::parse_checked(member, super::name_problem)).transpose(),
     };
     let required = |name| text(name)?.ok_or_else(|| EnvelopeError::member(name, "is missing"));
     let number =
