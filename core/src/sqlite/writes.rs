@@ -12,7 +12,7 @@ pub mod yielder;
 
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
 use crate::event::Seq;
 
@@ -74,23 +74,23 @@ impl WriteTracker {
 
     /// Records that the writer is waiting for the lock. A retry keeps the original start time.
     pub fn start_lock_wait(&self) {
-        self.state().waiting_since.get_or_insert_with(Instant::now);
+        self.state.lock().waiting_since.get_or_insert_with(Instant::now);
     }
 
     /// Records that the writer is no longer blocked by another process.
     pub fn end_lock_wait(&self) {
-        self.state().waiting_since = None;
+        self.state.lock().waiting_since = None;
     }
 
     /// Returns when the writer began to wait for the lock, if it is waiting.
     pub fn waiting_since(&self) -> Option<Instant> {
-        self.state().waiting_since
+        self.state.lock().waiting_since
     }
 
     /// Records the start of one of our transactions, at which point all earlier external commits are visible.
     /// `is_watched` is true if the WAL watcher is notified of its writes.
     pub fn begin(&self, wakes_watcher: bool) -> WriteGuard<'_> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.active += 1;
         state.active_watched += usize::from(wakes_watcher);
         state.watched_total += u64::from(wakes_watcher);
@@ -99,24 +99,24 @@ impl WriteTracker {
 
     /// Records that we are truncating the WAL.
     pub fn begin_truncation(&self) -> WriteGuard<'_> {
-        self.state().truncated = true;
+        self.state.lock().truncated = true;
         self.begin(true)
     }
 
     /// Returns whether one of our transactions is in progress in addition to the truncation.
     pub fn is_writing_during_truncation(&self) -> bool {
-        self.state().active > 1
+        self.state.lock().active > 1
     }
 
     /// Returns whether the WAL was truncated since the last call.
     pub fn take_truncated(&self) -> bool {
-        std::mem::take(&mut self.state().truncated)
+        std::mem::take(&mut self.state.lock().truncated)
     }
 
     /// Waits up to `timeout` until no watched write is in progress. Returns how many have started so far, and whether
     /// all have finished.
     pub fn wait_for_watched_writes(&self, timeout: Duration) -> (u64, bool) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.write_finished.wait_while_for(&mut state, |state| state.active_watched > 0, timeout);
         (state.watched_total, state.active_watched == 0)
     }
@@ -124,31 +124,31 @@ impl WriteTracker {
     /// Returns whether another process has committed since our last transaction ended. `commits` is the counter of the WAL
     /// index, read before this call. Earlier commits are noticed by the writer.
     pub fn is_external_commit(&self, commits: u32) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let is_newer = |own: u32| commits.wrapping_sub(own).cast_signed() > 0;
         state.active == 0 && state.commits_after_own.is_none_or(is_newer)
     }
 
     /// Records a commit by another process.
     pub fn record_external_commit(&self) {
-        self.state().last_external_commit = Some(Instant::now());
+        self.state.lock().last_external_commit = Some(Instant::now());
     }
 
     /// Returns when another process was last seen to commit.
     pub fn last_external_commit(&self) -> Option<Instant> {
-        self.state().last_external_commit
+        self.state.lock().last_external_commit
     }
 
     /// Returns whether another process has committed within the last second.
     pub fn has_external_writer(&self) -> bool {
-        self.state().last_external_commit.is_some_and(|at| at.elapsed() < Self::EXTERNAL_WRITER_WINDOW)
+        self.state.lock().last_external_commit.is_some_and(|at| at.elapsed() < Self::EXTERNAL_WRITER_WINDOW)
     }
 
     /// Records that the relay held the lock for `hold` to change `rows` rows.
     pub fn record_hold(&self, rows: u64, hold: Duration) {
         // With few rows, the commit dominates the time.
         if rows >= *CONTENDED_ROWS.start() {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let sample = hold.div_f64(rows as f64);
             let average = state.hold_per_row;
             // A moving average. The sample is capped so that a single disk stall has little effect.
@@ -158,7 +158,7 @@ impl WriteTracker {
 
     /// Records that the relay changed `rows` rows, and that the newest event is `end`.
     pub fn record_progress(&self, rows: u64, end: Seq) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let new = end.saturating_sub(state.last_seq.replace(end).unwrap_or(end)).max(0);
         let lead = state.lead.saturating_add_unsigned(rows).saturating_sub(new.saturating_mul(OUTRUN_FACTOR));
         state.lead = lead.clamp(-MAX_LEAD, MAX_LEAD);
@@ -166,48 +166,44 @@ impl WriteTracker {
 
     /// Returns whether another process is writing while the relay drains a backlog much faster than new events arrive.
     pub fn outruns_external_writer(&self) -> bool {
-        self.has_external_writer() && self.state().lead > 0
+        self.has_external_writer() && self.state.lock().lead > 0
     }
 
     /// Returns how many rows the relay may change per transaction, or `None` if no other process is writing.
     pub fn contended_row_limit(&self) -> Option<usize> {
-        let row = self.state().hold_per_row;
+        let row = self.state.lock().hold_per_row;
         let rows = TARGET_HOLD.as_nanos().checked_div(row.as_nanos()).map_or(*CONTENDED_ROWS.end(), |rows| rows as u64);
         self.has_external_writer().then_some(rows.clamp(*CONTENDED_ROWS.start(), *CONTENDED_ROWS.end()) as usize)
     }
 
     /// Records that the relay is being notified of new rows.
     pub fn mark_unread(&self) {
-        self.state().unread = true;
+        self.state.lock().unread = true;
     }
 
     /// Records that the relay is starting a read, which sees everything committed so far.
     pub fn begin_read(&self) {
-        if std::mem::take(&mut self.state().unread) {
+        if std::mem::take(&mut self.state.lock().unread) {
             self.read_started.notify_all();
         }
     }
 
     /// Waits up to `timeout` until the relay has started a read since it was last notified.
     pub fn wait_for_read(&self, timeout: Duration) {
-        self.read_started.wait_while_for(&mut self.state(), |state| state.unread, timeout);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        self.read_started.wait_while_for(&mut self.state.lock(), |state| state.unread, timeout);
     }
 }
 
 impl WriteGuard<'_> {
     /// Ends a transaction. `commits` is the counter of the WAL index after it.
     pub fn finish(self, commits: u32) {
-        self.writes.state().commits_after_own = Some(commits);
+        self.writes.state.lock().commits_after_own = Some(commits);
     }
 }
 
 impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.writes.state();
+        let mut state = self.writes.state.lock();
         state.active -= 1;
         state.active_watched -= usize::from(self.is_watched);
         drop(state);

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use crate::outbox::generation::OutboxGeneration;
@@ -31,33 +31,29 @@ enum Knowledge {
 impl ComparedMarker {
     /// Notes that the stream has no event that the open file lacks.
     pub fn set_compared(&self, epoch: Epoch) {
-        *self.knowledge() = Knowledge::Compared(epoch);
+        *self.0.lock() = Knowledge::Compared(epoch);
     }
 
     /// Records the state of the file after a clean drain, provided that it was compared in its current epoch.
     pub fn record(&self, conn: &Connection) -> Result<()> {
-        let Knowledge::Compared(compared) = *self.knowledge() else { return Ok(()) };
+        let Knowledge::Compared(compared) = *self.0.lock() else { return Ok(()) };
         if lease::current_epoch(conn)? == Some(compared) { self.record_new_source(conn) } else { Ok(()) }
     }
 
     /// Records the state of a file that has just been given a new source, of which the stream cannot have any event.
     pub fn record_new_source(&self, conn: &Connection) -> Result<()> {
-        *self.knowledge() = Knowledge::Recorded(lease::current_epoch(conn)?, OutboxGeneration::read(conn)?);
+        *self.0.lock() = Knowledge::Recorded(lease::current_epoch(conn)?, OutboxGeneration::read(conn)?);
         Ok(())
     }
 
     /// Returns whether this is the recorded file, and forgets the record. Call it before the takeover.
     pub fn take(&self, conn: &Connection) -> Result<bool> {
-        let Knowledge::Recorded(epoch, end) = std::mem::take(&mut *self.knowledge()) else { return Ok(false) };
+        let Knowledge::Recorded(epoch, end) = std::mem::take(&mut *self.0.lock()) else { return Ok(false) };
         let is_same = end.fence(conn, || {
             let is_backup = Reconciliation::begin(conn, None)?.is_needed();
             Ok(Fenced::Applied(!is_backup && lease::current_epoch(conn)? == epoch))
         })?;
         Ok(matches!(is_same, Fenced::Applied(true)))
-    }
-
-    fn knowledge(&self) -> MutexGuard<'_, Knowledge> {
-        self.0.lock()
     }
 }
 

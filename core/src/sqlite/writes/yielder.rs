@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
 use crate::sqlite::connection::sidecar;
@@ -91,7 +91,8 @@ impl Yielder {
             // Flushing first shortens that window, because the commit then writes only one frame.
             tx.cache_flush().step("write to the WAL")?;
         }
-        let may_commit = self.policy().before_commit(self.holders.locks(), Instant::now()) == YieldDecision::Proceed;
+        let may_commit =
+            self.policy.lock().before_commit(self.holders.locks(), Instant::now()) == YieldDecision::Proceed;
         if !may_commit {
             // Rolling back a schema change discards the parsed schema.
             self.parsed_schema.store(UNKNOWN_SCHEMA, Ordering::Relaxed);
@@ -101,25 +102,21 @@ impl Yielder {
 
     /// Records that the transaction has committed or failed.
     pub fn finish(&self) {
-        self.policy().finish(self.holders.header().commits);
+        self.policy.lock().finish(self.holders.header().commits);
     }
 
     /// See [`YieldPolicy::schema_changed`].
     pub fn schema_changed(&self) {
-        self.policy().schema_changed(Instant::now());
+        self.policy.lock().schema_changed(Instant::now());
     }
 
     /// See [`YieldPolicy::has_deferred_writer`].
     pub fn has_deferred_writer(&self) -> bool {
-        self.policy().has_deferred_writer()
+        self.policy.lock().has_deferred_writer()
     }
 
     fn may_write(&self) -> bool {
-        self.policy().before_write(self.holders.locks(), Instant::now()) == YieldDecision::Proceed
-    }
-
-    fn policy(&self) -> MutexGuard<'_, YieldPolicy> {
-        self.policy.lock()
+        self.policy.lock().before_write(self.holders.locks(), Instant::now()) == YieldDecision::Proceed
     }
 }
 
