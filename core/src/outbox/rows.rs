@@ -159,14 +159,9 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
 }
 
 /// Reads up to `limit` events of any status after `after`, in commit order, and returns whether there may be more.
-/// Stops once `bytes` is reached.
+/// Stops once [`limits::WEBHOOK_READ_BYTES`] is reached.
 #[expect(clippy::vec_box, reason = "each event moves on by itself, in its box")]
-pub(crate) fn read_after(
-    conn: &Connection,
-    after: Seq,
-    limit: usize,
-    bytes: usize,
-) -> Result<(Vec<Box<PendingEvent>>, bool)> {
+pub(crate) fn read_after(conn: &Connection, after: Seq, limit: usize) -> Result<(Vec<Box<PendingEvent>>, bool)> {
     const STEP: &str = "read events";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq > ?1 ORDER BY e.seq", columns(false));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
@@ -178,7 +173,7 @@ pub(crate) fn read_after(
         let event = read_pending_row(conn, row, &mut payloads).step(STEP)?.event;
         taken += event.approx_size();
         events.push(event);
-        if events.len() >= limit || taken >= bytes {
+        if events.len() >= limit || taken >= limits::WEBHOOK_READ_BYTES {
             return Ok((events, true));
         }
     }

@@ -214,7 +214,7 @@ impl ReadJob {
         const DISCARDED: &str = "SELECT seq FROM outboxd_webhook_deliveries
             WHERE webhook = ?1 AND seq > ?2 AND seq <= ?3 AND state = 'discarded' ORDER BY seq";
         let webhook = &*self.fence.webhook;
-        let (events, has_more) = rows::read_after(conn, after, self.limit, limits::WEBHOOK_READ_BYTES)?;
+        let (events, has_more) = rows::read_after(conn, after, self.limit)?;
         let Some(last) = events.last() else { return Ok(()) };
         let discarded: Vec<Seq> = conn.fetch_all(DISCARDED, (webhook, after, last.seq), |row| row.get(0)).step(STEP)?;
         // Listing a few queues is cheaper than looking up each event's.

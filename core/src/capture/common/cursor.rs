@@ -3,7 +3,7 @@
 use rusqlite::{Connection, params_from_iter};
 
 use super::conflicts::UniqueConstraint;
-use super::plan::TriggerPlan;
+use super::plan::{TriggerPlan, column};
 use crate::sqlite::key_order::{KeyOrder, RowSelection};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
@@ -55,7 +55,7 @@ pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
 /// Returns a condition that is true if the row `x` has no NULL in its key. A row with NULL in its key has no events.
 /// The inbox may have written such a row.
 pub(crate) fn has_key(plan: &TriggerPlan) -> String {
-    Vec::from_iter(plan.key.iter().map(|key| format!("({})", plan.is_valid_key_part(key, "x")))).join(" AND ")
+    Vec::from_iter(plan.key.iter().map(|key| format!("({} IS NOT NULL)", column("x", &key.name)))).join(" AND ")
 }
 
 /// Selects the rows that [have a key](has_key).

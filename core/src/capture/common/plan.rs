@@ -128,11 +128,6 @@ impl TriggerPlan {
         (1..=self.key.len()).map(|i| format!("{row}.k{i}")).collect()
     }
 
-    /// Returns a condition that is true if this part of a row's key can be part of an aggregate id.
-    pub(crate) fn is_valid_key_part(&self, key: &KeyColumn, row: &str) -> String {
-        format!("{} IS NOT NULL", column(row, &key.name))
-    }
-
     /// Returns the SQL for the aggregate id of a row. The id is NULL if any part of the key is NULL.
     pub(crate) fn id(&self, row: &str) -> String {
         self.id_of(&self.key_of(row))
