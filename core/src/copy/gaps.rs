@@ -6,6 +6,7 @@ use super::TableCopy;
 use super::handler::{Divergence, has_source};
 use crate::capture::count_if_some_have_no_event;
 use crate::outbox::{origin, stream_gaps};
+use crate::schema::meta;
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
@@ -20,7 +21,7 @@ pub(super) fn find(
     receiver: Option<&Connection>,
 ) -> Result<Option<Divergence>> {
     let aggregate_type = &table.source.aggregate_type;
-    let until = stream_gaps::recorded_end(outbox, aggregate_type)?;
+    let until = meta::STREAM_GAP.of(aggregate_type).get(outbox)?;
     if until.is_some() || stream_gaps::has_unrecorded_gap(outbox, aggregate_type)? {
         return Ok(Some(Divergence::StreamGap { until }));
     }

@@ -20,7 +20,7 @@ use crate::capture::published::PublishedTable;
 use crate::capture::spec::CaptureSpec;
 use crate::capture::{Captures, Image};
 use crate::event::{Millis, Seq};
-use crate::outbox::{audit, stream_gaps};
+use crate::outbox::audit;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
@@ -141,7 +141,7 @@ pub fn tables(conn: &Connection) -> Result<Vec<String>> {
 pub fn tables_with_stream_gap(conn: &Connection) -> Result<Vec<String>> {
     let mut tables = Vec::new();
     for (table, spec) in copyable(conn)? {
-        if stream_gaps::recorded_end(conn, &spec.aggregate_type)?.is_some() {
+        if meta::STREAM_GAP.of(&spec.aggregate_type).get(conn)?.is_some() {
             tables.push(table);
         }
     }

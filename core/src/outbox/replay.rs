@@ -207,7 +207,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
     if changed.done.is_empty() {
         return Ok(changed);
     }
-    let number = if options.new_id { Some(next_replay_number(tx)?) } else { None };
+    let number = if options.new_id { Some(meta::REPLAYS.add(tx, 1)?) } else { None };
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
         status::requeue(tx, id, None)?;
@@ -285,7 +285,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
         }
         if row.found_at.is_none() {
             if row.new_id && number == 0 {
-                number = next_replay_number(tx)?;
+                number = meta::REPLAYS.add(tx, 1)?;
             }
             mark_in_doubt(tx, id, if row.new_id { number } else { 0 }, SEARCH_WHOLE_STREAM)?;
         }
@@ -299,12 +299,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
 pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     let event_id = status::reset(tx, seq)?;
     lost_places::forget(tx, &event_id)?;
-    mark_in_doubt(tx, &event_id, next_replay_number(tx)?, SKIP_LOOKUP)
-}
-
-/// Allocates a unique number for a replay under new message IDs.
-fn next_replay_number(tx: &Transaction<'_>) -> Result<i64> {
-    meta::REPLAYS.add(tx, 1)
+    mark_in_doubt(tx, &event_id, meta::REPLAYS.add(tx, 1)?, SKIP_LOOKUP)
 }
 
 /// The lower bound for a row that is looked up from the stream's first message.

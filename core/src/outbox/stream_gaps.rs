@@ -6,7 +6,6 @@
 use rusqlite::{Connection, Transaction};
 
 use super::{generation, versions};
-use crate::event::Millis;
 use crate::schema::meta;
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
@@ -26,15 +25,6 @@ pub fn record(tx: &Transaction<'_>) -> Result<()> {
 pub fn retains_all_events(conn: &Connection) -> Result<bool> {
     let rows: i64 = conn.fetch_one("SELECT count(*) FROM outbox_events", [], |row| row.get(0)).step(STEP)?;
     Ok(rows >= generation::highest_seq(conn)?)
-}
-
-pub(crate) fn clear(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
-    meta::STREAM_GAP.of(aggregate_type).delete(tx)
-}
-
-/// Returns the end of the recorded gap of an aggregate type.
-pub(crate) fn recorded_end(conn: &Connection, aggregate_type: &str) -> Result<Option<Millis>> {
-    meta::STREAM_GAP.of(aggregate_type).get(conn)
 }
 
 /// Returns whether events of a captured table have gone only to webhooks. No gap is recorded while the relay has no

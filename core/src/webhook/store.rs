@@ -131,9 +131,9 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
 /// Deletes the row of a webhook that has no deliveries left.
 pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
-    webhooks::resumes::delete(tx, name)?;
+    meta::WEBHOOK_RESUMES.of(name).delete(tx)?;
     outcomes::delete(tx, name)?;
-    start::end(tx, name)
+    meta::WEBHOOK_START.of(name).delete(tx)
 }
 
 /// Records whether the status summarizes the webhooks. When a stream is added, events that have only failed at a

@@ -5,8 +5,8 @@ use rusqlite::Connection;
 use super::kind::Captures;
 use crate::capture::common::cursor;
 use crate::capture::common::published::PublishedTable;
-use crate::capture::inline;
 use crate::outbox::versions;
+use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::sql_value::OwnedValue;
@@ -32,7 +32,7 @@ pub(crate) fn count_if_some_have_no_event(
     let rows: i64 = conn.query_row(&count_sql, [], |row| row.get(0)).step(STEP)?;
     let upcoming = match Captures::read(outbox)? {
         Captures::External(report) => report.upcoming_events(conn, &table.name)?,
-        Captures::Inline if inline::declared::is_backfill_owed(conn, &table.name)? => None,
+        Captures::Inline if meta::OWED_BACKFILL.of(&table.name).exists(conn)? => None,
         Captures::Inline => Some(0),
     };
     let Some(upcoming) = upcoming else { return Ok(None) };

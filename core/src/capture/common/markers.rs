@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
-use crate::outbox::stream_gaps;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -53,7 +52,7 @@ impl Scan {
     /// Writes the second marker.
     pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         meta::RESYNC_DUE.of(aggregate_type).delete(tx)?;
-        stream_gaps::clear(tx, aggregate_type)?;
+        meta::STREAM_GAP.of(aggregate_type).delete(tx)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
     }
 }

@@ -89,7 +89,7 @@ pub fn write_chunk(
         missed::clear(tx, &table)?;
         audit::write(tx, actor, "capture backfill", &table, "finished")?;
     }
-    save_cursor(tx, &table, kind, &cursor)?;
+    cursor_key(&table, kind).set(tx, &cursor)?;
     Ok(BackfillProgress { table, event_type, rows, finished })
 }
 
@@ -141,10 +141,6 @@ pub(crate) fn cursor_key(table: &str, kind: BackfillKind) -> Key<Cache<Vec<Owned
 /// Loads the cursor: the key of the last row written. Empty if no backfill is in progress.
 fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec<OwnedValue>> {
     Ok(cursor_key(table, kind).get(conn)?.unwrap_or_default())
-}
-
-fn save_cursor(tx: &Transaction<'_>, table: &str, kind: BackfillKind, cursor: &[OwnedValue]) -> Result<()> {
-    cursor_key(table, kind).set(tx, &cursor.to_vec())
 }
 
 /// Returns the plan of a capture, provided that its triggers match its table. With outdated triggers, a row could

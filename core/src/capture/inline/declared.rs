@@ -233,10 +233,6 @@ pub fn owed_backfill(conn: &Connection) -> Result<Option<String>> {
     Ok(meta::OWED_BACKFILL.list_first(conn, 1)?.pop())
 }
 
-pub(crate) fn is_backfill_owed(conn: &Connection, table: &str) -> Result<bool> {
-    meta::OWED_BACKFILL.of(table).exists(conn)
-}
-
 /// Writes the next events of an [`owed_backfill`]. If the backfill cannot continue, the table is marked as having
 /// missed changes, which the operator has to repair.
 pub fn continue_backfill(tx: &Transaction<'_>, actor: &str, table: &str, budget: Duration) -> Result<()> {

@@ -29,8 +29,3 @@ pub(crate) fn record_all(tx: &Transaction<'_>) -> Result<()> {
         tx.fetch_all("SELECT name FROM outboxd_webhooks", [], |row| row.get(0)).step("read the webhooks")?;
     names.iter().try_for_each(|name| record(tx, name))
 }
-
-/// Deletes the counter of a webhook that is being removed.
-pub(crate) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    meta::WEBHOOK_RESUMES.of(webhook).delete(tx)
-}

@@ -55,11 +55,6 @@ pub(super) fn step(tx: &Transaction<'_>, webhook: &StoredWebhook) -> Result<()> 
     }
     match events.get(EVENTS_PER_STEP as usize - 1) {
         Some((oldest, ..)) => meta::WEBHOOK_START.of(name).set(tx, oldest - 1),
-        None => end(tx, name),
+        None => meta::WEBHOOK_START.of(name).delete(tx),
     }
-}
-
-/// Records that a webhook is no longer starting.
-pub(super) fn end(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
-    meta::WEBHOOK_START.of(webhook).delete(tx)
 }

@@ -29,7 +29,6 @@ use super::log::emit_table::{self, EmitTable};
 use super::log::install::{Installation, Schema};
 use super::notice::Notice;
 use super::query::record::QueryRecord;
-use super::restore::restored;
 use super::store::{CapturedFile, RULES, State};
 use crate::capture::common::declared::{Declarations, SkippedTable, Survey};
 use crate::capture::common::identity::Hold;
@@ -38,6 +37,7 @@ use crate::capture::common::spec::contains;
 use crate::capture::common::table;
 use crate::outbox::versions;
 use crate::schema::emit_table::NAME as EMIT_TABLE;
+use crate::schema::meta;
 use crate::sqlite::error::Result;
 use newcomers::{Newcomers, Unmatched};
 use planned_state::Capture;
@@ -245,7 +245,7 @@ impl Planner<'_> {
     /// A read-only capture leaves no triggers as evidence, so all its new tables are returned.
     fn captured_after_backup(&self, own: &Connection) -> Result<Vec<String>> {
         let mut tables = Vec::new();
-        if !restored::is_unplanned(own)? {
+        if !meta::CAPTURE_RESTORED.exists(own)? {
             return Ok(tables);
         }
         for Capture { record, .. } in self.captures.iter().filter(|capture| capture.id.is_none()) {

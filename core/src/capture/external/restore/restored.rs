@@ -47,14 +47,9 @@ pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the outbox is a restored backup whose captures have not been planned since.
-pub(crate) fn is_unplanned(conn: &Connection) -> Result<bool> {
-    meta::CAPTURE_RESTORED.exists(conn)
-}
-
 /// Records a complete plan. The first plan after a restore settles the custom events if neither file shows any.
 pub(crate) fn record_plan(tx: &Transaction<'_>, file: &CapturedFile) -> Result<()> {
-    if !is_unplanned(tx)? {
+    if !meta::CAPTURE_RESTORED.exists(tx)? {
         return Ok(());
     }
     if !file.has_emit_table && !emit::store::exists(tx)? {
