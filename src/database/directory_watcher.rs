@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::limits;
@@ -79,28 +79,24 @@ struct Coverage {
 impl WatcherStatus {
     /// Says why changes are noticed late or not at all, and what to do. Empty if there is no problem.
     pub(crate) fn problem(&self) -> String {
-        self.lock().problem.clone()
+        self.0.lock().problem.clone()
     }
 
     /// Returns the number of tenants that are polled rather than watched.
     pub(crate) fn polled(&self) -> u64 {
-        self.lock().polled
+        self.0.lock().polled
     }
 
     /// Stores the tracker's state, and logs a change of its problem.
     fn update(&self, tracker: &Tracker) {
         let problem = tracker.problem();
         let polled = tracker.polled_count() as u64;
-        let previous = std::mem::replace(&mut *self.lock(), Coverage { problem: problem.clone(), polled });
+        let previous = std::mem::replace(&mut *self.0.lock(), Coverage { problem: problem.clone(), polled });
         if problem.is_empty() && !previous.problem.is_empty() {
             tracing::info!("the tenants' files are monitored normally again");
         } else if problem != previous.problem {
             tracing::warn!("{problem}");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Coverage> {
-        self.0.lock()
     }
 }
 

@@ -526,14 +526,6 @@ impl ConnectionPool {
         Self { first: Mutex::new(Some(conn)), ..self }
     }
 
-    fn take_first(&self) -> Option<Connection> {
-        self.first.lock().take()
-    }
-
-    fn ready(&self) -> parking_lot::MutexGuard<'_, Vec<Object>> {
-        self.ready.lock()
-    }
-
     /// Waits for running jobs, and blocks new ones until the permit is dropped. Returns `None` if the pool is closed.
     async fn reserve_all(&self) -> Option<SemaphorePermit<'_>> {
         self.permits.acquire_many(u32::try_from(self.pool.status().max_size).unwrap_or(u32::MAX)).await.ok()
@@ -543,8 +535,8 @@ impl ConnectionPool {
     async fn close(&self) -> Vec<Connection> {
         let Some(_all) = self.reserve_all().await else { return Vec::new() };
         self.permits.close();
-        self.ready().clear();
-        let mut connections = Vec::from_iter(self.take_first());
+        self.ready.lock().clear();
+        let mut connections = Vec::from_iter(self.first.lock().take());
         for conn in self.pool.retain(|_, _| false).removed {
             connections.extend(conn.interact(super::take_connection).await.ok().flatten());
         }
@@ -564,7 +556,7 @@ impl ConnectionPool {
         _permit: SemaphorePermit<'_>,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let ready = self.ready().pop();
+        let ready = self.ready.lock().pop();
         let is_from_pool = ready.is_none();
         let conn = match ready {
             Some(conn) => conn,
@@ -575,7 +567,7 @@ impl ConnectionPool {
         };
         let access = self.access;
         let settings = self.settings;
-        let first = self.take_first();
+        let first = self.first.lock().take();
         let work = move |conn: &mut Connection| -> (Result<T>, bool) {
             let cache = |()| if access == Access::Read { connection::use_small_cache(conn) } else { Ok(()) };
             if let Some(first) = first {
@@ -594,7 +586,7 @@ impl ConnectionPool {
         let result = conn.interact(move |conn| target.enter(|| work(conn))).await;
         match result {
             Ok((result, true)) => {
-                self.ready().push(conn);
+                self.ready.lock().push(conn);
                 result
             }
             Ok((result, false)) => {

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::config::endpoint_url;
 use crate::ports::{EndpointOutline, WebhookEndpoint};
@@ -143,12 +143,8 @@ impl HttpClient {
 }
 
 impl Shared {
-    fn loaded(&self) -> MutexGuard<'_, Option<Loaded>> {
-        self.loaded.lock()
-    }
-
     fn current(&self) -> Option<Arc<Destination>> {
-        self.loaded().as_ref()?.destination.clone().ok()
+        self.loaded.lock().as_ref()?.destination.clone().ok()
     }
 
     /// Returns the last result, unless the files are due to be read again.
@@ -156,7 +152,7 @@ impl Shared {
         let is_fresh = |loaded: &&Loaded| {
             loaded.at.elapsed() < REREAD_AFTER || loaded.destination.as_ref().is_ok_and(|it| it.files.is_empty())
         };
-        self.loaded().as_ref().filter(is_fresh).map(|loaded| loaded.destination.clone())
+        self.loaded.lock().as_ref().filter(is_fresh).map(|loaded| loaded.destination.clone())
     }
 
     /// Reads the files. The connections are kept unless one of them has changed.
@@ -165,7 +161,7 @@ impl Shared {
             Some(current) if current.files == files => Ok(current),
             _ => Destination::new(&self.options, files).map(Arc::new),
         });
-        *self.loaded() = Some(Loaded { at: Instant::now(), destination: destination.clone() });
+        *self.loaded.lock() = Some(Loaded { at: Instant::now(), destination: destination.clone() });
         destination
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use ractor::{Actor, ActorRef, RpcReplyPort};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::watch;
@@ -86,15 +86,11 @@ impl RateShare {
         let sender = limiter.lock().join();
         Self { limiter, sender }
     }
-
-    fn lock(&self) -> MutexGuard<'_, SharedRateLimiter> {
-        self.limiter.lock()
-    }
 }
 
 impl Drop for RateShare {
     fn drop(&mut self) {
-        self.lock().leave(self.sender);
+        self.limiter.lock().leave(self.sender);
     }
 }
 
@@ -196,7 +192,7 @@ impl PublisherState {
         let rate_share = if is_limited { self.rate_share.as_ref() } else { None };
         match rate_share {
             Some(share) => {
-                let mut limiter = share.lock();
+                let mut limiter = share.limiter.lock();
                 *args.machine.rate_limiter_mut() = limiter.lend(share.sender, env.now);
                 args.machine.step(input, &env, &mut args.shared.rng, &mut self.effects);
                 limiter.give_back(share.sender, args.machine.rate_limiter_mut());

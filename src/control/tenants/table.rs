@@ -57,7 +57,7 @@ struct Tenants {
 impl TenantTable {
     /// Sets a tenant's condition, and adds the tenant if it is new.
     pub(crate) fn set_condition(&self, name: &TenantName, condition: Condition) {
-        let tenants = &mut *self.lock();
+        let tenants = &mut *self.0.lock();
         let entry = tenants.entries.entry(name.clone()).or_default();
         tenants.is_compared &= ![&entry.condition, &condition].contains(&&Condition::Uninitialized);
         if condition == Condition::Uninitialized {
@@ -69,7 +69,7 @@ impl TenantTable {
 
     /// Returns whether every tenant is paused, or `None` until the files have been read.
     pub(crate) fn is_paused(&self, now: Millis) -> Option<bool> {
-        let tenants = self.lock();
+        let tenants = self.0.lock();
         let mut readings = tenants.entries.values().filter_map(|entry| entry.reading.as_ref()).peekable();
         let has_readings = readings.peek().is_some();
         if readings.any(|reading| reading.paused_until(now).is_none()) {
@@ -81,21 +81,21 @@ impl TenantTable {
     }
 
     pub(crate) fn remove(&self, name: &str) {
-        let mut tenants = self.lock();
+        let mut tenants = self.0.lock();
         tenants.entries.remove(name);
         tenants.is_compared = false;
     }
 
     /// Records that a tenant's file is older than [`SETUP_TIME`](super::SETUP_TIME), although it was only just added.
     pub(crate) fn set_established(&self, name: &str) {
-        if let Some(entry) = self.lock().entries.get_mut(name) {
+        if let Some(entry) = self.0.lock().entries.get_mut(name) {
             entry.found_at = None;
         }
     }
 
     /// Records that a tenant's maintenance was interrupted, and that no daemon is there to finish it.
     pub(crate) fn set_maintenance_unfinished(&self, name: &str) {
-        if let Some(entry) = self.lock().entries.get_mut(name) {
+        if let Some(entry) = self.0.lock().entries.get_mut(name) {
             entry.is_maintenance_unfinished = true;
         }
     }
@@ -111,7 +111,7 @@ impl TenantTable {
         // The path follows from the name.
         stats.path = Box::default();
         stats.counts.webhooks.shrink_to_fit();
-        let tenants = &mut *self.lock();
+        let tenants = &mut *self.0.lock();
         let profile = stats.coverage.take().map(|coverage| tenants.peers.profile(*coverage));
         let entry = tenants.entries.entry(name.clone()).or_default();
         tenants.is_compared &= entry.profile() == profile.as_ref();
@@ -122,7 +122,7 @@ impl TenantTable {
     ///
     /// The command writes to the files directly, and none is opened for a webhook that has asked for a break.
     pub(crate) fn resumed_webhooks<'a>(&self, name: &TenantName, stats: &'a DatabaseStats) -> Vec<&'a str> {
-        let tenants = self.lock();
+        let tenants = self.0.lock();
         let Some(before) = tenants.entries.get(name).and_then(|entry| entry.reading.as_ref()) else {
             return Vec::new();
         };
@@ -133,7 +133,7 @@ impl TenantTable {
 
     /// Sets the live status of a file that was opened, or records with `None` that it was closed.
     pub(crate) fn set_live(&self, name: &TenantName, status: Option<SharedDatabaseStatus>) {
-        let tenants = &mut *self.lock();
+        let tenants = &mut *self.0.lock();
         if status.is_some() {
             tenants.entries.entry(name.clone()).or_default();
         }
@@ -147,22 +147,22 @@ impl TenantTable {
     }
 
     pub(crate) fn set_watcher(&self, watcher: WatcherStatus) {
-        self.lock().watcher = Some(watcher);
+        self.0.lock().watcher = Some(watcher);
     }
 
     /// Records that every file that existed at startup is in the table.
     pub(crate) fn set_listing_complete(&self) {
-        self.lock().is_listing_complete = true;
+        self.0.lock().is_listing_complete = true;
     }
 
     /// Returns the table's own copy of a name, or `None` if there is no such tenant.
     pub(crate) fn find(&self, name: &str) -> Option<TenantName> {
-        self.lock().entries.get_key_value(name).map(|(name, _)| name.clone())
+        self.0.lock().entries.get_key_value(name).map(|(name, _)| name.clone())
     }
 
     /// Returns the statistics of all files together.
     pub(crate) fn totals(&self, pattern: &TenantPattern, now: Millis) -> DatabaseStats {
-        let stats = totals::sum(self.lock().entries.values().filter_map(|entry| entry.reading.as_deref()), now);
+        let stats = totals::sum(self.0.lock().entries.values().filter_map(|entry| entry.reading.as_deref()), now);
         totals::with_disk(DatabaseStats { path: pattern.to_string().into(), ..stats }, pattern.root())
     }
 
@@ -255,7 +255,7 @@ impl TenantTable {
         mut live: LiveStatus,
         now: Millis,
     ) -> Option<Status> {
-        let tenants = self.lock();
+        let tenants = self.0.lock();
         let entry = tenants.entries.get(name)?;
         let stats = entry.reading.as_ref().map(|reading| reading.stats_at(now)).unwrap_or_default();
         let mut stuck = Vec::new();
@@ -290,13 +290,9 @@ impl TenantTable {
         Some(self.complete_status(name, status, now))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Tenants> {
-        self.0.lock()
-    }
-
     /// Locks the table for a query that judges tenants, and compares them anew if one has changed.
     fn compared(&self) -> MutexGuard<'_, Tenants> {
-        let mut tenants = self.lock();
+        let mut tenants = self.0.lock();
         let Tenants { entries, peers, is_compared, .. } = &mut *tenants;
         if !std::mem::replace(is_compared, true) {
             let uninitialized = entries.values().filter(|entry| entry.condition == Condition::Uninitialized).count();

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::handover::Handover;
@@ -33,32 +33,28 @@ struct Remembered {
 }
 
 impl InspectionMemory {
-    fn lock(&self) -> MutexGuard<'_, Remembered> {
-        self.0.lock()
-    }
-
     /// Makes inspections report a failure for as long as the file has this stamp.
     pub(super) fn record_failure(&self, reason: String, stamp: Option<FileStamp>) {
-        self.lock().failure = Some((reason, stamp));
+        self.0.lock().failure = Some((reason, stamp));
     }
 
     /// See [`InspectCache::due_repair`].
     pub(super) fn due_repair(&self, now: Millis) -> Option<SettledSchema> {
-        self.lock().cache.due_repair(now)
+        self.0.lock().cache.due_repair(now)
     }
 
     /// See [`InspectCache::has_captures`].
     pub(super) fn has_captures(&self) -> bool {
-        self.lock().cache.has_captures()
+        self.0.lock().cache.has_captures()
     }
 
     /// See [`InspectCache::may_have_lost_events`].
     pub(super) fn may_have_lost_events(&self, stream: &ConnectedStream) -> bool {
-        self.lock().cache.may_have_lost_events(stream)
+        self.0.lock().cache.may_have_lost_events(stream)
     }
 
     pub(super) fn forget_failure(&self) {
-        self.lock().failure = None;
+        self.0.lock().failure = None;
     }
 }
 
@@ -83,7 +79,7 @@ impl Inspector {
         }
         let path = settings.pattern.path(&name);
         // The lock is not held during the inspection, so that the runner never waits for it.
-        let Remembered { mut cache, failure, mut uninitialized_since } = std::mem::take(&mut *memory.lock());
+        let Remembered { mut cache, failure, mut uninitialized_since } = std::mem::take(&mut *memory.0.lock());
         let failure = failure.filter(|(_, stamp)| stamp.is_some() && *stamp == FileStamp::read(&path));
         let inspect = || {
             let mut inspect =
@@ -119,7 +115,7 @@ impl Inspector {
         } else if let Some(file) = held {
             handover.put(file);
         }
-        *memory.lock() = Remembered { cache, failure, uninitialized_since };
+        *memory.0.lock() = Remembered { cache, failure, uninitialized_since };
         RunnerMsg::Inspected(name, Box::new(findings))
     }
 
@@ -128,9 +124,9 @@ impl Inspector {
         let Self { name, with_stats, settings, memory, now, .. } = self;
         let inspect = move |conn: &Connection| {
             let path = settings.pattern.path(&name);
-            let mut cache = std::mem::take(&mut memory.lock().cache);
+            let mut cache = std::mem::take(&mut memory.0.lock().cache);
             let findings = inspect::inspect_open(conn, &path, &name, &settings.inspect, &mut cache, with_stats, now);
-            memory.lock().cache = cache;
+            memory.0.lock().cache = cache;
             Ok(findings)
         };
         if with_stats == WithStats::Never {

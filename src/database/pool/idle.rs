@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use parking_lot::MutexGuard;
 use rusqlite::Connection;
 
 use super::Store;
@@ -36,7 +35,7 @@ impl Store {
             wal::truncate_if_unused(conn, store.holders(), begin)?;
             let header = store.holders().header();
             let file = if header.frames == 0 { size_and_time(store.path()) } else { None };
-            *store.lock_empty_wal() = file.map(|file| EmptyWal { commits: header.commits, file });
+            *store.0.empty_wal.lock() = file.map(|file| EmptyWal { commits: header.commits, file });
             Ok(())
         })
         .await
@@ -45,7 +44,7 @@ impl Store {
     /// Returns whether the file has changed although its WAL has been empty, as it does when a backup is copied over
     /// it. It keeps its inode then.
     pub(super) fn was_overwritten(&self) -> bool {
-        let mut state = self.lock_empty_wal();
+        let mut state = self.0.empty_wal.lock();
         let Some(empty) = *state else { return false };
         // A checkpoint that changes the file follows a commit, so the counter must be read second.
         let file = size_and_time(self.path());
@@ -66,10 +65,6 @@ impl Store {
             .await
             .unwrap_or_else(|e| Err(StoreError::Crashed(format!("while checkpointing the WAL: {e}"))))
             .inspect_err(|error| self.record_if_fatal(error))
-    }
-
-    fn lock_empty_wal(&self) -> MutexGuard<'_, Option<EmptyWal>> {
-        self.0.empty_wal.lock()
     }
 }
 

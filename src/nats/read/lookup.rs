@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::nats::api::RequestError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
@@ -44,16 +44,16 @@ pub(in crate::nats) struct LookupState {
 impl LookupState {
     /// Returns the highest sequence that a lookup has read.
     fn highest(&self) -> u64 {
-        lock(&self.index).as_ref().map_or(0, |(index, _)| lock(index).highest())
+        self.index.lock().as_ref().map_or(0, |(index, _)| index.lock().highest())
     }
 
     /// Returns the cached index if it is still valid for these requests, or else a new one.
     fn index(&self, created: &str, was_truncated: bool, requests: &[LookupRequest]) -> Arc<Mutex<SearchIndex>> {
-        let mut slot = lock(&self.index);
+        let mut slot = self.index.lock();
         let cached = slot.take().filter(|(_, used)| !was_truncated && used.elapsed() < INDEX_IDLE_TIMEOUT);
         let index = match cached {
-            Some((index, _)) if lock(&index).applies_to(created, requests) => index,
-            Some((index, _)) => Arc::new(Mutex::new(lock(&index).successor(created, requests))),
+            Some((index, _)) if index.lock().applies_to(created, requests) => index,
+            Some((index, _)) => Arc::new(Mutex::new(index.lock().successor(created, requests))),
             None => Arc::new(Mutex::new(SearchIndex::new(created, requests))),
         };
         slot.insert((index, Instant::now())).0.clone()
@@ -104,7 +104,7 @@ pub(super) async fn search(
     let last = reader.info.state.last_seq;
     let index = reader.context.lookups.index(created, last < highest, requests);
     let mut search = StreamSearch::new(created, last, requests);
-    search.resume(&mut lock(&index));
+    search.resume(&mut index.lock());
     let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
     let error = match result {
         Ok(Ok(())) => return Ok(search.into_results()),
@@ -116,7 +116,7 @@ pub(super) async fn search(
             }
         }
     };
-    search.suspend(&mut lock(&index));
+    search.suspend(&mut index.lock());
     Err(error)
 }
 
@@ -129,7 +129,7 @@ async fn run(
     let mut may_try_subjects = !reader.is_limited();
     loop {
         let guard = reader.context.lookups.scan_lock.lock().await;
-        let step = search.step(&lock(index));
+        let step = search.step(&index.lock());
         match step {
             SearchStep::Done => return Ok(()),
             SearchStep::Fetch(locations) => {
@@ -143,16 +143,16 @@ async fn run(
                 let _ = tokio::time::timeout(LOOKUP_TIMEOUT / 4, try_subjects(reader, search)).await;
             }
             SearchStep::Scan(gap) => {
-                lock(index).clear_if_full();
+                index.lock().clear_if_full();
                 let on_entry = |StreamEntry { message, size, has_payload }| {
                     let Some(id) = msg_id(&message) else { return };
-                    lock(index).record(id, MessageLocation { stream_seq: message.stream_seq, size });
+                    index.lock().record(id, MessageLocation { stream_seq: message.stream_seq, size });
                     if has_payload {
                         compare(search, &message);
                     }
                 };
                 let next = reader.page(gap.clone(), on_entry).await?;
-                lock(index).cover(*gap.start()..next);
+                index.lock().cover(*gap.start()..next);
             }
         }
     }
@@ -184,7 +184,7 @@ async fn try_subjects(reader: &StreamReader, search: &mut StreamSearch<'_>) -> R
         for _ in 0..PER_SUBJECT {
             let Some(StreamEntry { message, .. }) = reader.first(from, &subject).await? else { break };
             from = message.stream_seq.saturating_add(1);
-            compare(&mut lock(search), &message);
+            compare(&mut search.lock(), &message);
         }
         Ok(())
     };
@@ -195,10 +195,6 @@ fn compare(search: &mut StreamSearch<'_>, message: &InboundMessage) {
     if let Some(id) = msg_id(message) {
         search.compare(message.stream_seq, id, &message.payload);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
 }
 
 #[cfg(test)]
@@ -220,11 +216,11 @@ mod tests {
     fn tenants_share_one_pass_over_the_stream() {
         let state = LookupState::default();
         let index = |created, source| state.index(created, false, &request(source));
-        assert!(!lock(&index("first", "a")).applies_to("first", &request("b")));
+        assert!(!index("first", "a").lock().applies_to("first", &request("b")));
         let shared = index("first", "b");
         for source in ["a", "c", "b"] {
             assert!(Arc::ptr_eq(&shared, &index("first", source)), "{source}");
         }
-        assert!(!lock(&index("second", "a")).applies_to("second", &request("b")));
+        assert!(!index("second", "a").lock().applies_to("second", &request("b")));
     }
 }
