@@ -48,26 +48,15 @@ pub(crate) struct RunArgs {
 
 /// Loads the configuration, initializes logging and runs the daemon until it exits.
 pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
-    let RunArgs {
-        grace,
-        webhook,
-        webhook_secret_file,
-        capture_from,
-        read_only,
-        capture,
-        capture_query,
-        copy,
-        source_column,
-    } = args;
     let load = LoadOptions {
-        webhook,
-        webhook_secret_file,
-        capture_from,
-        read_only,
-        capture,
-        capture_query,
-        copy,
-        source_column,
+        webhook: args.webhook,
+        webhook_secret_file: args.webhook_secret_file,
+        capture_from: args.capture_from,
+        read_only: args.read_only,
+        capture: args.capture,
+        capture_query: args.capture_query,
+        copy: args.copy,
+        source_column: args.source_column,
         ..load
     };
     let loaded = config::load(&load).map_err(|problems| context::report_problems(&problems))?;
@@ -78,7 +67,7 @@ pub(crate) fn run(load: LoadOptions, args: RunArgs) -> Result<Exit, CliError> {
     let database = absolute(&load.database).or(is_implied.then(|| loaded.config.database.path.clone()));
     LoadOptions { path: absolute(&load.path), database, ..load.clone() }.target(tenants).install();
     let logging = init_logging(&loaded.config.log.level, loaded.config.log.format)?;
-    Ok(daemon::run(loaded, RunOptions { grace, load, handlers: Handlers::default() }, Some(logging)))
+    Ok(daemon::run(loaded, RunOptions { grace: args.grace, load, handlers: Handlers::default() }, Some(logging)))
 }
 
 pub(super) fn init_logging(level: &str, format: LogFormat) -> Result<logging::LogHandle, CliError> {
