@@ -292,22 +292,15 @@ async fn partial_interest(api: &Api, info: &StreamInfo, settings: &PublishSettin
     }
 }
 
-/// Computes [`StreamDiagnostics::republished_to`]. Returns `None` if there are none or this user may not list the
-/// streams.
+/// Computes [`StreamDiagnostics::republished_to`]. Returns `None` if the stream does not republish or this user may
+/// not list the streams.
 async fn republished_to(api: &Api, info: &StreamInfo) -> Option<Vec<String>> {
-    #[derive(Deserialize)]
-    struct Names {
-        streams: Option<Vec<String>>,
-    }
-    const WHAT: &str = "STREAM.NAMES";
     let destination = info.config.republish.as_ref()?["dest"].as_str()?;
     // `$1` and `{{wildcard(1)}}` are replaced with tokens of the original subject.
     let is_variable =
         |token: &str| token.contains("{{") || token.strip_prefix('$').is_some_and(|n| n.parse::<u8>().is_ok());
     let tokens: Vec<&str> = destination.split('.').map(|token| if is_variable(token) { "*" } else { token }).collect();
-    let body = json!({ "subject": tokens.join(".") }).to_string();
-    let names: Names = api.request(WHAT, format!("{}.{WHAT}", api.prefix), body.into()).await.ok()?;
-    names.streams
+    api.streams_for(&tokens.join(".")).await.ok()
 }
 
 /// Returns the used fraction of the tightest limit at which the stream rejects messages.
