@@ -19,6 +19,7 @@ use tokio::sync::{Mutex, watch};
 use crate::daemon::{declared_captures, exclusions};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use crate::telemetry::humanize::format_time;
 use crate::telemetry::routine;
 use debounce::{Debounce, Due};
 use outboxd_core::capture::declared::Declarations;
@@ -26,7 +27,7 @@ use outboxd_core::capture::inline::backfill::missed;
 use outboxd_core::capture::inline::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
 use outboxd_core::capture::inline::sidecar;
 use outboxd_core::capture::{self, CaptureResult};
-use outboxd_core::event::{Millis, time};
+use outboxd_core::event::Millis;
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::SettledSchema;
@@ -355,10 +356,6 @@ fn log_update(
     for warning in warnings {
         tracing::warn!(tenant, table, warning, "a capture has a warning about its columns");
     }
-}
-
-fn format_time(at: Option<Millis>) -> String {
-    at.map_or("an unknown time".into(), time::rfc3339)
 }
 
 #[cfg(test)]

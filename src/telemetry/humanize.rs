@@ -1,5 +1,6 @@
 //! Human-readable formatting of sizes, durations and counts.
 
+use outboxd_core::event::{Millis, time};
 pub(crate) use outboxd_core::text::{count, count_with};
 
 /// Formats a size, for example `1.5 MiB`.
@@ -17,6 +18,11 @@ pub(crate) fn bytes(count: u64) -> String {
 /// Formats files with their sizes, for example `app.db (1.5 MiB), app.db-wal (8.0 KiB)`.
 pub(crate) fn file_sizes(files: &[(String, u64)]) -> String {
     Vec::from_iter(files.iter().map(|(path, size)| format!("{path} ({})", bytes(*size)))).join(", ")
+}
+
+/// Formats a time that may be unknown.
+pub(crate) fn format_time(at: Option<Millis>) -> String {
+    at.map_or("an unknown time".into(), time::rfc3339)
 }
 
 /// Formats a duration with at most two units, for example `250ms`, `12s`, `3m 20s`, `2h 5m` or `4d 1h`.

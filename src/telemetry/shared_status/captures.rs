@@ -1,10 +1,10 @@
 //! Describes the problems of captures for the status.
 
 use super::DatabaseProblems;
-use crate::telemetry::humanize::{abridged, shortlist};
+use crate::telemetry::humanize::{abridged, format_time, shortlist};
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::{CaptureHealth, CaptureProblem};
-use outboxd_core::event::{Millis, time};
+use outboxd_core::event::time;
 use outboxd_core::suggest;
 
 impl DatabaseProblems {
@@ -25,10 +25,6 @@ impl DatabaseProblems {
             self.needs_more_than_refresh = drifted.iter().any(|problem| !problem.fault.is_refreshable());
         }
     }
-}
-
-fn format_time(at: Option<Millis>) -> String {
-    at.map_or("an unknown time".into(), time::rfc3339)
 }
 
 /// Describes the changes that have no event, in a line whose length does not depend on the number of tables.
