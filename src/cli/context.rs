@@ -3,7 +3,6 @@
 //! Each subcommand is its own composition root. This is the only module in `cli` that reads the system clock.
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::Connection;
 use serde::de::DeserializeOwned;
@@ -16,6 +15,8 @@ use crate::config::{self, Checkpoint, Config, LoadOptions, LoadedConfig, Problem
 use crate::control::client::{self, RequestOutcome};
 use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::{socket, starting};
+use crate::daemon::SystemClock;
+use crate::ports::Clock;
 use outboxd_core::dev::DevDirectory;
 use outboxd_core::event::Millis;
 use outboxd_core::schema;
@@ -246,8 +247,7 @@ pub(crate) fn actor() -> String {
 
 /// Returns the current system time.
 pub(crate) fn now() -> Millis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
+    SystemClock.now()
 }
 
 /// Converts a reply from the daemon to a subcommand's result.
