@@ -142,10 +142,10 @@ impl Ingest {
         when_busy: WhenBusy,
         mut job: impl FnMut(&Transaction<'_>) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, IngestError> {
-        self.check_available()?;
+        self.store.get()?;
         let permit = self.acquire_permit(when_busy).await?;
         // Check again, because `wait_idle` waits only for permits that were acquired before it was called.
-        self.check_available()?;
+        self.store.get()?;
         let job = move |tx: &Transaction<'_>| {
             let _permits = (&permit, &reserved);
             job(tx)
@@ -167,18 +167,10 @@ impl Ingest {
         }
     }
 
-    /// Checks that the database is open.
-    ///
-    /// # Errors
-    /// Returns [`StoreError::Maintenance`] while it is closed for maintenance.
-    pub(crate) fn check_available(&self) -> Result<(), StoreError> {
-        self.store.get().map(drop)
-    }
-
     /// Returns the store, for work that takes longer than a request may wait.
     ///
     /// # Errors
-    /// See [`check_available`](Self::check_available).
+    /// Returns [`StoreError::Maintenance`] while the database is closed for maintenance.
     pub(crate) fn store(&self) -> Result<Store, StoreError> {
         self.store.get()
     }

@@ -266,7 +266,7 @@ impl SocketFrontEnd {
     async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
         let database = &self.services.database;
         let job = self.services.job(request, &self.actor, self.expires_at);
-        let written = match database.ingest.check_available() {
+        let written = match database.ingest.store().map(drop) {
             Ok(()) => database.writer.write(operate::job_kind(request), job).await,
             Err(error) => Err(error),
         };
