@@ -154,7 +154,7 @@ impl Opening {
         if is_drained {
             let history = self.history.clone();
             // If this fails, the next opening compares the file with the stream again.
-            let _ = store.read(move |conn| history.record(conn)).await;
+            let _ = store.read(move |conn| history.marker.record(conn)).await;
         }
         database.stop(!is_drained).await;
         result
@@ -178,7 +178,7 @@ impl Opening {
                     wal::checkpoint(conn);
                 }
                 if state.ownership == Ownership::Unpublished {
-                    history.record_new_source(conn)?;
+                    history.marker.record_new_source(conn)?;
                 }
                 Ok(source)
             })

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::config::Config;
@@ -24,7 +23,6 @@ use crate::telemetry::shared_status::SharedDatabaseStatus;
 use dispatcher::{Dispatcher, Message};
 use outboxd_core::event::Millis;
 use outboxd_core::rate_limiter::SharedRateLimiter;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::tenants::types::{Task, TenantName};
 use outboxd_core::webhook::sharing::TurnRequest;
 use outboxd_core::webhook::state_machine::EndpointMemory;
@@ -35,7 +33,7 @@ mod dispatcher;
 /// What is kept of a tenant's dealings with the destinations while its file is closed. Clones share it.
 #[derive(Clone, Default)]
 pub(super) struct TenantMemory {
-    marker: ComparedMarker,
+    pub(super) marker: ComparedMarker,
     pub(super) loss: LossMemory,
     webhooks: Arc<Mutex<Vec<RememberedWebhook>>>,
     has_asked: Arc<AtomicBool>,
@@ -61,16 +59,6 @@ impl TenantMemory {
     pub(super) fn take_refusal(&self) -> bool {
         let mut webhooks = self.webhooks.lock();
         webhooks.iter_mut().fold(false, |any, webhook| std::mem::take(&mut webhook.has_refused) | any)
-    }
-
-    /// See [`ComparedMarker::record`].
-    pub(super) fn record(&self, conn: &Connection) -> Result<()> {
-        self.marker.record(conn)
-    }
-
-    /// See [`ComparedMarker::record_new_source`].
-    pub(super) fn record_new_source(&self, conn: &Connection) -> Result<()> {
-        self.marker.record_new_source(conn)
     }
 }
 
