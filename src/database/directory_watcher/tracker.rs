@@ -12,6 +12,7 @@ use foldhash::{HashMap, HashSet};
 use super::watches::{Entry, PollReason, Watches};
 use crate::limits;
 use crate::platform::{DirectoryEvent, DirectoryNotifier, EntryChange};
+use crate::telemetry::recent_log::push_bounded;
 use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{FileNotice, TenantName};
@@ -197,10 +198,7 @@ impl Tracker {
         }
         self.recent.retain(|(recent, _)| *recent != name);
         if self.polled.contains_key(&name) {
-            if self.recent.len() == limits::RECENT_TENANTS {
-                self.recent.pop_front();
-            }
-            self.recent.push_back((name.clone(), now));
+            push_bounded(&mut self.recent, (name.clone(), now), limits::RECENT_TENANTS);
         }
         self.notices.push(FileNotice::Changed(name));
     }
