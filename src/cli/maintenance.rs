@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
-use crate::cli::{CliError, Exit, render};
+use crate::cli::{CliError, Exit, render, status};
 use outboxd_core::capture::external::admin::read_only;
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
+use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::{Maintenance, Observer};
 use outboxd_core::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_core::sqlite::error::StoreError;
@@ -41,8 +41,7 @@ pub(super) struct MaintenanceArgs {
 
 /// Rejects a command that would open the database during maintenance.
 pub(super) fn reject_during_maintenance(context: Context) -> Result<Context, CliError> {
-    lock::check(context.database())?;
-    tenants::check_maintenance(context.config().configured_path())?;
+    status::check_maintenance(&context)?;
     Ok(context)
 }
 
