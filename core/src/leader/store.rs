@@ -17,8 +17,7 @@ use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::rows::{self, ModifiedAggregate};
 use crate::outbox::{private_stream, stream_gaps, subjects};
 use crate::publisher::settings::RelaySettings;
-use crate::schema;
-use crate::schema::meta;
+use crate::schema::{self, meta};
 use crate::sqlite::error::Result;
 use crate::webhook::{self, settings::WebhookSettings};
 

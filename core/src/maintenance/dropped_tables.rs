@@ -10,10 +10,8 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::status;
-use crate::outbox::{audit, reconcile};
-use crate::schema::meta;
-use crate::schema::{self, ddl, portable, repair, webhooks};
+use crate::outbox::{audit, reconcile, status};
+use crate::schema::{self, ddl, meta, portable, repair, webhooks};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;

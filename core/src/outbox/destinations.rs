@@ -6,8 +6,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::schema::meta::{self, Json, Key};
-use crate::sqlite::error::Result;
-use crate::sqlite::error::StoreError;
+use crate::sqlite::error::{Result, StoreError};
 
 pub(crate) const DESTINATIONS: Key<Json<Vec<Destination>>> = meta::DESTINATIONS.typed();
 

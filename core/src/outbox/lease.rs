@@ -23,8 +23,7 @@ use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
 use crate::event::time;
 use crate::event::{Millis, Seq};
-use crate::outbox::status;
-use crate::outbox::{pause, rows};
+use crate::outbox::{pause, rows, status};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::span;

@@ -14,8 +14,7 @@ use serde::Serialize;
 
 use crate::event::{Millis, Seq};
 use crate::outbox::rows::StoredText;
-use crate::outbox::status;
-use crate::outbox::{audit, lease, reconcile};
+use crate::outbox::{audit, lease, reconcile, status};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;

@@ -3,8 +3,7 @@
 use rusqlite::Connection;
 
 use crate::outbox::{generation, lease};
-use crate::schema::meta;
-use crate::schema::webhooks;
+use crate::schema::{meta, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

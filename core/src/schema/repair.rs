@@ -8,8 +8,7 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::meta;
-use crate::schema::{self, ddl, versions, webhooks};
+use crate::schema::{self, ddl, meta, versions, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

@@ -21,11 +21,10 @@ use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
 
 use crate::event::{Millis, time};
-use crate::outbox::audit;
 use crate::outbox::operations::{self as stream, OperationResult};
 use crate::outbox::replay::WAS_ERASED;
 use crate::outbox::rows::StoredText;
-use crate::outbox::status;
+use crate::outbox::{audit, status};
 use crate::schema::webhooks::{bump_revision, resumes};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;

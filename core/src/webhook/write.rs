@@ -9,9 +9,8 @@ use foldhash::HashSet;
 use rusqlite::Transaction;
 
 use crate::event::{AggregateKey, Millis, Seq};
-use crate::outbox::audit;
 use crate::outbox::lease::Fenced;
-use crate::outbox::status;
+use crate::outbox::{audit, status};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};

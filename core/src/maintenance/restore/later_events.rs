@@ -10,8 +10,7 @@ use crate::capture;
 use crate::capture::external::restore::succession::Kinship;
 use crate::maintenance::direct;
 use crate::outbox::generation;
-use crate::schema::ddl;
-use crate::schema::meta;
+use crate::schema::{ddl, meta};
 use crate::sqlite::error::{Result, StoreError};
 use crate::text::{count, count_with};
 

@@ -6,8 +6,7 @@ use rusqlite::Connection;
 
 use crate::capture;
 use crate::event::{Millis, time};
-use crate::schema::dependents;
-use crate::schema::meta;
+use crate::schema::{dependents, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

@@ -6,8 +6,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::log::emit_table::{EmitRow, Mark};
 use crate::event::Millis;
-use crate::schema::meta;
-use crate::schema::{self, ddl, webhooks};
+use crate::schema::{self, ddl, meta, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 

@@ -16,8 +16,7 @@ use rusqlite::{Connection, Transaction};
 use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::AggregateKey;
 use crate::schema::meta;
-use crate::sqlite::error::StoreError;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use tombstone::{RowStatus, Tombstone};
 

@@ -14,8 +14,7 @@ use crate::capture::external::restore::restored;
 use crate::capture::external::store::{self, CapturedFile, READ};
 use crate::event::{AggregateKey, Millis};
 use crate::schema::meta::{self, Family, Json};
-use crate::sqlite::error::StoreError;
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
 pub(crate) const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
