@@ -81,7 +81,8 @@ impl TableDdl {
     /// Creates the table, or adds the columns and indexes that it lacks. Returns a description of each change.
     ///
     /// # Errors
-    /// Returns [`StoreError::UnsupportedTable`] if an existing table cannot be merged into, or an index cannot be created.
+    /// Returns [`StoreError::UnsupportedTable`] if an existing table cannot be merged into, or an index cannot be
+    /// created.
     pub fn apply(&self, tx: &Transaction<'_>) -> Result<Vec<SetupNote>> {
         let table = &self.table;
         let existing = TableDefinition::read(tx, table)?;

@@ -85,8 +85,8 @@ pub struct ApplyResult {
 ///
 /// # Errors
 /// Returns [`StoreError::Conflict`] if the messages do not continue from the recorded position, and
-/// [`StoreError::RolledBack`] if a handler rolled back the whole transaction. Any other error is a database failure that
-/// no message caused.
+/// [`StoreError::RolledBack`] if a handler rolled back the whole transaction. Any other error is a database failure
+/// that no message caused.
 pub fn apply(
     tx: &Transaction<'_>,
     inbox: &Inbox,

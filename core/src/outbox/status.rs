@@ -29,7 +29,8 @@ const RECORD: &str = "record a publish result";
 const SUMMARIZE: &str = "update the status of delivered events";
 const REOPEN: &str = "set events to pending";
 
-/// Marks rows as published at their stream sequences, using one statement for each span of nearby rows. `acks` is sorted.
+/// Marks rows as published at their stream sequences, using one statement for each span of nearby rows. `acks` is
+/// sorted.
 ///
 /// A statement that can fire a trigger journals the pages that it changes, so one UPDATE per row would copy the same
 /// pages repeatedly. The rows of a span are adjacent, so it scans the table instead of the index. The CASE and `?6`

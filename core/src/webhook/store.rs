@@ -42,8 +42,8 @@ pub struct StoredWebhook {
 }
 
 impl StoredWebhook {
-    /// Returns false if the webhook is known not to take events of this type. Whatever queues events for the webhook or
-    /// discards them must check [`Self::event_types`] first.
+    /// Returns false if the webhook is known not to take events of this type. With unreadable event types, no event is
+    /// passed over or counted as done, and the operators' commands on its events are refused.
     pub fn may_take(&self, event_type: &str) -> bool {
         self.event_types.as_ref().map_or(true, |patterns| matches_event_type(patterns, event_type))
     }

@@ -1,8 +1,8 @@
 //! Keeps `outbox_events.status` in step with the webhooks when there is no stream.
 //!
 //! An event is `pending` while a webhook is owed it, `failed` if it failed at one, and otherwise `published`. Rows that
-//! are not pending get [`SUMMARY_MARKER`](crate::schema::webhooks::SUMMARY_MARKER) as their stream. A pending row with the marker was therefore reset by another
-//! program, which asks for a retry or a replay.
+//! are not pending get a [marker](crate::schema::webhooks::SUMMARY_MARKER) as their stream. A pending row with the
+//! marker was therefore reset by another program, which asks for a retry or a replay.
 
 use rusqlite::Transaction;
 

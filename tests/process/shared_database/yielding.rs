@@ -48,7 +48,8 @@ impl Editor {
         });
     }
 
-    /// Lets the daemon run for `work` by its own clock, and then runs `script`, which fails if the daemon has committed.
+    /// Lets the daemon run for `work` by its own clock, and then runs `script`, which fails if the daemon has
+    /// committed.
     fn write_after(&mut self, work: Duration, script: &str) {
         let mut uptime = || {
             let body = self.http.send("GET", "/v1/status", &[], b"").expect("a status").body;

@@ -17,7 +17,8 @@ const STEP: &str = "change what is captured";
 /// Writes the triggers and the record of a capture. `existing` is the capture that is replaced.
 ///
 /// # Errors
-/// [`StoreError::UnsupportedTable`] if a name is taken or the table could not be written afterwards. Nothing is changed then.
+/// [`StoreError::UnsupportedTable`] if a name is taken or the table could not be written afterwards. Nothing is changed
+/// then.
 pub(crate) fn install(
     tx: &Transaction<'_>,
     existing: Option<&Drift>,

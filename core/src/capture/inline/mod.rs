@@ -193,8 +193,8 @@ fn note_existing_events(conn: &Connection, aggregate_type: &str) -> Result<Strin
 /// that cannot be refreshed.
 ///
 /// # Errors
-/// For a named table: [`StoreError::NotFound`] if the table is not captured, and [`StoreError::UnsupportedTable`] if it can no
-/// longer be captured.
+/// For a named table: [`StoreError::NotFound`] if the table is not captured, and [`StoreError::UnsupportedTable`] if it
+/// can no longer be captured.
 pub fn refresh(tx: &Transaction<'_>, actor: &str, tables: &[String]) -> Result<Vec<CaptureResult>> {
     let refresh_one = |table: &String| {
         let drift = match find_even_if_lost(tx, table)? {

@@ -50,8 +50,8 @@ keys! {
     pub(crate) DEBEZIUM_VIEW: Key<Flag> = "debezium_view";
     /// The name of the tenant that the file was last assigned to.
     pub(crate) TENANT: Key<Text> = "tenant";
-    /// Set before a tenant's first event is sent. Every other trace of that may be lost with the WAL, if the database is
-    /// renamed by itself while it is open.
+    /// Set before a tenant's first event is sent. Every other trace of that may be lost with the WAL, if the database
+    /// is renamed by itself while it is open.
     pub(crate) TENANT_HAS_EVENTS: Key<Flag> = "tenant_has_events";
     /// The system time of two daemon starts, at least a day apart, separated by a space.
     pub(crate) STARTS: Key<Text> = "started_at_ms";
@@ -91,8 +91,8 @@ keys! {
     pub(crate) REPLAYS: Key<Integer> = "replays";
     /// The stream to which the acks refer. Without the record, a check leaves missing events to the operator.
     pub(crate) CHECKED_STREAM: Key<Cache> = "checked_stream";
-    /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published without
-    /// the header that lets consumers pass over it.
+    /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published
+    /// without the header that lets consumers pass over it.
     pub(crate) LOST_PLACES: Family<Cache> = "lost places ";
     /// By aggregate type: the time until which the stream lacks its events.
     pub(crate) STREAM_GAP: Family<Integer> = "stream gap ";
@@ -110,8 +110,8 @@ keys! {
     pub(crate) RESYNC_DUE: Family<Flag> = "resync due ";
     /// By aggregate type: the sum of the version counters that were taken over from another outbox.
     pub(crate) ADOPTED_VERSIONS: Family<Integer> = "adopted versions ";
-    /// By event id: where the stream has an event that the outbox lacks. Without the record, the event is published again
-    /// if it returns, and consumers recognize its id.
+    /// By event id: where the stream has an event that the outbox lacks. Without the record, the event is published
+    /// again if it returns, and consumers recognize its id.
     pub(crate) STORED_ID: Family<Cache> = "stored id ";
     /// The time of the last [`STORED_ID`]. It has that family's prefix, and expires with it.
     pub(crate) STORED_IDS_AT: Key<Integer> = "stored id ";
@@ -182,8 +182,8 @@ keys! {
 
     // Inboxes and copies.
 
-    /// By durable consumer: what it has passed in earlier streams. Without the record, no event counts as passed, so none
-    /// is lost.
+    /// By durable consumer: what it has passed in earlier streams. Without the record, no event counts as passed, so
+    /// none is lost.
     pub(crate) INBOX_PASSED: Family<Cache> = "inbox_passed:";
     /// By durable consumer: the number of this database's own events that it has skipped.
     pub(crate) INBOX_SKIPPED_OWN: Family<Integer> = "inbox_skipped_own:";
@@ -192,7 +192,8 @@ keys! {
     /// The divergence that every table has from a loss of events until its resync. The lost events may be those of a
     /// table that has had no other yet.
     pub(crate) COPY_MISSED: Key<Json> = "copy missed";
-    /// By source, a newline and the aggregate type: the divergence from a discarded event, until the copy gets its table.
+    /// By source, a newline and the aggregate type: the divergence from a discarded event, until the copy gets its
+    /// table.
     pub(crate) COPY_DISCARDED: Family<Json> = "copy discarded ";
     /// By the id of a copied table: the cursor of its sweep. Without the cursor, the resync is reported as unfinished.
     pub(crate) COPY_SWEEP: Family<Cache> = "copy sweep ";
