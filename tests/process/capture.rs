@@ -170,7 +170,7 @@ fn capture_survives_table_rebuild() {
         STEPS.iter().for_each(|step| migration.execute_batch(step).expect(step));
     }
     let await_activity = |node: &Node, expected: &str| {
-        await_status(&node, expected, s(20), |status| {
+        await_status(node, expected, s(20), |status| {
             status["doing"].as_str().is_some_and(|activity| activity.contains(expected))
         })
     };

@@ -337,7 +337,7 @@ fn startup_waits_for_a_locked_database() {
     let other = application::open(&node.database()).expect("a connection");
     other.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT").expect("locked");
     let await_lock_message = |node: &Node| {
-        await_log(&node, "waiting for another program to unlock the database", s(20));
+        await_log(node, "waiting for another program to unlock the database", s(20));
     };
     node.spawn().expect("started");
     await_lock_message(&node);
@@ -378,7 +378,7 @@ fn daemon_recovers_from_authorization_errors_at_startup() {
     node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
     world.application(&node).commit(&EventGenerator::new("a", 3).take(30)).expect("committed");
     let await_status_text = |node: &Node, section: &str, expected: &str| {
-        await_status(&node, expected, s(30), |status| status[section].to_string().contains(expected));
+        await_status(node, expected, s(30), |status| status[section].to_string().contains(expected));
     };
     await_status_text(&node, "nats", "uthori");
     // The relay and the inbox each try twice more.

@@ -74,7 +74,7 @@ fn full_stream_leaves_events_pending_without_flooding_the_log() {
         world.application(&node).commit(&EventGenerator::new("asset", 10).take(10)).expect("committed");
         let reason = |status: &serde_json::Value| status["nats"]["reason"].to_string();
         await_status(&node, "the full stream in the status", s(20), |status| {
-            ["full", "exceeded"].iter().any(|word| reason(&status).contains(word))
+            ["full", "exceeded"].iter().any(|word| reason(status).contains(word))
         });
         proxy.await_requests(16);
         let stored = client.count("EVENTS").expect("readable") as i64;

@@ -175,7 +175,7 @@ fn replay(chaos: &mut Chaos) -> Option<String> {
 /// Restores the producing database with `db restore`.
 fn restore(chaos: &mut Chaos) -> Option<String> {
     restore_with(chaos, |node, backup| {
-        run_args(&node, &["db", "restore", backup]);
+        run_args(node, &["db", "restore", backup]);
     })
 }
 

@@ -9,7 +9,7 @@ fn start() -> Saas {
     let mut saas = Saas::prepare(&["acme"], |node| {
         let schema = "CREATE TABLE orders (id INTEGER PRIMARY KEY, total INTEGER); INSERT INTO orders VALUES (1, 0)";
         execute(node, schema);
-        run(&node, "capture add orders");
+        run(node, "capture add orders");
     });
     saas.node.start().expect("daemon starts");
     saas.await_closed(1);
