@@ -25,7 +25,7 @@ use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::waiting::browse::WaitingTotals;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{
-    ApplicationFile, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
+    ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_core::suggestion::{Target, Tenants};
 pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
@@ -373,7 +373,8 @@ impl Status {
     }
 
     fn from_stats(stats: &DatabaseStats) -> Self {
-        let DatabaseStats { path, counts, published, sizes, captures, missing, .. } = stats;
+        let DatabaseStats { path, counts, published, sizes, captures, damage, .. } = stats;
+        let Damage { missing, unreadable } = damage.as_deref().cloned().unwrap_or_default();
         let durable = |counts: &DurableCounts| DurableStatus { counts: counts.clone(), ..DurableStatus::default() };
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -399,8 +400,8 @@ impl Status {
                 sizes: *sizes,
                 application: stats.application.clone(),
                 missing: missing.join(", "),
-                missing_objects: missing.to_vec(),
-                unreadable_records: stats.unreadable.iter().map(ToString::to_string).collect(),
+                missing_objects: missing,
+                unreadable_records: unreadable.iter().map(ToString::to_string).collect(),
                 orphaned_wals: stats.orphaned_wals.to_vec(),
                 ..DatabaseStatus::default()
             },

@@ -40,6 +40,14 @@ pub use retries::Retries;
 pub use tables::{CaptureCoverage, TableSets};
 pub use webhooks::{WebhookBacklog, WebhookCounts};
 
+/// What is wrong with outboxd's own objects and records.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Damage {
+    /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
+    pub missing: Vec<String>,
+    pub unreadable: Vec<UnreadableRecord>,
+}
+
 /// Statistics of the database and its files. Status, metrics and the library expose these fields under the same names.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DatabaseStats {
@@ -54,9 +62,8 @@ pub struct DatabaseStats {
     pub coverage: Option<Box<CaptureCoverage>>,
     /// Present if a table handler writes to the database.
     pub copy: Option<Box<CopyStatus>>,
-    /// Our missing views, triggers and indexes, such as `view outboxd_emit`.
-    pub missing: Box<[String]>,
-    pub unreadable: Box<[UnreadableRecord]>,
+    /// Absent in a healthy database, because the daemon keeps these statistics for every tenant.
+    pub damage: Option<Box<Damage>>,
     /// The WALs that were set aside. [`Self::read`] leaves this empty, because finding them means reading directories.
     pub orphaned_wals: Box<[String]>,
 }
@@ -152,6 +159,7 @@ impl DatabaseStats {
         let captures = CaptureStats::read(conn).unwrap_or_default();
         let application = captures.external.as_ref().map(|external| Path::new(&external.database));
         let coverage = CaptureCoverage::read(conn).ok().map(Box::new);
+        let damage = Damage { missing, unreadable: unreadable::find(conn)? };
         Ok(Self {
             path: path.display().to_string().into(),
             counts,
@@ -161,8 +169,7 @@ impl DatabaseStats {
             captures,
             coverage,
             copy: CopyStatus::read(conn, now)?.map(Box::new),
-            missing: missing.into(),
-            unreadable: unreadable::find(conn)?.into(),
+            damage: (damage != Damage::default()).then(|| Box::new(damage)),
             orphaned_wals: Box::default(),
         })
     }

@@ -6,7 +6,7 @@ mod webhooks;
 use super::*;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
 use outboxd_core::maintenance::check::Level;
-use outboxd_core::reports::statistics::{ApplicationFile, DatabaseStats, FileSizes};
+use outboxd_core::reports::statistics::{ApplicationFile, Damage, DatabaseStats, FileSizes};
 
 const GIB: u64 = 1 << 30;
 
@@ -121,7 +121,8 @@ fn shared_disk_is_one_problem_that_names_all_files() {
 #[test]
 fn long_list_is_shortened_and_the_detail_stays_complete() {
     let missing = Vec::from_iter((1..=9).map(|n| format!("index i{n}")));
-    let status = Status::stopped(&DatabaseStats { missing: missing.clone().into(), ..DatabaseStats::default() }, "");
+    let damage = Some(Box::new(Damage { missing: missing.clone(), ..Damage::default() }));
+    let status = Status::stopped(&DatabaseStats { damage, ..DatabaseStats::default() }, "");
     let problem = &status.troubles[0];
     assert_eq!(problem.items, ["index i1", "index i2", "index i3", "index i4", "index i5", "and 4 more"]);
     assert_eq!(problem.detail, format!("{}. {}", missing.join(", "), problem.advice));

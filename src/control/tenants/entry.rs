@@ -7,7 +7,7 @@ use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, T
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
 use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
-use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts, WebhookBacklog};
+use outboxd_core::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures;
 use outboxd_core::tenants::inspect::SchemaWarning;
@@ -184,7 +184,8 @@ impl<'a> Row<'a> {
         let unread = Reading::default();
         let parked = entry.parked();
         let reading = entry.reading.as_deref().unwrap_or(&unread);
-        let DatabaseStats { counts, captures, missing, unreadable, .. } = &reading.stats;
+        let DatabaseStats { counts, captures, damage, .. } = &reading.stats;
+        let Damage { missing, unreadable } = damage.as_deref().cloned().unwrap_or_default();
         let unreadable = Vec::from_iter(unreadable.iter().map(ToString::to_string));
         let webhooks = counts.webhooks.iter().map(|webhook| WebhookFacts {
             status: None,
@@ -201,7 +202,7 @@ impl<'a> Row<'a> {
             stuck: &stuck,
             problems: &problems,
             locked_seconds: locked_since.map_or(0.0, |since: Millis| (now - since) as f64 / 1000.0),
-            missing_objects: missing,
+            missing_objects: &missing,
             unreadable_records: &unreadable,
             is_maintenance_unfinished: entry.is_maintenance_unfinished,
             has_stream: !counts.is_summarizing,

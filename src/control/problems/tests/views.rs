@@ -59,9 +59,10 @@ impl Scene {
         match kind {
             Stuck => scene.is_stuck = true,
             TablesDropped => database.dropped_tables = vec!["outbox_events"],
-            ObjectsMissing => stats.missing = ["view outboxd_emit".into()].into(),
+            ObjectsMissing => stats.damage.get_or_insert_default().missing = vec!["view outboxd_emit".into()],
             StateUnreadable => {
-                stats.unreadable = [UnreadableRecord { record: why(), why: why(), remedy: why() }].into()
+                stats.damage.get_or_insert_default().unreadable =
+                    vec![UnreadableRecord { record: why(), why: why(), remedy: why() }]
             }
             Halted => database.phase = DatabasePhase::Halted,
             Unwritable => database.problems.unwritable = why(),
