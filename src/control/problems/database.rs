@@ -22,7 +22,7 @@ pub(super) fn objects_missing(objects: &[String]) -> Description {
 }
 
 pub(super) fn state_unreadable(records: &[String]) -> Description {
-    let advice = "The work that depends on such a record is held back, and all other work continues.";
+    let advice = "Apply the remedy of each record. Until then, only the work that depends on it is held back.";
     Description::listing("Some of outboxd's stored state cannot be decoded", records, ". ", advice)
 }
 
