@@ -21,7 +21,7 @@ const LOCKED_LONG_SECONDS: f64 = 30.0;
 /// Warn if the disk will be full within this time, which is long enough to cover a weekend.
 const DISK_WARNING_SECONDS: f64 = 3.0 * 86_400.0;
 
-/// The size at which a tenant's WAL is a problem. The total size cannot tell one large WAL from many small ones.
+/// The size at which a tenant's WAL is a problem. The total size is the same for one large WAL and many small ones.
 const LARGE_WAL_BYTES: u64 = 256 << 20;
 
 /// The number of unread rows at which a change log is reported.
@@ -344,7 +344,7 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
         let describe = |reason| inbox::waiting(durable.consumer.waiting, Some(&durable.counts.durable), reason);
         found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
     }
-    // Without a running consumer, the database still tells whether events wait for their handler.
+    // Without a running consumer, the database still shows whether events wait for their handler.
     if inbox.durables.iter().all(|durable| durable.consumer.trouble.is_empty()) {
         let describe = |reason| inbox::waiting(inbox.waiting.events, None, reason);
         found.add_if(InboxWaiting, present(&inbox.waiting.reason), describe);

@@ -144,7 +144,7 @@ fn commit_or_yield(tx: Transaction<'_>, store: &Store, ran: &[QueuedJob], change
     wal::commit_without_checkpoint(tx).map(Ending::Committed)
 }
 
-/// Announces a transaction to the parts of the daemon that tell its writes from those of other processes.
+/// Announces a transaction to the parts of the daemon that distinguish its writes from those of other processes.
 struct OwnWrite<'a> {
     store: &'a Store,
     writing: WriteGuard<'a>,

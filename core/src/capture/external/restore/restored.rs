@@ -26,7 +26,7 @@ use crate::sqlite::values;
 /// comparison sends the row's state or its deletion.
 pub(crate) const DOUBTED: i64 = 0;
 
-/// Stands for all custom events in [`meta::RECEIVERS_AHEAD`]. No aggregate type is empty.
+/// The aggregate type for all custom events in [`meta::RECEIVERS_AHEAD`]. No real type is empty.
 const CUSTOM_EVENTS: &str = "";
 
 /// Marks all tables and the custom events of a backup as unsettled, because the receivers of webhooks will be ahead of
