@@ -103,7 +103,7 @@ fn merge(found: &[(TenantName, Finding)], pattern: &TenantPattern) -> Vec<Findin
             checks.push(CheckResults { check, level: *level, groups: Groups::default(), examples: BTreeMap::new() });
             checks.len() - 1
         });
-        let key = [detail, fix].map(|text| groups::key(text, pattern, name));
+        let key = [detail, fix].map(|text| groups::with_placeholder(text, pattern, name));
         checks[index].examples.entry(key.clone()).or_insert(finding);
         checks[index].groups.add(key, name.clone());
     }

@@ -41,23 +41,15 @@ impl<K: Ord> Groups<K> {
     }
 }
 
-/// Replaces a tenant's path with the pattern, and its `--tenant` with `option`.
+/// Makes one tenant's message stand for several, of which the reader chooses one. The tenant's path becomes the pattern,
+/// and its `--tenant` gets the placeholder.
 ///
 /// Errors, findings and the details of captures are formatted while the job runs, for one tenant. Only then is it known
 /// which tenants have the same result, and a job that writes cannot run again for another target.
-fn generalize(text: &str, pattern: &TenantPattern, name: &str, option: &str) -> String {
-    let own = format!(" {}", shell::option("--tenant", name));
-    text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string()).replace(&own, option)
-}
-
-/// Returns a text that is equal for messages that differ only in their tenant. Its commands cover all tenants.
-pub(super) fn key(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    generalize(text, pattern, name, "")
-}
-
-/// Makes one tenant's message stand for several, of which the reader chooses one.
 pub(super) fn with_placeholder(text: &str, pattern: &TenantPattern, name: &str) -> String {
-    generalize(text, pattern, name, &format!(" {}", shell::option("--tenant", Target::PLACEHOLDER)))
+    let option = |name| format!(" {}", shell::option("--tenant", name));
+    let text = text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string());
+    text.replace(&option(name), &option(Target::PLACEHOLDER))
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.

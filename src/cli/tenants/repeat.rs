@@ -107,7 +107,7 @@ impl<'a, R> Merged<'a, R> {
             let output = match names.len() {
                 1 => text(self.render, report, Tenants::One(name.to_string())),
                 all if all == summary.done + summary.failed.len() => {
-                    groups::key(&text(self.render, report, Tenants::All), self.pattern, name)
+                    groups::with_placeholder(&text(self.render, report, Tenants::All), self.pattern, name)
                 }
                 _ => shared,
             };
@@ -148,5 +148,17 @@ mod tests {
         let text = merged.describe(&summary, "--tenant");
         assert!(text.contains("  outboxd resume --tenant NAME; outboxd audit --tenant NAME\n"), "{text}");
         assert!(text.contains("N:\n  outboxd resume --tenant N; outboxd audit --tenant N\n"), "{text}");
+    }
+
+    #[test]
+    fn command_for_one_file_keeps_its_option_in_the_text_of_all_tenants() {
+        let pattern = TenantPattern::parse("t/{tenant}.db".as_ref()).unwrap().unwrap();
+        let mut merged = Merged::new(&pattern, |detail: &String, out| out.line(detail));
+        for name in ["a", "b"] {
+            merged.add(name.into(), suggest!(Audit).render(&Target::for_tenant(name)));
+        }
+        let mut summary = Summary::new(&pattern);
+        summary.done = 2;
+        assert_eq!(merged.describe(&summary, "--tenant"), "a, b:\n  outboxd audit --tenant NAME\n");
     }
 }

@@ -122,7 +122,7 @@ impl<'a> Summary<'a> {
     fn print_errors(&self) {
         let mut errors = Groups::default();
         for (name, error) in &self.failed {
-            errors.add(groups::key(&error.to_string(), self.pattern, name), name.clone());
+            errors.add(groups::with_placeholder(&error.to_string(), self.pattern, name), name.clone());
         }
         let (common, others) = errors.most_common();
         for (_, names) in common {
