@@ -14,9 +14,12 @@ pub(super) mod selection;
 pub(super) mod status;
 mod summary;
 
+use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
+
+use parking_lot::Mutex;
 
 use crate::cli::args::JsonFlag;
 use crate::cli::context::{self, Context};
@@ -196,21 +199,36 @@ impl TenantSet {
         job: impl Fn(&TenantName) -> T + Sync,
         mut collect: impl FnMut(TenantName, T),
     ) {
+        let results = Mutex::new(VecDeque::new());
+        let run = |name: &TenantName| {
+            let result = job(name);
+            results.lock().push_back((name.clone(), result));
+        };
+        self.run_workers(label, &run, &mut || {
+            let (name, result) = results.lock().pop_front().expect("a finished job has left its result");
+            collect(name, result);
+        });
+    }
+
+    /// Calls `on_finished` on this thread after each job. This is not generic, so its threads are compiled only once.
+    fn run_workers(&self, label: &'static str, job: &(dyn Fn(&TenantName) + Sync), on_finished: &mut dyn FnMut()) {
         let progress = Progress::bar(&self.context, label, self.names.len() as u64, "tenants");
         let next = AtomicUsize::new(0);
-        let (results, received) = mpsc::sync_channel(WORKERS);
+        let (finished, received) = mpsc::sync_channel(WORKERS);
         std::thread::scope(|scope| {
-            for results in vec![results; WORKERS] {
+            for finished in vec![finished; WORKERS] {
                 let next = &next;
-                let job = &job;
                 scope.spawn(move || {
-                    while let Some(name) = self.names.get(next.fetch_add(1, Ordering::Relaxed))
-                        && results.send((name.clone(), job(name))).is_ok()
-                    {}
+                    while let Some(name) = self.names.get(next.fetch_add(1, Ordering::Relaxed)) {
+                        job(name);
+                        if finished.send(()).is_err() {
+                            break;
+                        }
+                    }
                 });
             }
-            for (name, result) in received {
-                collect(name, result);
+            for () in received {
+                on_finished();
                 progress.advance(1);
             }
         });

@@ -11,6 +11,7 @@ mod idle;
 mod single_wal;
 mod wal_growth;
 
+use std::any::Any;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -490,6 +491,10 @@ fn ensure_writable(conn: &Connection) -> Result<()> {
     }
 }
 
+/// A job whose types are erased. Tokio's task would otherwise be compiled twice for each caller.
+type BoxedJob = Box<dyn FnOnce(&mut Connection) -> Result<BoxedOutput> + Send>;
+type BoxedOutput = Box<dyn Any + Send>;
+
 /// A pool of connections with the same access mode.
 ///
 /// deadpool checks every connection that it recycles, which takes two round trips to a blocking thread and longer than
@@ -556,6 +561,11 @@ impl ConnectionPool {
         _permit: SemaphorePermit<'_>,
         job: impl FnOnce(&mut Connection) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        let output = self.run_boxed(Box::new(move |conn| Ok(Box::new(job(conn)?)))).await?;
+        Ok(*output.downcast().expect("the job returns this type"))
+    }
+
+    async fn run_boxed(&self, job: BoxedJob) -> Result<BoxedOutput> {
         let ready = self.ready.lock().pop();
         let is_from_pool = ready.is_none();
         let conn = match ready {
@@ -568,7 +578,7 @@ impl ConnectionPool {
         let access = self.access;
         let settings = self.settings;
         let first = self.first.lock().take();
-        let work = move |conn: &mut Connection| -> (Result<T>, bool) {
+        let work = move |conn: &mut Connection| -> (Result<BoxedOutput>, bool) {
             let cache = |()| if access == Access::Read { connection::use_small_cache(conn) } else { Ok(()) };
             if let Some(first) = first {
                 *conn = first;

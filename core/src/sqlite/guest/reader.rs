@@ -97,6 +97,9 @@ impl Deref for Snapshot<'_> {
     }
 }
 
+/// A job whose type is erased, so that the code around it is compiled only once.
+type BoxedJob<'a> = Box<dyn FnOnce(&Snapshot<'_>) -> Result<()> + 'a>;
+
 /// Reads the database at one path. It creates, writes and deletes no file.
 #[derive(Debug)]
 pub struct GuestReader {
@@ -216,7 +219,8 @@ impl GuestReader {
     }
 
     fn attempt<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
-        let attempt = self.read_once(has_lock, job);
+        let mut output = None;
+        let attempt = self.read_once(has_lock, Box::new(|snapshot| job(snapshot).map(|value| output = Some(value))));
         let is_denied = matches!(attempt, Err(StoreError::NoAccess { .. }));
         // The default error advises granting write permission, which a read-only capture does not need.
         if is_denied
@@ -225,10 +229,13 @@ impl GuestReader {
         {
             return Err(StoreError::NoAccess { why });
         }
-        attempt
+        Ok(match attempt? {
+            Attempt::Kept(()) => Attempt::Kept(output.expect("a snapshot is kept only after its job")),
+            Attempt::Failed(obstacle) => Attempt::Failed(obstacle),
+        })
     }
 
-    fn read_once<T>(&mut self, has_lock: bool, job: impl FnOnce(&Snapshot<'_>) -> Result<T>) -> Result<Attempt<T>> {
+    fn read_once(&mut self, has_lock: bool, job: BoxedJob<'_>) -> Result<Attempt<()>> {
         let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
         if self.session.is_none() {
             connection::check_suitable(&path)?;
