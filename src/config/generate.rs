@@ -33,7 +33,7 @@ pub fn default_file() -> String {
             _ if table.is_empty() => "\n".to_owned(),
             _ => format!("\n{prefix}[{table}]\n"),
         });
-        for key in KEYS.iter().filter(|key| key.split().0 == table) {
+        for key in KEYS.iter().filter(|key| key.split().0 == table && key.attribute != Attribute::Obsolete) {
             push_key(&mut text, key, prefix);
         }
     }
@@ -179,7 +179,7 @@ fn property<T>(key: &Key<T>) -> Json {
     let default = json!(key.default.parse::<toml::Value>().expect("defaults are valid TOML"));
     match key.attribute {
         Attribute::Required => property["examples"] = json!([default]),
-        Attribute::None | Attribute::Secret | Attribute::Url | Attribute::Unlogged => property["default"] = default,
+        _ => property["default"] = default,
     }
     let description = format!("{}\nMust be {}. On reload: {}.", key.doc, key.kind.describe(), key.class.as_str());
     property["description"] = description.into();

@@ -141,6 +141,8 @@ pub enum Attribute {
     Url,
     /// The value may embed a token, so `config show` prints it, but a reload does not log it.
     Unlogged,
+    /// The key has no effect. It stays accepted, but the default file leaves it out.
+    Obsolete,
 }
 
 /// The definition of a configuration key, whose value is stored in a `T`.
@@ -685,10 +687,10 @@ keys! {
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
             "\"skip\" applies the later events of an aggregate that has a dead letter. \"hold\" blocks those events \
              until the dead letter is retried or discarded.";
-        on_gap: OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
+        on_gap(Obsolete): OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
             "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
              their versions.";
-        gap_wait: Duration, POSITIVE_DURATION, "\"1m\"", Hot,
+        gap_wait(Obsolete): Duration, POSITIVE_DURATION, "\"1m\"", Hot,
             "Has no effect and is accepted for compatibility.";
         handler: Vec<Handler>, Handlers, "[]", Hot,
             "Handlers for inbound events. An exact event type takes precedence, then the longest prefix, then \"*\". \

@@ -79,21 +79,6 @@ fn checked_in_file() -> String {
     std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml")).unwrap()
 }
 
-/// Returns whether a key is accepted only so that existing files stay valid.
-fn has_no_effect(key: &Key) -> bool {
-    key.doc.starts_with("Has no effect")
-}
-
-/// Returns the generated default file without the keys that have no effect, and without their descriptions.
-fn default_file_with_effective_keys() -> String {
-    let mut text = config::default_file();
-    for key in KEYS.iter().filter(|key| has_no_effect(key)) {
-        let entry = format!("# {}\n{} = {}\n", key.doc, key.split().1, key.default);
-        text = text.replace(&entry, "");
-    }
-    text
-}
-
 /// Asserts that a checked-in file matches its generated contents. If not, writes them to a file that can be copied over
 /// it.
 fn assert_generated(file: &str, expected: &str) {
@@ -109,7 +94,7 @@ fn assert_generated(file: &str, expected: &str) {
 
 #[test]
 fn config_toml_is_up_to_date() {
-    assert_generated("config.toml", &default_file_with_effective_keys());
+    assert_generated("config.toml", &config::default_file());
 }
 
 /// Generates the reference page: its existing introduction, followed by one table per TOML table.
@@ -180,7 +165,7 @@ fn config_toml_sets_every_effective_key_except_handlers_webhooks_and_dependent_d
     let set: BTreeSet<&str> = loaded.origins.keys().map(String::as_str).collect();
     let all: BTreeSet<&str> = KEYS
         .iter()
-        .filter(|key| is_in_defaults(key) && !has_no_effect(key))
+        .filter(|key| is_in_defaults(key) && key.attribute != Attribute::Obsolete)
         .map(|key| key.path)
         .filter(|path| !["inbox.handler", "nats.enabled", "relay.subject"].contains(path))
         .collect();
@@ -189,7 +174,7 @@ fn config_toml_sets_every_effective_key_except_handlers_webhooks_and_dependent_d
 
 #[test]
 fn keys_without_effect_are_accepted_and_absent_from_config_toml() {
-    let keys: Vec<&Key> = KEYS.iter().filter(|key| has_no_effect(key)).collect();
+    let keys: Vec<&Key> = KEYS.iter().filter(|key| key.attribute == Attribute::Obsolete).collect();
     let paths: Vec<&str> = keys.iter().map(|key| key.path).collect();
     assert_eq!(paths, ["inbox.on_gap", "inbox.gap_wait"]);
     for key in keys {
