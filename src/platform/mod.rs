@@ -1,7 +1,7 @@
 //! What differs between Linux and macOS: Unix sockets, private files, other processes, privileges and inotify.
 //!
 //! `linux` and `macos` provide the same items. `macos` takes whatever it can from `portable`, which is tested on Linux
-//! too. docs/install.md lists the differences that users see.
+//! too. docs/internals/platforms.md lists the differences that users see.
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!("outboxd runs on Linux and macOS only");
