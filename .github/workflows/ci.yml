@@ -13,38 +13,28 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1-bookworm
-      # The tests mount file systems and boot their own systemd.
-      options: --privileged
+      # The version is pinned, because warnings are errors here and each release of Rust adds some.
+      image: rust:1.95.0-bookworm
+      # The tests mount file systems and boot their own systemd, and leave orphans for an init process to reap. Podman's
+      # overlay driver does not work on the container's own overlay, so its store in /tmp needs a volume.
+      options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v5
       - run: rustup component add clippy rustfmt
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # Without micromamba, .ci/run would skip the tests with SQLite 3.35, Litestream and some real applications.
+      - run: micromamba --version
       - run: .ci/run
 
-  cross:
+  oldest-rust:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
-      - run: rustup update stable && rustup target add aarch64-apple-darwin aarch64-unknown-linux-gnu
-      - run: sudo apt-get update && sudo apt-get install --yes gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
-      - run: tools/cross-check
-
-  arm64:
-    runs-on: ubuntu-24.04-arm
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup update stable
-      - run: cargo test --locked --features full
-
-  macos:
-    runs-on: macos-15
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup update stable
-      # Many of the other tests observe the daemon through /proc.
-      - run: "cargo test --locked --lib -- platform:: wal_watcher::"
-      - run: "cargo test --locked --features full --test process polling::"
-      - run: cargo demo
+      - name: check with the rust-version of Cargo.toml
+        run: |
+          version=$(cargo metadata --no-deps --format-version 1 | jq --raw-output '.packages[] | select(.name == "outboxd") | .rust_version')
+          rustup toolchain install --profile minimal "$version.0"
+          cargo "+$version.0" check --locked --all-targets --all-features

@@ -1,5 +1,5 @@
-# A tag such as v1.2.3 creates a draft release with the output of tools/release for each architecture, if the tests pass.
-# A maintainer publishes it.
+# A tag such as v1.2.3 creates a draft release with the output of tools/release, if the tests pass. A maintainer
+# publishes it.
 name: release
 on:
   push:
@@ -12,20 +12,9 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   build:
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
-    steps:
-      - uses: actions/checkout@v5
-      - name: the tag is the version
-        run: cargo pkgid --package outboxd | grep --extended-regexp "[#@]${GITHUB_REF_NAME#v}$"
-      - run: tools/release
-      - uses: actions/upload-artifact@v5
-        with:
-          name: ${{ matrix.runner }}
-          path: dist
+    uses: ./.github/workflows/packages.yml
+    with:
+      runner: ubuntu-24.04
 
   draft:
     needs: [test, build]
@@ -37,7 +26,26 @@ jobs:
       GH_REPO: ${{ github.repository }}
     steps:
       - uses: actions/download-artifact@v5
-      - run: |
-          cat ./*/SHA256SUMS > SHA256SUMS
-          rm ./*/SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --draft --verify-tag SHA256SUMS ./*/*
+        with:
+          name: ubuntu-24.04
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag ./*
+
+  # The draft does not wait for arm64. Its packages are added if their build succeeds.
+  build-arm64:
+    uses: ./.github/workflows/packages.yml
+    with:
+      runner: ubuntu-24.04-arm
+
+  add-arm64:
+    needs: [draft, build-arm64]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: ubuntu-24.04-arm
+      - run: gh release upload "$GITHUB_REF_NAME" ./*
