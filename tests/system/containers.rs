@@ -24,10 +24,18 @@ const BASES: [&str; 2] = ["docker.io/library/debian:bookworm-slim", "docker.io/l
 const NATS: &str = "docker.io/library/nats:2";
 const RUST: &str = "docker.io/library/rust:1-bookworm";
 const IMAGE: &str = "localhost/outboxd";
+const NOTICES: &str = "/usr/share/doc/outboxd/THIRD-PARTY-NOTICES";
 
-/// The `cargo` of the stub Rust image. It checks the build context and installs the executable under test.
+/// The `cargo` of the stub Rust image. It checks the build context and installs the executable under test. For
+/// `packaging/notices`, it reports one dependency.
 const CARGO: &str = r#"#!/usr/bin/python3
-import os, shutil, sys
+import json, os, shutil, sys
+crate = {"name": "stub", "version": "1.0.0", "source": "registry", "license": "MIT", "authors": [],
+         "manifest_path": "/src/core/Cargo.toml"}
+listings = {"tree": "stub v1.0.0", "metadata": json.dumps({"packages": [crate]})}
+if sys.argv[1] in listings:
+    print(listings[sys.argv[1]])
+    sys.exit()
 assert sys.argv[1:-1] == ["install", "--locked", "--path", ".", "--root"], sys.argv
 for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/reference/codes.md"]:
     assert os.path.exists(needed), needed
@@ -37,7 +45,7 @@ shutil.copy("/outboxd", sys.argv[-1] + "/bin")
 "#;
 
 /// The Debian packages in the base images.
-const PACKAGES: &str = "libc6,libgcc-s1,coreutils,python3";
+const PACKAGES: &str = "libc6,libgcc-s1,coreutils,dash,python3";
 
 /// A Podman instance with its own images, containers and networks.
 struct Engine {
@@ -191,6 +199,9 @@ fn compose_publishes_orders_and_stops_cleanly() {
         let output = logs("sales");
         if output.contains(&format!("order.placed {order} applied")) { Ok(()) } else { Err(output + &logs("outboxd")) }
     });
+
+    let notices = engine.podman(&["exec", &container("outboxd"), "cat", NOTICES]);
+    assert!(notices.contains("stub 1.0.0: MIT"), "{notices}");
 
     let http_address = engine.podman(&["port", &container("outboxd"), "8787"]);
     let request =

@@ -38,6 +38,18 @@ fn stdout_of(program: &str, arguments: &[&str], file: &Path) -> String {
     String::from_utf8_lossy(&result.stdout).into_owned()
 }
 
+/// Checks the license notices of a package.
+#[track_caller]
+pub(crate) fn assert_covers_linked_crates(notices: &str) {
+    let is_listed = |name: &str| notices.lines().any(|line| line.starts_with(&format!("{name} ")));
+    assert!(["tokio", "ractor", "libsqlite3-sys", "ring"].into_iter().all(is_listed));
+    assert!(!["proptest", "serde_derive", "outboxd-core"].into_iter().any(is_listed));
+    // The last two are in the subdirectories of bundled C code.
+    for holder in ["Tokio Contributors", "Microsoft Corporation, Daan Leijen", "fiat-crypto authors"] {
+        assert!(notices.contains(holder), "no notice of {holder}");
+    }
+}
+
 /// Returns the commands of the block that contains `needle`.
 fn commands(needle: &str) -> Vec<&'static str> {
     code_block(PAGE, "console", needle).lines().filter_map(|line| line.strip_prefix("$ ")).collect()
@@ -86,6 +98,7 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     let installed = paste(&machine, "install ./outboxd.deb");
     assert!(installed.contains("outboxd is not running yet"), "{installed}");
     assert_eq!(machine.property("ActiveState"), "inactive", "installing does not start the service");
+    assert_covers_linked_crates(&stdout_of("zcat", &[], &machine.path("usr/share/doc/outboxd/THIRD-PARTY-NOTICES.gz")));
     let sections = stdout_of("readelf", &["--sections", "--wide"], &machine.path("usr/bin/outboxd"));
     assert!(![".debug_info", ".symtab"].iter().any(|section| sections.contains(section)), "it is stripped");
     // Tests run in parallel, so NATS and HTTP cannot use their default ports.

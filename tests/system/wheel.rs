@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use super::http::combined_output;
+use super::package::assert_covers_linked_crates;
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 
@@ -31,6 +32,11 @@ fn installed_wheel_runs_the_demo_without_other_dependencies() {
         "{}",
         combined_output(&version)
     );
+
+    let read_notices = "import importlib.metadata as m; \
+                        print(m.distribution('outboxd').read_text('licenses/THIRD-PARTY-NOTICES'))";
+    let notices = run(Command::new(bin_dir.join("python")).args(["-X", "utf8", "-c", read_notices]));
+    assert_covers_linked_crates(&combined_output(&notices));
 
     // With no `PATH`, the demo must find the nats-server next to the executable.
     let home = directory.path().join("home");
