@@ -157,7 +157,7 @@ pub(super) enum Command {
         #[arg(value_hint = ValueHint::DirPath)]
         dir: PathBuf,
     },
-    /// Print the versions of outboxd and SQLite
+    /// Print the versions of outboxd and SQLite, and the commit of a release build
     Version {
         #[command(flatten)]
         json: JsonFlag,

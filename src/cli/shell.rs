@@ -31,15 +31,21 @@ pub(super) fn man(dir: &Path) -> Result<Exit, CliError> {
 pub(super) struct Versions {
     outboxd: &'static str,
     sqlite: &'static str,
+    /// Known only to a release build in a Git checkout.
+    commit: Option<&'static str>,
 }
 
 pub(super) fn versions() -> Versions {
-    Versions { outboxd: env!("CARGO_PKG_VERSION"), sqlite: rusqlite::version() }
+    let commit = Some(env!("BUILD_COMMIT")).filter(|commit| !commit.is_empty());
+    Versions { outboxd: env!("CARGO_PKG_VERSION"), sqlite: rusqlite::version(), commit }
 }
 
 impl Report for Versions {
     fn text(&self, out: &mut Output) {
         out.line(format!("outboxd {}", self.outboxd));
         out.line(format!("sqlite {} (bundled)", self.sqlite));
+        if let Some(commit) = self.commit {
+            out.line(format!("commit {commit}"));
+        }
     }
 }

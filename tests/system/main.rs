@@ -11,6 +11,7 @@ mod applications;
 mod atomic_batches;
 mod barrier;
 mod browser;
+mod build_script;
 mod containers;
 mod dashboard;
 mod doctor;
