@@ -22,6 +22,8 @@ jobs:
       - run: rustup toolchain install --profile minimal 1.95.0 && rustup default 1.95.0
       - name: the tag is the version
         run: cargo pkgid --package outboxd | grep --extended-regexp "[#@]${GITHUB_REF_NAME#v}$"
+      - name: the repository and the contact are no placeholders
+        run: "! grep --fixed-strings .invalid Cargo.toml"
       - run: tools/release
       - uses: actions/upload-artifact@v5
         with:
