@@ -210,7 +210,7 @@ impl LogReader {
 
     /// Records the CPU time of the last step and of its transactions, by which a read-only capture paces itself.
     pub fn record_cpu_time(&mut self, spent: Duration) {
-        self.steps.scan.record_cpu_time(spent);
+        self.steps.scan.timer.record_cpu_time(spent);
     }
 
     pub fn status(&self) -> &ReaderStatus {
@@ -233,7 +233,7 @@ impl LogReader {
             Err(StoreError::Conflict(_)) => Ok(Next::After(Duration::from_millis(1))),
             Err(error) => {
                 self.close();
-                self.steps.scan.record_outage(now);
+                self.steps.scan.timer.record_outage(now);
                 Err(error)
             }
         }

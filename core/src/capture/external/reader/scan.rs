@@ -33,7 +33,7 @@ mod tracked;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::Next;
 use super::comparer::concerns_one_table;
@@ -76,7 +76,7 @@ struct LaneState {
 
 #[derive(Debug)]
 pub(super) struct Scan {
-    timer: ScanTimer,
+    pub(super) timer: ScanTimer,
     lanes: [LaneState; 3],
     watch: PageWatch,
     /// By the id of the capture.
@@ -132,11 +132,6 @@ impl Scan {
         }
     }
 
-    /// Records that the file cannot be read at all.
-    pub(super) fn record_outage(&mut self, now: Instant) {
-        self.timer.record_outage(now);
-    }
-
     /// Records that the step has tried in vain to take a snapshot.
     pub(super) fn record_attempt(&mut self, now: Instant) {
         let lane = self.timer.due_lane(now).unwrap_or(Lane::Urgent);
@@ -146,22 +141,6 @@ impl Scan {
     /// Records that the step does other work than a round, which earns no pause.
     pub(super) fn record_other_work(&mut self, now: Instant) {
         self.timer.record_activity(Activity::Unpaced, now);
-    }
-
-    pub(super) fn record_cpu_time(&mut self, spent: Duration) {
-        self.timer.record_cpu_time(spent);
-    }
-
-    pub(super) fn due_at(&self) -> Option<Instant> {
-        self.timer.due_at()
-    }
-
-    pub(super) fn has_urgent_work(&self) -> bool {
-        self.timer.has_urgent_work()
-    }
-
-    pub(super) fn delay(&self, now: Instant) -> Duration {
-        self.timer.delay(now)
     }
 
     /// Follows the commits in the application's file, and the captures in outboxd's file.

@@ -94,7 +94,7 @@ impl Steps {
         self.comparer.pace.begin_step(context.now);
         self.scan.begin_step(context);
         let has_news = self.check_for_news(context, is_written)?;
-        self.status.delay = context.settings.read_only.then(|| self.scan.delay(context.now));
+        self.status.delay = context.settings.read_only.then(|| self.scan.timer.delay(context.now));
         self.status.has_rollback_journal = self.file.has_rollback_journal();
         if !has_news && let Some(wait) = self.rest.and_then(|rest| rest.remaining(context.state.cursor, context.now)) {
             return Ok(Next::Change(wait));
@@ -117,7 +117,7 @@ impl Steps {
     fn remaining_scan_pause(&self, context: Context<'_>) -> Option<Duration> {
         let Mode::ReadOnly { scan_at: Some(scan_at) } = self.mode(context) else { return None };
         // Other work may be due much later, and a write must end that wait.
-        if !self.scan.has_urgent_work() {
+        if !self.scan.timer.has_urgent_work() {
             return None;
         }
         if scan_at <= context.now || context.state.active_comparisons().next().is_some() {
@@ -135,7 +135,7 @@ impl Steps {
         }
         // No round runs until changed declarations have been applied, because they may exclude a column.
         let is_applied = state.file.declarations == settings.declarations;
-        Mode::ReadOnly { scan_at: if is_applied { self.scan.due_at() } else { None } }
+        Mode::ReadOnly { scan_at: if is_applied { self.scan.timer.due_at() } else { None } }
     }
 
     /// Returns whether the file was written, or custom events were delivered, since the last step.
@@ -171,7 +171,7 @@ impl Steps {
         // Forget the stalls, because taking a shared lock would not have helped against this obstacle.
         self.observer.progress.reset();
         self.comparer.progress.reset();
-        self.scan.record_outage(context.now);
+        self.scan.timer.record_outage(context.now);
         if obstacle == Obstacle::HotJournal {
             if context.settings.read_only {
                 return Err(application::needs_rollback(self.file.path()));

@@ -105,7 +105,7 @@ impl World {
     /// Like [`Self::catch_up`], and also waits for the end of a migration, or of a write that looks like a restore.
     fn settle(&mut self) {
         self.catch_up();
-        while !self.reader.status().is_planned || self.reader.steps.scan.has_urgent_work() {
+        while !self.reader.status().is_planned || self.reader.steps.scan.timer.has_urgent_work() {
             self.now += Duration::from_secs(3);
             self.catch_up();
         }
@@ -365,7 +365,7 @@ fn verification_finds_and_reports_what_a_bug_has_missed_and_nothing_else() {
         let before = world.take_events();
         world.now += Duration::from_secs(2);
         world.catch_up();
-        assert_eq!(world.reader.steps.scan.due_at(), None, "one pass is enough");
+        assert_eq!(world.reader.steps.scan.timer.due_at(), None, "one pass is enough");
         let notices = world.reader.take_notices();
         (before, world.take_events(), notices.iter().any(|notice| matches!(notice, Notice::Overlooked { .. })))
     };

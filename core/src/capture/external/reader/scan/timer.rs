@@ -85,7 +85,7 @@ impl Pause {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ScanTimer {
+pub(crate) struct ScanTimer {
     pub(super) backlog: Backlog,
     /// The first write whose pages have not been looked for.
     written_at: Option<Since>,
@@ -147,7 +147,7 @@ impl ScanTimer {
     }
 
     /// Records that the file cannot be read until the next step.
-    pub(super) fn record_outage(&mut self, now: Instant) {
+    pub(crate) fn record_outage(&mut self, now: Instant) {
         self.record_write(now);
         self.outage_since = Some(now);
     }
@@ -156,7 +156,7 @@ impl ScanTimer {
         self.step = Some((now, activity));
     }
 
-    pub(super) fn record_cpu_time(&mut self, spent: Duration) {
+    pub(crate) fn record_cpu_time(&mut self, spent: Duration) {
         self.cpu_time += spent;
     }
 
@@ -218,7 +218,7 @@ impl ScanTimer {
     const LANES: [Lane; 3] = [Lane::Urgent, Lane::Background, Lane::Verification];
 
     /// Returns when the next work is due, or `None` if there is none.
-    pub(super) fn due_at(&self) -> Option<Instant> {
+    pub(crate) fn due_at(&self) -> Option<Instant> {
         Self::LANES.into_iter().filter_map(|lane| self.lane_due_at(lane)).min()
     }
 
@@ -229,7 +229,7 @@ impl ScanTimer {
         Some(if is_urgent { Lane::Urgent } else { lane })
     }
 
-    pub(super) fn has_urgent_work(&self) -> bool {
+    pub(crate) fn has_urgent_work(&self) -> bool {
         self.lane_due_at(Lane::Urgent).is_some()
     }
 
@@ -251,7 +251,7 @@ impl ScanTimer {
 
     /// Returns about how long a change waits for its event at most: the age of the oldest change that may be waiting,
     /// or else the time that it takes to find a change.
-    pub(super) fn delay(&self, now: Instant) -> Duration {
+    pub(crate) fn delay(&self, now: Instant) -> Duration {
         let waited = now - self.instant(self.oldest_change(now));
         waited.max(DELAY + self.sweep_time)
     }
