@@ -1,7 +1,7 @@
 //! Decides whether a table without a record is a captured table under a new name, a table to hold back, or a new table.
 //! Reads only.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 
@@ -30,7 +30,7 @@ pub(super) struct Newcomers<'a> {
 }
 
 /// The records that no table has claimed, by the id of their capture.
-pub(super) type Unmatched<'a> = HashMap<i64, &'a Record>;
+pub(super) type Unmatched<'a> = BTreeMap<i64, &'a Record>;
 
 impl<'a> Newcomers<'a> {
     fn is_gone(&self, record: &Record) -> bool {
@@ -41,7 +41,6 @@ impl<'a> Newcomers<'a> {
     fn gone(&self, unmatched: &Unmatched<'a>) -> Vec<(i64, &'a Record)> {
         let mut gone = Vec::from_iter(unmatched.iter().map(|(id, record)| (*id, *record)));
         gone.retain(|(_, record)| self.is_gone(record));
-        gone.sort_by_key(|(id, _)| *id);
         gone
     }
 

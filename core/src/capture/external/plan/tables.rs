@@ -23,11 +23,7 @@ impl<'a> Planner<'a> {
     /// vanished or undeclared table that had the aggregate type which this table asks for.
     pub(super) fn previous(&self, name: &str, options: &CaptureOptions) -> Option<(i64, &'a Record)> {
         let find = |matches: &dyn Fn(&Record) -> bool| {
-            self.unmatched
-                .iter()
-                .filter(|(_, record)| matches(record))
-                .map(|(id, record)| (*id, *record))
-                .min_by_key(|(id, _)| *id)
+            self.unmatched.iter().find(|(_, record)| matches(record)).map(|(id, record)| (*id, *record))
         };
         let is_gone = |record: &Record| !contains(self.tables, &record.table);
         let has_left = |record: &Record| is_gone(record) || self.given.declarations.options_of(&record.table).is_none();
