@@ -29,7 +29,7 @@ impl Unattended {
         let Some(outbox) = &file.read_only_outbox else { return Ok(Self::default()) };
         let has_objects = schema.definition(log::TABLE).is_some() || !schema.log_triggers().is_empty();
         let marker = if has_objects { log::marker(application)? } else { None };
-        if marker.is_some_and(|(marker, _)| is_of_other_outbox(&marker, file.owner, outbox)) {
+        if marker.is_some_and(|marker| is_of_other_outbox(&marker, file.owner, outbox)) {
             return Ok(Self::default());
         }
         let has_custom_events = !schema.has_outbox() && schema.emit_table.has_rows_from(application, i64::MIN)?;

@@ -107,12 +107,12 @@ impl Continuity {
     }
 }
 
-/// Returns the marker and its position, if the log exists and has a marker.
-pub(crate) fn marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
-    if exists(conn)? { read_marker(conn) } else { Ok(None) }
+/// Returns the marker, if the log exists and has a marker.
+pub(crate) fn marker(conn: &Connection) -> Result<Option<Marker>> {
+    if exists(conn)? { Ok(read_marker(conn)?.map(|(_, marker)| marker)) } else { Ok(None) }
 }
 
-fn read_marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
+fn read_marker(conn: &Connection) -> Result<Option<(Position, Marker)>> {
     let read = |row: &rusqlite::Row<'_>| {
         let first_value = row.get_ref(2)?;
         let is_marker = row.get(1) == Ok(MARKER_OP);
@@ -123,7 +123,7 @@ fn read_marker(conn: &Connection) -> Result<Option<(Marker, Position)>> {
         Ok(marker.map(|marker| (Position { log: marker.log, seq, fingerprint }, marker)))
     };
     let first = conn.fetch_optional("SELECT seq, op, v1, v2 FROM outboxd_changes ORDER BY seq LIMIT 1", [], read);
-    Ok(first.step(STEP)?.flatten().map(|(position, marker)| (marker, position)))
+    Ok(first.step(STEP)?.flatten())
 }
 
 /// Returns the `seq` of the last row.
@@ -147,7 +147,7 @@ pub(crate) fn continuity(conn: &Connection, position: Option<Position>) -> Resul
     if !exists(conn)? {
         return Ok(Continuity::Missing);
     }
-    let Some((marker, start)) = read_marker(conn)? else { return Ok(Continuity::Broken(None)) };
+    let Some((start, marker)) = read_marker(conn)? else { return Ok(Continuity::Broken(None)) };
     let Some(position) = position.filter(|position| position.log == marker.log) else {
         return Ok(Continuity::Broken(Some(marker)));
     };
@@ -193,7 +193,7 @@ pub(super) fn ensure(tx: &Transaction<'_>, width: usize) -> Result<()> {
 /// Replaces the marker. If the new marker names a different log, all rows are discarded, and the log begins at
 /// [`Position::start`].
 pub(super) fn set_marker(tx: &Transaction<'_>, marker: &Marker) -> Result<()> {
-    let start = read_marker(tx)?.map(|(_, start)| start).filter(|start| start.log == marker.log);
+    let start = read_marker(tx)?.map(|(start, _)| start).filter(|start| start.log == marker.log);
     let end = start.map_or(i64::MAX, |start| start.seq);
     tx.execute("DELETE FROM outboxd_changes WHERE seq <= ?1", [end]).step(WRITE)?;
     write_marker(tx, marker, start.unwrap_or(Position::start(marker.log)))

@@ -29,8 +29,7 @@ pub struct Original {
 }
 
 fn marker(database: &Path, locking: Locking) -> Result<Option<Marker>> {
-    let found = application::read(database, locking, |snapshot| log::marker(snapshot))?;
-    Ok(found.map(|(marker, _)| marker))
+    application::read(database, locking, |snapshot| log::marker(snapshot))
 }
 
 impl Original {

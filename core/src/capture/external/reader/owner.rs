@@ -95,7 +95,7 @@ pub(super) fn check_move(settings: &ReaderSettings, former: &CapturedFile) -> Re
         Some(outbox) => is_same_file(outbox, &settings.outbox) && !application::is_missing_or_empty(&former.path),
         None => {
             let marker = application::read(&former.path, settings.locking(), |snapshot| log::marker(snapshot));
-            matches!(marker, Ok(Some((marker, _))) if marker.owner == former.owner && is_named_by(settings, &marker))
+            matches!(marker, Ok(Some(marker)) if marker.owner == former.owner && is_named_by(settings, &marker))
         }
     };
     if !is_still_captured {

@@ -17,7 +17,7 @@ use crate::sqlite::statements::CachedStatements;
 /// Returns the path of the outbox that captures from this database, if there is one. Returns `None` for a copy of a
 /// captured file, which has the original's log but no outbox.
 pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
-    let marker = log::marker(application)?.map(|(marker, _)| marker);
+    let marker = log::marker(application)?;
     Ok(marker
         .filter(|marker| FileIdentity::from_path(&marker.application) == file_of(application))
         .map(|marker| marker.outbox))
@@ -25,7 +25,7 @@ pub fn outbox_path(application: &Connection) -> Result<Option<PathBuf>> {
 
 /// Returns the path of the outbox that the log's marker names, even if the file is a copy of the captured file.
 pub fn recorded_outbox(application: &Connection) -> Result<Option<PathBuf>> {
-    Ok(log::marker(application)?.map(|(marker, _)| marker.outbox))
+    Ok(log::marker(application)?.map(|marker| marker.outbox))
 }
 
 /// Returns whether the application's file also has an inline outbox with pending events. Only a separate daemon on that

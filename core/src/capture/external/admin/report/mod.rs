@@ -232,7 +232,7 @@ impl Report {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
         let marker = log::marker(application)?;
-        Ok(marker.is_none_or(|(marker, _)| marker.owner == self.state.file.owner && !is_elsewhere(&marker.outbox)))
+        Ok(marker.is_none_or(|marker| marker.owner == self.state.file.owner && !is_elsewhere(&marker.outbox)))
     }
 
     /// Returns the captured tables whose schema has changed since the daemon last updated their triggers.
