@@ -116,7 +116,7 @@ impl Tombstone {
 
     /// Returns whether the row is known to differ from the state in which it stayed in its table after the erasure.
     pub(crate) fn differs_from_kept_state(&self, layout: &Layout, row: &Row) -> bool {
-        let has_column = |column: &String| (0..layout.width()).any(|index| layout.label(index) == column);
+        let has_column = |column: &String| layout.labels().contains(column);
         let hash = layout.hash(self.earlier_values(layout, row));
         self.columns.iter().all(has_column) && self.kept_hash().is_some_and(|kept| kept != hash)
     }
@@ -145,7 +145,7 @@ fn is_captured(conn: &Connection, aggregate: &AggregateKey) -> Result<bool> {
 fn published_columns(conn: &Connection, aggregate: &AggregateKey) -> Result<Vec<String>> {
     let Some((capture, _)) = store::find(conn, &aggregate.kind)? else { return Ok(Vec::new()) };
     let layout = store::layout(conn, store::record(conn, capture)?.layout)?;
-    Ok((0..layout.width()).map(|index| layout.label(index).clone()).collect())
+    Ok(layout.labels().to_vec())
 }
 
 /// Returns the stored hash of a row. A row has a stored hash if it existed when its table was last read.
