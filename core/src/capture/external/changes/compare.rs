@@ -107,7 +107,7 @@ impl Chunk {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.gone.is_empty() && !self.evaluations.changes_faults()
+        self.rows.is_empty() && self.gone.is_empty() && self.evaluations.faults.is_empty()
     }
 
     /// Looks up the names of the settings among the rows, if the rows lack their names.

@@ -151,7 +151,7 @@ impl Steps {
             self.observer.history.corrections.record_write();
         } else if is_first_look
             && let Some(stamp) = self.file.stamp
-            && job::verified_stamp(own)?.is_none_or(|verified| stamp.has_writes_since(&verified))
+            && job::STAMP.get(own)?.is_none_or(|verified| stamp.has_writes_since(&verified))
         {
             self.comparer.rounds.record_write(now);
         }

@@ -205,10 +205,6 @@ pub(crate) struct Evaluations {
 }
 
 impl Evaluations {
-    pub(crate) fn changes_faults(&self) -> bool {
-        !self.faults.is_empty()
-    }
-
     /// Writes a chunk of a comparison, which has so far put `filled` entries into its current segment. Returns the new
     /// value of that number.
     pub(crate) fn write_in_comparison(

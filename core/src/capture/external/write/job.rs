@@ -1,6 +1,6 @@
 //! The transactions of the log reader on outboxd's own file.
 
-use rusqlite::{Connection, Transaction};
+use rusqlite::Transaction;
 
 use super::batch::Batch;
 use super::keyless;
@@ -21,6 +21,7 @@ use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::stamp::FileStamp;
 
+/// The stamp that the last [`Work::Verify`] has recorded.
 pub(crate) const STAMP: Key<Cache<FileStamp>> = meta::CAPTURE_STAMP.typed();
 
 /// One transaction of the reader. A job can be run again after a rollback.
@@ -229,9 +230,4 @@ fn repair_valueless(tx: &Transaction<'_>, changes: &Changes, cursor: &mut Cursor
         cursor.require_new_plan();
     }
     Ok(())
-}
-
-/// Returns the stamp that the last [`Work::Verify`] has recorded.
-pub(crate) fn verified_stamp(own: &Connection) -> Result<Option<FileStamp>> {
-    STAMP.get(own)
 }
