@@ -174,9 +174,8 @@ impl Drift {
 
     /// Returns true if a newer trigger can prevent the capture triggers from running, while the row change is kept.
     fn can_be_suppressed(&self, conn: &Connection) -> Result<bool> {
-        let is = |token: &Token<'_>, word: &str| token.text.eq_ignore_ascii_case(word);
         let ends_early =
-            |raise: &[Token<'_>]| is(&raise[0], "raise") && (is(&raise[2], "ignore") || is(&raise[2], "fail"));
+            |raise: &[Token<'_>]| raise[0].is_any_of(&["raise"]) && raise[2].is_any_of(&["ignore", "fail"]);
         for trigger in &self.newer_triggers {
             if schema::stored_sql(conn, trigger)?.is_some_and(|(_, sql)| tokens(&sql).windows(3).any(ends_early)) {
                 return Ok(true);

@@ -26,6 +26,7 @@ use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::text;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 
@@ -80,7 +81,7 @@ fn write(conn: &Connection, baseline: &Connection, observer: &dyn Observer) -> R
     let _snapshot = conn.unchecked_transaction().step(STEP)?;
     baseline.execute_batch(&format!("BEGIN; {TABLES}")).step(STEP)?;
     let missed = missed::list(conn)?;
-    let pending = conn.fetch_all(PENDING, [], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)?;
+    let pending = conn.fetch_all(PENDING, [], |row| Ok(text(row, 0)?.into_owned())).step(STEP)?;
     let mut insert = baseline.prepare("INSERT OR IGNORE INTO known VALUES (?1, ?2, ?3, ?4)").step(STEP)?;
     let mut captures = Vec::new();
     for (table, spec) in recorded(conn)? {
@@ -129,7 +130,7 @@ impl BaselineHeader {
 
 fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq = ?1";
-    conn.fetch_optional(SQL, [seq], |row| Ok(rows::text(row.get_ref(0)?).into_owned())).step(STEP)
+    conn.fetch_optional(SQL, [seq], |row| Ok(text(row, 0)?.into_owned())).step(STEP)
 }
 
 /// An exclusive claim on finishing the comparison, since several daemons may find the same baseline.

@@ -32,6 +32,7 @@ use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::as_text;
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::sqlite::writes::yielder::Yielder;
 use baseline::{BaselineClaim, BaselineHeader, SavedCapture};
@@ -142,7 +143,7 @@ impl Comparison<'_> {
                 self.observer.check()?;
             }
             count += 1;
-            let [aggregate_type, event_type, payload] = [0, 2, 3].map(|index| rows::text(event.get_ref_unwrap(index)));
+            let [aggregate_type, event_type, payload] = [0, 2, 3].map(|index| as_text(event.get_ref_unwrap(index)));
             let capture =
                 (0_i64..).zip(&self.header.captures).find(|(_, saved)| saved.aggregate_type == aggregate_type);
             let verb = event_type.strip_prefix(&*aggregate_type).and_then(|rest| rest.strip_prefix('.'));

@@ -1,10 +1,8 @@
 //! Renders stored rows as their triggers would, so that they can be compared with events.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use serde_json::value::RawValue;
 
@@ -13,6 +11,7 @@ use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::inline::reconcile::Observer;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
+use crate::sqlite::values::text;
 
 /// Rows between two calls of [`Observer::check`].
 pub(super) const CHECK_INTERVAL: u64 = 1_024;
@@ -64,10 +63,6 @@ impl<'a> Members<'a> {
     }
 }
 
-pub(super) fn text(value: ValueRef<'_>) -> Cow<'_, str> {
-    String::from_utf8_lossy(value.as_bytes().unwrap_or_default())
-}
-
 /// Calls `visit` for each row of a table, with its published columns. The query's columns are the aggregate id, the
 /// JSON text and then the key.
 pub(super) fn scan(
@@ -91,7 +86,7 @@ pub(super) fn scan(
             observer.check()?;
         }
         count += 1;
-        let json = text(row.get_ref(1).step(STEP)?);
+        let json = text(row, 1).step(STEP)?;
         let invalid = || StoreError::UnsupportedTable(format!("a row of {} cannot be written as JSON", plan.table));
         visit(row, &Members::of_event(&json, Image::After).ok_or_else(invalid)?)?;
     }
