@@ -18,8 +18,8 @@ pub(super) struct KeyScan {
     pub(super) plan: WritePlan,
     /// The columns of a row: the key, and the source column if there is one.
     names: Vec<String>,
-    /// The source column and its value.
-    label: Option<(String, String)>,
+    /// The value of the source column.
+    label: Option<String>,
 }
 
 impl KeyScan {
@@ -42,7 +42,7 @@ impl KeyScan {
         let columns = names.iter().map(|name| (name.into(), SqlValue::Null)).collect();
         let template = Row { table: table.into(), key: key.to_vec(), columns, ..Row::default() };
         let plan = WritePlan::new(conn, &template, source_column)?;
-        Ok(Self { plan, names, label: label.map(|(column, value)| (column.into(), value.into())) })
+        Ok(Self { plan, names, label: label.map(|(_, value)| value.into()) })
     }
 
     /// Returns FROM and WHERE for the rows of the source. The label is the parameter `?1`.
@@ -51,17 +51,13 @@ impl KeyScan {
         format!("FROM main.{} WHERE {label}", quote(&self.plan.table.name))
     }
 
-    fn label(&self) -> Option<&str> {
-        self.label.as_ref().map(|(_, value)| value.as_str())
-    }
-
     fn has_null_key(&self) -> String {
         Vec::from_iter(self.names.iter().map(|name| format!("{} IS NULL", quote(name)))).join(" OR ")
     }
 
     /// Deletes the rows with NULL in their key, which no event can have written and no page has.
     pub(super) fn delete_without_key(&self, tx: &Transaction<'_>) -> Result<u64, HandlerError> {
-        Ok(tx.execute(&format!("DELETE {} AND ({})", self.source(), self.has_null_key()), [self.label()])? as u64)
+        Ok(tx.execute(&format!("DELETE {} AND ({})", self.source(), self.has_null_key()), [&self.label])? as u64)
     }
 
     /// Returns the rows after `cursor` with their keys, and advances it. There are none at the end of the table.
@@ -73,7 +69,7 @@ impl KeyScan {
         let order = KeyOrder::of_index(self.plan.index_order());
         let names = Vec::from_iter(self.names.iter().map(|name| quote(name)));
         let output = format!("{}, {}", names.join(", "), order.column_list());
-        let label = self.label().map_or(SqlValue::Null, |label| SqlValue::text(label.as_bytes()));
+        let label = self.label.as_deref().map_or(SqlValue::Null, |label| SqlValue::text(label.as_bytes()));
         let with_key = RowSelection::new(format!("{} AND NOT ({})", self.source(), self.has_null_key()), vec![label]);
         let mut rows = Vec::new();
         order.ranges(conn, with_key, cursor).find_map(&output, Some(PAGE_ROWS), |stored| {
@@ -101,7 +97,8 @@ impl KeyScan {
             let value = |name: &String| Some(stored.columns[stored.position(name)?].clone());
             // One that was displaced under another key is left to the operator.
             let Some(columns) = self.names.iter().map(value).collect::<Option<Vec<_>>>() else { return Ok(false) };
-            let is_own = self.label().is_none_or(|label| columns[columns.len() - 1].1 == SqlValue::Text(label.into()));
+            let is_own =
+                self.label.as_deref().is_none_or(|label| columns[columns.len() - 1].1 == SqlValue::Text(label.into()));
             let row = Row { columns, ..Row::default() };
             Ok(is_own && is_unwanted(&RowKey::new(tx, &self.plan, &row)?)?)
         })
