@@ -12,8 +12,7 @@ use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
 use crate::capture::external::restore::returned::tombstone;
 use crate::outbox::audit::{self, AuditEntry};
-use crate::outbox::destinations::{self, Destination};
-use crate::outbox::{subjects, versions};
+use crate::outbox::{destinations, subjects, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
@@ -28,30 +27,16 @@ const NO_AUDIT_LOG: &str = "the audit log of the previous file is unreadable, so
 /// The most aggregates that the note names.
 const NAMED: usize = 10;
 
-/// What the replaced database knows.
-struct Knowledge {
-    erasures: Vec<AuditEntry>,
-    /// Where its messages are, newest first.
-    destinations: Vec<Destination>,
-    templates: Vec<String>,
-}
-
-impl Knowledge {
-    fn read(conn: &Connection) -> Result<Self> {
-        // The erasures must be repeated even without this list. The backup has its own.
-        let destinations = destinations::read(conn).unwrap_or_default();
-        let templates = subjects::read(conn)?;
-        Ok(Self { erasures: list(conn)?, destinations, templates })
-    }
-}
-
 /// Repeats in `tx` the erasures that only `replaced` records, and adds where later messages are. Both must have the
 /// same source. Returns a note for the operator if there were such erasures.
 pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Option<String>> {
     // The replaced database may be damaged.
-    let Ok(Knowledge { mut erasures, destinations, templates }) = Knowledge::read(replaced) else {
+    let (Ok(templates), Ok(mut erasures)) = (subjects::read(replaced), list(replaced)) else {
         return Ok(Some(NO_AUDIT_LOG.into()));
     };
+    // Where its messages are, newest first.
+    // The erasures must be repeated even without this list. The backup has its own.
+    let destinations = destinations::read(replaced).unwrap_or_default();
     for destination in destinations.into_iter().rev() {
         destinations::record(tx, destination)?;
     }
