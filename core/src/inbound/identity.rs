@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use crate::event::envelope::cloudevent::decode_header;
 use crate::event::envelope::json;
+use crate::jetstream::head::has_control;
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::wire::escape::escape;
@@ -263,8 +264,7 @@ fn validate_name(field: &'static str, value: &str) -> Result<(), DeadLetterCause
             why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()),
         });
     }
-    let is_printable_ascii = value.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
-    if !is_printable_ascii && value.chars().any(char::is_control) {
+    if has_control(value) {
         return Err(DeadLetterCause::Invalid { field, why: "it contains a control character".into() });
     }
     Ok(())
