@@ -86,11 +86,10 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
     let created_example = created_example && schema::create_assets(&tx)?;
     let source = meta::SOURCE.get(&tx)?.unwrap_or_default();
     let mut notes = Vec::from_iter(connection::file_system_warning(path));
-    let wal_conversion = opened.notes.into_iter().nth(notes.len());
     notes.extend(wal_notice);
     notes.extend(if is_new { forget_earlier_captures(&tx) } else { describe_lost_captures(&tx) });
     tx.commit().step("commit the new tables")?;
-    Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion })
+    Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion: opened.wal_conversion })
 }
 
 /// Creates the outbox of an external capture, in a file that is missing or has no tables.
