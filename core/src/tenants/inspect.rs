@@ -13,7 +13,7 @@ mod stats;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use rusqlite::Connection;
 
@@ -71,7 +71,8 @@ pub struct InspectCache {
     saved_captures: Option<SchemaStamp>,
     outbox: Option<Box<outbox::OutboxScan>>,
     webhooks: deliveries::WebhookChecks,
-    stats: stats::Throttle,
+    /// Limits how often the statistics of a long backlog are read.
+    stats_not_before: Option<Instant>,
     /// `None` if the file is paused, or will be opened to publish anyway.
     last_ack: Option<Box<last_ack::LastAck>>,
 }

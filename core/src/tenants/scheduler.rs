@@ -15,6 +15,7 @@
 //! - T7: A file without work is closed at once unless it is busy, and is inspected until its WAL is checkpointed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::event::Millis;
 use crate::tenants::types::{Condition, FileNotice, FileState, Inspection, Task, TenantName, WithStats};
@@ -25,7 +26,6 @@ mod sources;
 mod tenant;
 
 use queues::{Queue, Queues};
-use sources::Sources;
 use tenant::{Cause, Phase, Tenant};
 
 /// The number of closed files that are inspected at a time.
@@ -110,7 +110,8 @@ pub struct Scheduler {
     /// The tenants whose files are open or closing.
     open: BTreeSet<TenantName>,
     queues: Queues,
-    sources: Sources,
+    /// The tenants whose files have each source. The first of them may publish.
+    sources: BTreeMap<Arc<str>, Vec<TenantName>>,
     unavailable: BTreeSet<Task>,
     /// The inspections of closed files that are in progress.
     inspections: usize,
@@ -142,7 +143,7 @@ impl Scheduler {
             tenants: BTreeMap::new(),
             open: BTreeSet::new(),
             queues: Queues::default(),
-            sources: Sources::default(),
+            sources: BTreeMap::new(),
             unavailable: BTreeSet::new(),
             inspections: 0,
             unread: 0,

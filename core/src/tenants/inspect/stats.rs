@@ -21,17 +21,11 @@ const MAX_COUNTED: i64 = 20_000;
 /// An estimate counts this many of the oldest rows, which include those that retention has to keep.
 const OLDEST_ROWS: i64 = 1_000;
 
-/// Limits how often the statistics of a long backlog are read.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Throttle {
-    not_before: Option<Instant>,
-}
-
 impl Inspector<'_> {
     /// Reads the statistics if they are wanted. It needs a connection without a transaction.
     pub(super) fn read_stats(&mut self, conn: &Connection, state: &FileState) -> Result<Option<DatabaseStats>> {
         let started = Instant::now();
-        let is_allowed = self.cache.stats.not_before.is_none_or(|at| at <= started);
+        let is_allowed = self.cache.stats_not_before.is_none_or(|at| at <= started);
         let is_wanted = match self.with_stats {
             // The inspection that follows the close makes up for any that is skipped.
             WithStats::Always => !self.is_open || is_allowed,
@@ -44,7 +38,7 @@ impl Inspector<'_> {
         }
         let read = DatabaseStats::read(conn, self.path, self.now, || count_rows(conn));
         let cost = started.elapsed();
-        self.cache.stats.not_before = (cost > SLOW_READ).then(|| started + cost * COST_FACTOR);
+        self.cache.stats_not_before = (cost > SLOW_READ).then(|| started + cost * COST_FACTOR);
         match read {
             Ok(mut stats) => {
                 let outbox = stats.counts.outbox;

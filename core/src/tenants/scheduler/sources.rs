@@ -4,16 +4,9 @@
 //! source. Two files must therefore never publish under one. The file that has the source under its own name keeps it,
 //! and otherwise the one that was read first.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
 use super::tenant::{Phase, Tenant};
 use super::{Scheduler, Stage};
 use crate::tenants::types::{FileState, Inspection, Ownership, TenantName};
-
-/// The tenants whose files have each source. The first of them may publish.
-#[derive(Debug, Default)]
-pub(super) struct Sources(BTreeMap<Arc<str>, Vec<TenantName>>);
 
 /// Whether a file may publish under its source.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,16 +35,16 @@ impl Scheduler {
         }
         let mut rivals = Vec::new();
         if let Some(previous) = std::mem::replace(&mut tenant.source, source.clone())
-            && let Some(mut claimants) = self.sources.0.remove(&previous)
+            && let Some(mut claimants) = self.sources.remove(&previous)
         {
             claimants.retain(|claimant| claimant != name);
             rivals.clone_from(&claimants);
             if !claimants.is_empty() {
-                self.sources.0.insert(previous, claimants);
+                self.sources.insert(previous, claimants);
             }
         }
         if let Some(source) = source {
-            let claimants = self.sources.0.entry(source).or_insert_with(|| Vec::with_capacity(1));
+            let claimants = self.sources.entry(source).or_insert_with(|| Vec::with_capacity(1));
             let first = claimants.first().and_then(|first| self.tenants.get(first));
             if is_own && first.is_some_and(is_unused_newcomer) {
                 rivals.extend_from_slice(claimants);
@@ -65,7 +58,7 @@ impl Scheduler {
 
     pub(super) fn right_to_source(&self, name: &TenantName) -> SourceRight {
         let Some(tenant) = self.tenants.get(name) else { return SourceRight::Undecided };
-        let first = tenant.source.as_ref().and_then(|source| self.sources.0.get(source)?.first());
+        let first = tenant.source.as_ref().and_then(|source| self.sources.get(source)?.first());
         if let Some(first) = first.filter(|first| *first != name) {
             return SourceRight::TakenBy(first.clone());
         }
