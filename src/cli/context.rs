@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
 use crate::cli::broker_use::{BrokerSetting, BrokerUse};
 use crate::cli::tenants::selection::{self, Presence};
@@ -216,16 +215,8 @@ impl Context {
     /// Fails if the daemon rejects the request, does not respond, or denies this user access. Callers must not fall
     /// back to the database in these cases.
     pub(crate) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<Option<T>, CliError> {
-        self.call_daemon(request)?.map(|(_, result)| parse_result(result)).transpose()
-    }
-
-    /// Like [`Context::ask`], but returns the exit code and the raw result.
-    ///
-    /// # Errors
-    /// See [`Context::ask`].
-    pub(crate) fn call_daemon(&self, request: &Request) -> Result<Option<(Exit, Value)>, CliError> {
         match self.send(request) {
-            RequestOutcome::Replied(reply) => into_result(reply).map(Some),
+            RequestOutcome::Replied(reply) => parse_reply(reply).map(Some),
             RequestOutcome::NoDaemon => Ok(None),
             RequestOutcome::Forbidden(fault) | RequestOutcome::Unresponsive(fault) | RequestOutcome::Unknown(fault) => {
                 Err(fault.into())
@@ -251,16 +242,12 @@ pub(crate) fn now() -> Millis {
 }
 
 /// Converts a reply from the daemon to a subcommand's result.
-pub(crate) fn into_result(reply: Reply) -> Result<(Exit, Value), CliError> {
-    match reply.error {
-        Some(fault) => Err(fault.into()),
-        None => Ok((reply.exit, reply.result)),
+pub(crate) fn parse_reply<T: DeserializeOwned>(reply: Reply) -> Result<T, CliError> {
+    if let Some(fault) = reply.error {
+        return Err(fault.into());
     }
-}
-
-/// Deserializes the result of a reply.
-pub(crate) fn parse_result<T: DeserializeOwned>(result: Value) -> Result<T, CliError> {
-    serde_json::from_value(result).map_err(|e| CliError::internal(format!("cannot parse the daemon's reply: {e}")))
+    serde_json::from_value(reply.result)
+        .map_err(|e| CliError::internal(format!("cannot parse the daemon's reply: {e}")))
 }
 
 impl From<Fault> for CliError {

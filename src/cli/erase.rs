@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use clap::ValueHint;
 use rusqlite::Connection;
+use serde::de::IgnoredAny;
 
 use crate::cli::args::ChangeFlags;
 use crate::cli::context::Context;
@@ -73,7 +74,7 @@ pub(super) fn erase(load: &LoadOptions, args: &EraseArgs) -> Result<Erasure, Cli
         return Ok(erasure);
     }
     let mut erasure = unless_refused(erasure)?;
-    match context.call_daemon(&Request::ForgetResponses) {
+    match context.ask::<IgnoredAny>(&Request::ForgetResponses) {
         // A daemon of an earlier release cannot parse the request.
         Err(error) if error.exit != Exit::Internal => {
             erasure.failures.push(format!("recent responses and errors in the daemon's memory: {}", error.message));

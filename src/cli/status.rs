@@ -61,7 +61,7 @@ pub(crate) fn status(context: &Context, json: bool, watch: bool) -> Result<Exit,
 pub(crate) fn check(context: &Context, json: bool) -> Result<Exit, CliError> {
     let not_alive = |doing: String| Health { alive: false, doing, stuck: vec![] };
     let health = match context.send(&Request::Health) {
-        RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
+        RequestOutcome::Replied(reply) => context::parse_reply(reply)?,
         RequestOutcome::NoDaemon if context.is_daemon_starting() => not_alive(STARTING.into()),
         RequestOutcome::NoDaemon => {
             not_alive(format!("no daemon is running on {}", context.config().configured_path().display()))
@@ -82,7 +82,7 @@ pub(crate) fn read(context: &Context) -> Result<(Status, Value), CliError> {
             (DaemonState::Running, "the daemon has not found this file yet".to_owned())
         }
         RequestOutcome::Replied(reply) => {
-            let (_, raw) = context::into_result(reply)?;
+            let raw: Value = context::parse_reply(reply)?;
             let status = serde_json::from_value(raw.clone())
                 .map_err(|e| CliError::internal(format!("cannot parse the daemon's status: {e}")))?;
             return Ok((status, raw));

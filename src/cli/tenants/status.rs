@@ -117,7 +117,7 @@ fn ask_daemon(context: &Context) -> Result<Option<Vec<TenantSummary>>, CliError>
     loop {
         let page: TenantList =
             match context.send(&Request::Tenants { search: String::new(), offset, limit: usize::MAX }) {
-                RequestOutcome::Replied(reply) => context::parse_result(context::into_result(reply)?.1)?,
+                RequestOutcome::Replied(reply) => context::parse_reply(reply)?,
                 RequestOutcome::NoDaemon => return Ok(None),
                 RequestOutcome::Forbidden(fault)
                 | RequestOutcome::Unresponsive(fault)
