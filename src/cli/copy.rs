@@ -140,11 +140,10 @@ pub(super) fn dispatch(load: LoadOptions, command: CopyCommand) -> Result<Exit, 
             require_two_files(&files.source, context.database(), &options)?;
             let init = suggest!(CopyInit, files.source.display(), context.database().display());
             let receiver = source::open(context.database(), &format!("create the copy with `{init}`"))?;
+            let comparer = compare::Comparer { receiver: &receiver, options: &options, advice: &advice };
             match (&sources.pattern, source_name) {
-                (None, name) => {
-                    json.print(&compare::compare(&sources, (&context, &receiver), &options, &advice, name)?)
-                }
-                (Some(_), None) => json.print(&tenants::compare(&sources, (&context, &receiver), &options, &advice)?),
+                (None, name) => json.print(&compare::compare(&sources, &context, &comparer, name)?),
+                (Some(_), None) => json.print(&tenants::compare(&sources, &context, &comparer)?),
                 (Some(_), Some(_)) => Err(CliError::usage("--source-name cannot be used with a pattern")
                     .fix("leave out --source-name, or pass the file of one tenant")),
             }

@@ -22,12 +22,11 @@ use outboxd_core::suggest;
 
 pub(super) fn compare(
     sources: &Sources<'_>,
-    (context, receiver): (&Context, &Connection),
-    options: &CopyOptions,
-    advice: &Advice,
+    context: &Context,
+    comparer: &Comparer<'_>,
     source_name: Option<String>,
 ) -> Result<CompareReport, CliError> {
-    let comparer = Comparer { receiver, options, advice };
+    let Comparer { receiver, options, .. } = *comparer;
     let mut result = None;
     sources.visit(Some(receiver), options, |source, plan| {
         let name = source_name.as_ref().unwrap_or(&source.identity.name);

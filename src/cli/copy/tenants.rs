@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rusqlite::Connection;
 use serde::Serialize;
 
-use super::Advice;
 use super::compare::{CompareReport, Comparer};
 use super::source::Sources;
 use crate::cli::context::Context;
@@ -14,7 +12,7 @@ use crate::cli::render::escape_control;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::copy::{CopyOptions, Omission, TableCopy};
+use outboxd_core::copy::{Omission, TableCopy};
 use outboxd_core::suggest;
 
 /// The most tenants whose differences are printed.
@@ -46,11 +44,10 @@ struct LeftBehind {
 
 pub(super) fn compare(
     sources: &Sources<'_>,
-    (context, receiver): (&Context, &Connection),
-    options: &CopyOptions,
-    advice: &Advice,
+    context: &Context,
+    comparer: &Comparer<'_>,
 ) -> Result<TenantsReport, CliError> {
-    let comparer = Comparer { receiver, options, advice };
+    let Comparer { receiver, options, .. } = *comparer;
     let progress = Progress::spinner(context, "compare");
     let mut tenants = Vec::new();
     let mut not_compared = BTreeSet::new();
