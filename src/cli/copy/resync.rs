@@ -14,7 +14,7 @@ use crate::cli::render::escape_control;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::client::RequestOutcome;
-use crate::control::operate::ResyncStep;
+use crate::control::operate::{ResyncStep, Tally};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
@@ -204,10 +204,7 @@ impl Report for ResyncReport {
     }
 
     fn exit(&self) -> Exit {
-        match self.0.iter().filter(|result| result.skipped).count() {
-            0 => Exit::Ok,
-            all if all == self.0.len() => Exit::Failure,
-            _ => Exit::Partial,
-        }
+        let skipped = self.0.iter().filter(|result| result.skipped).count();
+        Tally { changed: self.0.len() - skipped, unchanged: skipped }.exit()
     }
 }
