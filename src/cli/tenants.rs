@@ -30,7 +30,7 @@ use outboxd_core::maintenance::lock;
 use outboxd_core::sqlite::claim::FileClaim;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
-use outboxd_core::tenants::inspect::{self, Findings, InspectCache, InspectSettings};
+use outboxd_core::tenants::inspect::{self, InspectCache, InspectSettings};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 pub(super) use summary::{FileError, OfTenant, Summary};
@@ -135,10 +135,6 @@ impl TenantSet {
         &self.names
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.names.len()
-    }
-
     /// Runs `job` on each file, and passes each result to `collect`, in no particular order. An error affects only its
     /// own file. A job must print nothing.
     pub(super) fn visit<T: Send>(
@@ -171,7 +167,9 @@ impl TenantSet {
         job: impl Fn(&Context) -> Result<T, CliError>,
     ) -> Result<Visit<T>, CliError> {
         // Opening a file without our tables could convert it to WAL mode. Other problems are left to the job.
-        match self.inspect(name, WithStats::Never).inspection {
+        let path = self.pattern.path(name);
+        let cache = &mut InspectCache::default();
+        match inspect::inspect_file(&path, name, &self.settings, cache, WithStats::Never, context::now()).inspection {
             Inspection::Missing => return Ok(Visit::Removed),
             Inspection::Uninitialized if file_use != FileUse::Initialize => return Ok(Visit::Uninitialized),
             _ => {}
@@ -183,13 +181,6 @@ impl TenantSet {
         let result = job(&context);
         claim.release(file_use != FileUse::Read);
         Ok(Visit::Done(result?))
-    }
-
-    /// Reads a file as the daemon does, without changing it.
-    fn inspect(&self, name: &str, with_stats: WithStats) -> Findings {
-        let path = self.pattern.path(name);
-        let cache = &mut InspectCache::default();
-        inspect::inspect_file(&path, name, &self.settings, cache, with_stats, context::now())
     }
 
     /// Calls `job` for each name on worker threads, and `collect` on this one, which also shows the progress.

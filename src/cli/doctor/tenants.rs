@@ -101,7 +101,7 @@ pub(super) fn doctor(
     let limit = pid.and_then(platform::descriptor_limit).or_else(|| getrlimit(Resource::Nofile).maximum);
     shared.extend(limit.map(|limit| check_descriptors(limit, context.config().tenants.max_active)));
     let watches = pattern.is_nested().then(platform::watch_limit).flatten();
-    shared.extend(check_watches(watches, tenants.len() as u64));
+    shared.extend(check_watches(watches, tenants.names().len() as u64));
     let diagnostics = sample.as_ref().map(|(_, diagnostics)| diagnostics);
     let sample = sample.as_ref().map(|(name, _)| context.for_tenant(name));
     let sample = sample.as_ref().unwrap_or(context);
