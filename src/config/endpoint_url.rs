@@ -38,14 +38,6 @@ pub(crate) fn parse(text: &str) -> Result<Url, String> {
     }
 }
 
-/// Checks the value of `proxy`, which is a URL or [`PROXY_FROM_ENVIRONMENT`].
-///
-/// # Errors
-/// As for [`parse`].
-pub(crate) fn check_proxy(text: &str) -> Result<(), String> {
-    if text == PROXY_FROM_ENVIRONMENT { Ok(()) } else { parse(text).map(drop) }
-}
-
 /// Returns the scheme, the host and any port other than the default.
 pub(crate) fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()

@@ -24,6 +24,7 @@ use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_core::webhook::batch::BatchFormat;
+use outboxd_core::webhook::expression;
 use outboxd_core::webhook::settings::MethodStatuses;
 use outboxd_core::wire::body::BodyFormat;
 
@@ -577,7 +578,7 @@ keys! {
             Text {
                 description: "POST, PUT, PATCH, DELETE, or an SQL expression for one of them",
                 normalize: normalize::sql,
-                check: validate::method,
+                check: expression::check_method,
             },
             "\"POST\"", Hot,
             "The request method, or an SQL expression such as iif(:event_type LIKE '%.deleted', 'DELETE', 'PUT'). It \

@@ -232,11 +232,6 @@ pub(super) fn batch_body(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { expression::check_batch_body(text) }
 }
 
-/// Validates a webhook's `method`.
-pub(super) fn method(text: &str) -> Result<(), String> {
-    expression::check_method(text)
-}
-
 /// Validates a webhook's `path`, which may be empty.
 pub(super) fn path(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { expression::check_path(text) }
@@ -247,9 +242,9 @@ pub(super) fn endpoint(text: &str) -> Result<(), String> {
     if text.is_empty() { Ok(()) } else { endpoint_url::parse(text).map(drop) }
 }
 
-/// Validates a proxy, which may be empty.
+/// Validates a proxy, which is a URL, [`endpoint_url::PROXY_FROM_ENVIRONMENT`] or empty.
 pub(super) fn proxy(text: &str) -> Result<(), String> {
-    if text.is_empty() { Ok(()) } else { endpoint_url::check_proxy(text) }
+    if text == endpoint_url::PROXY_FROM_ENVIRONMENT { Ok(()) } else { endpoint(text) }
 }
 
 /// Validates a handler's `event_type`: an exact type, a prefix followed by `*`, or `*`.
