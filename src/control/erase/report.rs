@@ -19,7 +19,7 @@ pub(crate) const EMIT_TABLE: &str = "emit_table";
 pub const STREAM: &str = "stream";
 
 /// The result of an erasure.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct Erasure {
     /// Each as `TYPE/ID`.
     pub aggregates: Vec<String>,
@@ -44,13 +44,9 @@ impl Erasure {
         let places = PLACES.iter().map(|place| place.name).chain([CHANGE_LOG, EMIT_TABLE, STREAM]);
         Self {
             aggregates: aggregates.iter().map(ToString::to_string).collect(),
-            related: Vec::new(),
-            reassigned: Vec::new(),
             dry_run,
             removed: places.map(|place| (place, 0)).collect(),
-            obstacles: Vec::new(),
-            failures: Vec::new(),
-            remains: Vec::new(),
+            ..Self::default()
         }
     }
 

@@ -97,12 +97,11 @@ impl WithheldColumns {
             return Self {
                 table: table.clone(),
                 columns: columns.to_vec(),
-                include_command: String::new(),
-                exclude_command: String::new(),
                 settings: Some(WithheldSettings {
                     include: extended(&options.include),
                     exclude: extended(&options.exclude),
                 }),
+                ..Self::default()
             };
         }
         // --exclude replaces the list, so the command must repeat the columns that are excluded already.
