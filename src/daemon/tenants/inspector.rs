@@ -105,11 +105,8 @@ impl Inspector {
                 Err(error) => Inspection::Unavailable(format!("cannot initialize the file: {}", chain(&error))).into(),
             }
         };
-        let mut findings = catch_unwind(AssertUnwindSafe(inspect)).unwrap_or_else(|panic| Findings {
-            inspection: Inspection::Unusable(chain(&StoreError::panicked(&*panic))),
-            stats: None,
-            warnings: Vec::new(),
-        });
+        let mut findings = catch_unwind(AssertUnwindSafe(inspect))
+            .unwrap_or_else(|panic| Inspection::Unusable(chain(&StoreError::panicked(&*panic))).into());
         if let (Some((reason, _)), Inspection::Ready(_)) = (&failure, &findings.inspection) {
             findings.inspection = Inspection::Unusable(reason.clone());
         } else if let Some(file) = held {
