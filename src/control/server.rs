@@ -266,10 +266,8 @@ impl SocketFrontEnd {
     async fn execute(&self, request: &Request) -> Result<Outcome, StoreError> {
         let database = &self.services.database;
         let job = self.services.job(request, &self.actor, self.expires_at);
-        let written = match database.ingest.store().map(drop) {
-            Ok(()) => database.writer.write(operate::job_kind(request), job).await,
-            Err(error) => Err(error),
-        };
+        database.ingest.store()?;
+        let written = database.writer.write(operate::job_kind(request), job).await;
         let mut outcome = written.or_else(|error| operate::after_rollback(request, error))?;
         self.services.finish_request(request, &mut outcome).await;
         Ok(outcome)
