@@ -165,7 +165,7 @@ impl<'a> Row<'a> {
             condition: &entry.condition,
             warnings: reading.map_or(&[], |reading| &reading.warnings[..]),
             wal_bytes: reading.map_or(0, |reading| reading.stats.sizes.wal_bytes),
-            should_be_initialized: entry.condition == Condition::Uninitialized && peers.expects_tables() && is_set_up(),
+            should_be_initialized: entry.condition == Condition::Uninitialized && peers.expects_tables && is_set_up(),
             missing_captures: missing_captures.filter(|tables| !tables.is_empty() && is_set_up()).unwrap_or_default(),
         }
     }

@@ -40,7 +40,8 @@ pub(super) struct Peers {
     missing_captures: HashMap<usize, Vec<String>>,
     /// The options of `capture add` that most tenants have for a table.
     options: BTreeMap<String, Vec<String>>,
-    expects_tables: bool,
+    /// Whether a file should have outboxd's tables.
+    pub(super) expects_tables: bool,
 }
 
 impl Peers {
@@ -93,11 +94,6 @@ impl Peers {
 
     pub(super) fn options(&self, table: &str) -> &[String] {
         self.options.get(table).map_or(&[], Vec::as_slice)
-    }
-
-    /// Returns whether a file should have outboxd's tables.
-    pub(super) fn expects_tables(&self) -> bool {
-        self.expects_tables
     }
 
     pub(super) fn missing_captures(&self, profile: &Profile) -> &[String] {
