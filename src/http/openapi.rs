@@ -16,6 +16,7 @@ use crate::control::history::Sample;
 use crate::control::status::{Status, TenantList};
 use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
+use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
 use outboxd_core::inbox::messages::MessageSummary;
 use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingRow};
@@ -48,7 +49,7 @@ fn response_schemas() -> Map<String, Value> {
     generator.subschema_for::<assets::AssetVersion>();
     generator.subschema_for::<queries::EventList>();
     generator.subschema_for::<queries::EventHistory>();
-    generator.subschema_for::<queries::LogLine>();
+    generator.subschema_for::<LogLine>();
     generator.subschema_for::<captures::Capture>();
     generator.subschema_for::<EventCounts>();
     generator.subschema_for::<EventPayload>();

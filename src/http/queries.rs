@@ -16,7 +16,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
-use crate::telemetry::recent_log;
+use crate::telemetry::recent_log::{self, LogLine};
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::event::{Millis, Seq, time};
 use outboxd_core::inbox::messages::{self, MessageSummary};
@@ -301,35 +301,9 @@ pub(super) async fn history(
     Ok(Json::new(samples))
 }
 
-/// A recent warning or error.
-#[derive(Debug, Serialize, JsonSchema)]
-pub(super) struct LogLine {
-    /// An RFC 3339 time.
-    at: String,
-    level: LogLevel,
-    message: String,
-    detail: String,
-    /// How many times it was logged.
-    count: u64,
-}
-
-#[derive(Debug, Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-enum LogLevel {
-    Warning,
-    Error,
-}
-
 /// Lists the most recent warnings and errors.
 pub(super) async fn log() -> Json<Vec<LogLine>> {
-    let convert = |line: recent_log::LogLine| LogLine {
-        at: time::rfc3339(line.at),
-        level: if line.is_error { LogLevel::Error } else { LogLevel::Warning },
-        message: line.message,
-        detail: line.detail,
-        count: line.count,
-    };
-    Json::new(recent_log::lines().into_iter().map(convert).collect())
+    Json::new(recent_log::lines())
 }
 
 /// Runs a query and notes its CPU time, which unlike its duration does not depend on the load of the machine.

@@ -6,24 +6,35 @@ use std::collections::VecDeque;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::Serialize;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 use crate::limits;
 use crate::telemetry::journal::EventFields;
-use outboxd_core::event::Millis;
+use outboxd_core::event::{Millis, time};
 
-/// A log line and the number of times it occurred.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A recent warning or error.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub(crate) struct LogLine {
-    /// When the line last occurred.
-    pub at: Millis,
-    pub is_error: bool,
-    pub message: String,
-    /// The fields, as `name=value`.
-    pub detail: String,
-    pub count: u64,
+    // When the line last occurred.
+    /// An RFC 3339 time.
+    at: String,
+    level: LogLevel,
+    message: String,
+    // The fields, as `name=value`.
+    detail: String,
+    /// How many times it was logged.
+    count: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum LogLevel {
+    Warning,
+    Error,
 }
 
 static LINES: LogRing = LogRing(Mutex::new(VecDeque::new()));
@@ -51,9 +62,10 @@ impl<S: Subscriber> Layer<S> for RecentLogLayer {
         let mut fields = EventFields::default();
         event.record(&mut fields);
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        let at = Millis::try_from(at).unwrap_or(Millis::MAX);
+        let at = time::rfc3339(Millis::try_from(at).unwrap_or(Millis::MAX));
+        let level = if level == Level::ERROR { LogLevel::Error } else { LogLevel::Warning };
         let detail = fields.details().join(" ");
-        LINES.add(LogLine { at, is_error: level == Level::ERROR, message: fields.message, detail, count: 1 });
+        LINES.add(LogLine { at, level, message: fields.message, detail, count: 1 });
     }
 }
 
@@ -86,7 +98,8 @@ mod tests {
     use super::*;
 
     fn line(at: Millis, message: &str) -> LogLine {
-        LogLine { at, is_error: false, message: message.into(), detail: String::new(), count: 1 }
+        let at = time::rfc3339(at);
+        LogLine { at, level: LogLevel::Warning, message: message.into(), detail: String::new(), count: 1 }
     }
 
     #[test]
@@ -112,7 +125,7 @@ mod tests {
         });
         let recent = lines();
         let found = recent.iter().find(|l| l.message == "a recent line").expect("the warning is recorded");
-        assert_eq!((found.detail.as_str(), found.is_error), ("event_id=evt-1 reason=too large", false));
+        assert_eq!((found.detail.as_str(), found.level), ("event_id=evt-1 reason=too large", LogLevel::Warning));
         assert!(!recent.iter().any(|l| l.message.contains("all is well")), "{recent:?}");
     }
 }
