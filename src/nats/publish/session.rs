@@ -93,7 +93,6 @@ pub(super) struct PublishSession {
     pub(super) reporter: StateReporter,
     pub(super) settings: Arc<PublishSettings>,
     client: Client,
-    api: Arc<Api>,
     pub(super) read_context: Arc<ReadContext>,
     pub(super) pipeline: Pipeline,
     state: SessionState,
@@ -169,7 +168,6 @@ impl PublishSession {
     ) -> Self {
         let read_context = ReadContext::new(api.clone(), settings.nats.clone());
         let client = api.client.clone();
-        let api = Arc::new(api);
         let now = Instant::now();
         Self {
             pipeline: Pipeline::new(inbox, &api.stream, settings.ack_wait, limits),
@@ -180,7 +178,6 @@ impl PublishSession {
             checks: CheckSchedule::default(),
             health: PublishHealth::new(now),
             validator: AckValidator::new(api.domain.clone(), now.into_std()),
-            api,
             read_context,
             copy_domain: None,
             checking_limits: false,
@@ -414,11 +411,11 @@ impl PublishSession {
         let completed = self.pipeline.settled();
         let known_seq = self.validator.highest_known_seq();
         let is_publishing = self.state == SessionState::Up;
-        let api = self.api.clone();
+        let context = self.read_context.clone();
         let settings = self.settings.clone();
         let pause = self.reporter.pause_probe();
         self.tasks.push(Box::pin(async move {
-            let result = stream_setup::check_stream(&api, &settings, is_publishing, &pause).await;
+            let result = stream_setup::check_stream(&context.api, &settings, is_publishing, &pause).await;
             TaskResult::StreamChecked(Box::new(StreamCheck { number, completed, known_seq, result }))
         }));
     }
@@ -455,7 +452,7 @@ impl PublishSession {
                 self.set_unusable(reason);
                 // The server does not restore a denied subscription when the permission is granted, so only a new
                 // connection can recover.
-                if number >= MAX_CHECKS_WITHOUT_INBOX && self.api.denials.inbox_denied.get().is_some() {
+                if number >= MAX_CHECKS_WITHOUT_INBOX && self.read_context.api.denials.inbox_denied.get().is_some() {
                     self.drain_deadline = Some(Instant::now());
                 }
             }
@@ -465,9 +462,8 @@ impl PublishSession {
 
     fn on_stream_view(&mut self, mut view: StreamView, number: u64, settled: u64) {
         let now = Instant::now();
-        view.findings.extend(
-            self.copy_domain.as_deref().map(|other| stream_setup::remote_copy_finding(&self.api.domain, other)),
-        );
+        let domain = &self.read_context.api.domain;
+        view.findings.extend(self.copy_domain.as_deref().map(|other| stream_setup::remote_copy_finding(domain, other)));
         self.has_created_stream |= view.newly_created;
         let last_seq = view.capabilities.last_seq;
         self.validator.observe_stream(&view.capabilities.created, last_seq, settled, now.into_std());
