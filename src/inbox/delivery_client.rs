@@ -1,7 +1,6 @@
 //! Posts inbound events to the application, through the same HTTP client as webhooks.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use outboxd_core::wire::escape::percent_encode_into;
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The clients for the HTTP handlers of an inbox. Clones share them.
+/// The clients for the HTTP handlers of an inbox. Clones share them. Not `Debug`, because URLs may be secrets.
 #[derive(Clone, Default)]
 pub(super) struct DeliveryClient(Arc<Mutex<HashMap<HttpTarget, HttpClient>>>);
 
@@ -58,13 +57,6 @@ impl DeliveryClient {
     fn client(&self, target: &HttpTarget) -> HttpClient {
         let mut clients = self.0.lock();
         clients.entry(target.clone()).or_insert_with(|| HttpClient::lazy(options(target.clone()))).clone()
-    }
-}
-
-/// Omits the URLs, which may be secrets.
-impl fmt::Debug for DeliveryClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DeliveryClient").finish_non_exhaustive()
     }
 }
 

@@ -35,7 +35,7 @@ pub enum DeliveryAttempt {
 }
 
 /// The HTTP delivery state of one consumer.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct HttpDeliveries {
     client: DeliveryClient,
     endpoint: EndpointState,
