@@ -28,6 +28,7 @@ const MAX_EXTENSION: Duration = Duration::from_secs(3_600);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notifier {
     target: Option<Arc<(UnixDatagram, SocketAddr)>>,
+    /// The time after which the manager kills a daemon that has not pinged the watchdog.
     watchdog: Option<Duration>,
 }
 
@@ -56,11 +57,6 @@ impl Notifier {
     /// Returns whether the process runs under a service manager.
     pub(crate) fn is_managed(&self) -> bool {
         self.target.is_some()
-    }
-
-    /// Returns the time after which the manager kills a daemon that has not pinged the watchdog.
-    pub(crate) fn watchdog(&self) -> Option<Duration> {
-        self.watchdog
     }
 
     /// Reports that startup or a reload has finished.
@@ -113,13 +109,13 @@ impl Notifier {
         if !self.is_managed() {
             return std::future::pending().await;
         }
-        let interval = self.watchdog().map_or(STATUS_INTERVAL, |limit| STATUS_INTERVAL.min(limit / 2));
+        let interval = self.watchdog.map_or(STATUS_INTERVAL, |limit| STATUS_INTERVAL.min(limit / 2));
         let mut last_line = String::new();
         let mut warned = false;
         loop {
             let stuck = shared_status.stuck_loops();
             let line = stuck.first().map_or_else(|| shared_status.snapshot().summary(), ToString::to_string);
-            if self.watchdog().is_some() && stuck.is_empty() {
+            if self.watchdog.is_some() && stuck.is_empty() {
                 self.send("WATCHDOG=1");
             }
             if !stuck.is_empty() && !warned {
@@ -253,12 +249,12 @@ mod tests {
     fn watchdog_is_enabled_only_for_the_matching_pid() {
         let usec = ("WATCHDOG_USEC", "2000000");
         let two = Some(Duration::from_secs(2));
-        assert_eq!(notifier(&[usec]).watchdog(), two);
-        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "42")]).watchdog(), two);
-        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "43")]).watchdog(), None);
-        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "what")]).watchdog(), None);
-        assert_eq!(notifier(&[("WATCHDOG_USEC", "0")]).watchdog(), None);
-        assert_eq!(notifier(&[]).watchdog(), None);
+        assert_eq!(notifier(&[usec]).watchdog, two);
+        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "42")]).watchdog, two);
+        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "43")]).watchdog, None);
+        assert_eq!(notifier(&[usec, ("WATCHDOG_PID", "what")]).watchdog, None);
+        assert_eq!(notifier(&[("WATCHDOG_USEC", "0")]).watchdog, None);
+        assert_eq!(notifier(&[]).watchdog, None);
     }
 
     #[tokio::test(start_paused = true)]
