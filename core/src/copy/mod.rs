@@ -99,17 +99,13 @@ impl CopyPlan {
         self.tables.iter().any(|table| matches!(table.gap, Some(Divergence::StreamGap { .. })))
     }
 
-    /// Pairs the source's captured tables with the tables that the receiver's handlers write.
+    /// Pairs the source's captured tables with the tables that the receiver's handlers write. `outbox` is the source
+    /// itself, or outboxd's own file.
     ///
     /// # Errors
     /// Returns [`StoreError::NotFound`] if a named table is not captured or there is nothing to copy, and
     /// [`StoreError::UnsupportedTable`] if a table cannot be copied with these options.
-    pub fn read(source: &Connection, receiver: Option<&Connection>, options: &CopyOptions) -> Result<Self> {
-        Self::read_with_outbox(source, source, receiver, options)
-    }
-
-    /// Like [`CopyPlan::read`], for a source whose outbox may be in another file.
-    pub fn read_with_outbox(
+    pub fn read(
         source: &Connection,
         outbox: &Connection,
         receiver: Option<&Connection>,

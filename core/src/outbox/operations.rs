@@ -98,25 +98,6 @@ pub(crate) fn partition_events<Reason: Into<String>>(
     Ok(changed)
 }
 
-/// Permanently deletes failed or pending events, saving each in its own audit entry.
-///
-/// With `even_if_stored`, it also deletes events that are or may be in the stream. This frees an ID or version that was
-/// taken by mistake.
-///
-/// # Errors
-/// Returns [`StoreError::Refused`] if `reason` is blank.
-pub fn discard(
-    tx: &Transaction<'_>,
-    actor: &str,
-    ids: &[String],
-    reason: &str,
-    even_if_stored: bool,
-) -> Result<OperationResult> {
-    let changed = would_discard(tx, ids, even_if_stored)?;
-    delete_events(tx, actor, &changed.done, reason)?;
-    Ok(changed)
-}
-
 pub(crate) fn require_reason(reason: &str) -> Result<()> {
     if reason.trim().is_empty() {
         return Err(StoreError::Refused("a reason is required to discard events".into()));
@@ -144,7 +125,7 @@ pub(crate) fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     super::lost_places::prune(tx, &[seq])
 }
 
-/// Returns what [`discard`] would do.
+/// Returns which of the events may be discarded.
 pub fn would_discard(conn: &Connection, ids: &[String], even_if_stored: bool) -> Result<OperationResult> {
     // A negative lower bound marks a replay under a new ID, which cannot be in the stream yet.
     const SQL: &str = "SELECT e.seq, e.status, s.floor IS NOT NULL AND s.floor >= 0

@@ -266,7 +266,11 @@ fn audit_discard(
     audit::write(tx, actor, &audit_verb("discard", Some(webhook)), id, &detail)
 }
 
-/// Deletes events as [`stream::discard`] does, and unblocks their aggregates at every webhook.
+/// Permanently deletes failed or pending events, saving each in its own audit entry, and unblocks their aggregates at
+/// every webhook.
+///
+/// With `even_if_stored`, it also deletes events that are or may be in the stream. This frees an ID or version that was
+/// taken by mistake.
 ///
 /// # Errors
 /// Refuses a blank `reason`.

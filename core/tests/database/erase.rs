@@ -9,7 +9,7 @@ use outboxd_core::example::idempotency::{self, StoredResponse};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
-use outboxd_core::outbox::{audit, operations, subjects};
+use outboxd_core::outbox::{audit, subjects};
 use outboxd_core::sqlite::error::Result;
 use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::settings::WebhookSettings;
@@ -160,7 +160,7 @@ fn every_place_loses_the_data_of_the_aggregate_and_keeps_that_of_its_neighbor() 
     db.add_webhook();
     for (id, note) in [("p1", MARK), ("p10", "kept")] {
         (1..=2).for_each(|version| db.insert(id, version));
-        db.write(|tx| operations::discard(tx, "ann", &[format!("{id}-1")], "test", false));
+        db.write(|tx| webhook_operations::discard_everywhere(tx, "ann", &[format!("{id}-1")], "test", false));
         let payload = change(id, id, "updated");
         db.receive(&payload, "stored");
         let letter = db.receive(&payload, "dead");

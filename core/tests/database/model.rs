@@ -9,6 +9,7 @@ use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, Reco
 use outboxd_core::outbox::operations;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::Result;
+use outboxd_core::webhook::operations::discard_everywhere;
 use proptest::prelude::*;
 use rusqlite::{Connection, Transaction};
 
@@ -227,7 +228,7 @@ impl Model {
 
     fn discard(&mut self, which: usize) {
         let Some((seq, ids)) = self.ids(which) else { return };
-        let changed = self.write(|tx| operations::discard(tx, "test", &ids, "test", false));
+        let changed = self.write(|tx| discard_everywhere(tx, "test", &ids, "test", false));
         if changed.done.len() == 1 {
             let leased = self.leases.iter().any(|(_, seqs)| seqs.contains(&seq));
             let row = self.model.remove(&seq).unwrap();

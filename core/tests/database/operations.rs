@@ -14,6 +14,7 @@ use outboxd_core::reports::statistics;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::webhook::operations::discard_everywhere;
 use rusqlite::{Connection, Transaction, params};
 
 use crate::support::{ids, in_transaction, new_outbox};
@@ -415,7 +416,7 @@ fn discard_saves_the_payload_and_skips_events_that_may_be_stored() {
         NOW
     ));
     db.run("INSERT INTO outboxd_suspects (seq, floor) VALUES (5, 7), (6, -1)");
-    assert!(db.write(|tx| operations::discard(tx, "ann", &ids(&["e1"]), " ", false)).is_err(), "without a reason");
+    assert!(db.write(|tx| discard_everywhere(tx, "ann", &ids(&["e1"]), " ", false)).is_err(), "without a reason");
     let all = ids(&["e1", "e2", "e3", "e4", "e5", "e6", "e9", "e1"]);
     let why = |changed: &operations::OperationResult| -> Vec<(String, bool)> {
         changed.left.iter().map(|(id, why)| (id.clone(), why.contains("the relay is publishing it"))).collect()
@@ -428,7 +429,7 @@ fn discard_saves_the_payload_and_skips_events_that_may_be_stored() {
     assert_eq!(why(&left), in_flight, "regardless of when their lease expires");
     drop(relay);
     let dry = operations::would_discard(&db.conn, &all, false).unwrap();
-    let changed = db.write(|tx| operations::discard(tx, "ann", &all, "poison", false)).unwrap();
+    let changed = db.write(|tx| discard_everywhere(tx, "ann", &all, "poison", false)).unwrap();
     assert_eq!(dry, changed);
     assert_eq!(changed.done, ["e1", "e6"], "a replay with a new id cannot be in the stream yet");
     assert_eq!(why(&changed), named(&[("e2", false), ("e3", false), ("e4", false), ("e5", false), ("e9", false)]));
@@ -452,7 +453,7 @@ fn event_in_another_encoding_can_be_discarded() {
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version,
              payload_json) VALUES ('e1', 'asset', 'a', 1, 'asset.made', 1, CAST(x'7b226e223a224dfc6c6c6572227d' AS TEXT))",
     );
-    let changed = db.write(|tx| operations::discard(tx, "ann", &ids(&["e1"]), "Latin-1", false)).unwrap();
+    let changed = db.write(|tx| discard_everywhere(tx, "ann", &ids(&["e1"]), "Latin-1", false)).unwrap();
     assert_eq!(changed.done, ["e1"]);
     assert!(db.text("SELECT detail FROM outboxd_audit WHERE target = 'e1'").contains("M\u{fffd}ller"));
 }

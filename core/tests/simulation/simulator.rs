@@ -15,6 +15,7 @@ use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::outbox::{operations, pause, versions};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::{Step, StoreError};
+use outboxd_core::webhook::operations::discard_everywhere;
 
 use super::daemon::{Configuration, Daemon, ReaderJob, WriterJob};
 use super::database::Database;
@@ -587,7 +588,7 @@ impl Simulator {
         if self.discards_by_force() {
             self.discard_by_force(ids);
         }
-        let changed = self.database.write(|tx| operations::discard(tx, "operator", ids, "a test", even_if_stored));
+        let changed = self.database.write(|tx| discard_everywhere(tx, "operator", ids, "a test", even_if_stored));
         let changed = changed.expect("a discard");
         self.log(|| format!("discarded {changed:?}"));
         changed.done.iter().for_each(|id| self.oracle.on_discard(id));

@@ -123,7 +123,7 @@ impl SourceFiles {
     }
 
     pub(super) fn plan(&self, receiver: Option<&Connection>, options: &CopyOptions) -> Result<CopyPlan, StoreError> {
-        self.tables().read(|tables| CopyPlan::read_with_outbox(tables, &self.outbox, receiver, options))
+        self.tables().read(|tables| CopyPlan::read(tables, &self.outbox, receiver, options))
     }
 }
 

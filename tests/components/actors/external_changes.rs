@@ -11,8 +11,9 @@ use outboxd::telemetry::shared_status::RelayRole;
 use outboxd_core::jetstream::types::PublishResult;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
-use outboxd_core::outbox::{operations, pause};
+use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::lock_file::LeaderLock;
+use outboxd_core::webhook::operations::discard_everywhere;
 use rusqlite::Connection;
 
 use super::fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};
@@ -202,7 +203,7 @@ async fn event_discarded_during_an_outage_is_never_published() {
     fixture.server.intercept(|_| None);
     fixture.eventually("all leases are released", || fixture.count("outboxd_leases") == 0).await;
     let ids = ["a0-1".to_owned(), "a0-3".to_owned()];
-    let job = move |tx: &rusqlite::Transaction<'_>| operations::discard(tx, "ann", &ids, "why", false);
+    let job = move |tx: &rusqlite::Transaction<'_>| discard_everywhere(tx, "ann", &ids, "why", false);
     let changed = fixture.writer.write(outboxd::database::writer::JobKind::Operate, job).await.unwrap();
     assert_eq!(changed.done, ["a0-3"]);
     assert!(changed.left[0].1.contains("may already be in the stream"), "{changed:?}");

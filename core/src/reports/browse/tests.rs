@@ -3,6 +3,7 @@
 use super::*;
 use crate::maintenance;
 use crate::outbox::operations;
+use crate::webhook::operations::discard_everywhere;
 
 const NOW: Millis = 1_800_000_000_000;
 const LONG_LIMIT: Duration = Duration::from_secs(10);
@@ -109,7 +110,7 @@ fn only_the_payload_query_returns_payloads() {
     assert!(event_at(&conn, "b2", None, NOW).unwrap().is_none() && payload(&conn, "b2", NOW).unwrap().is_none());
     let tx = conn.transaction().unwrap();
     operations::retry(&tx, "uid 0", &["a1".into()]).unwrap();
-    operations::discard(&tx, "uid 7", &["a2".into()], "made in error", false).unwrap();
+    discard_everywhere(&tx, "uid 7", &["a2".into()], "made in error", false).unwrap();
     tx.commit().unwrap();
     let changes = audit_entries(&conn, 10).unwrap();
     let entries: Vec<_> = changes.iter().map(|c| (c.verb.as_str(), c.target.as_str(), c.detail.as_str())).collect();

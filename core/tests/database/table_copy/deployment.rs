@@ -156,7 +156,7 @@ impl Deployment {
         let outbox = self.source.outbox();
         let copy = &self.copy.site;
         let mut setup = CopySetup::new(tick());
-        let plan = CopyPlan::read_with_outbox(source, outbox, Some(&copy.conn), &self.options).unwrap();
+        let plan = CopyPlan::read(source, outbox, Some(&copy.conn), &self.options).unwrap();
         let identity = SourceIdentity { source: SOURCE.into(), name: SOURCE.into() };
         setup.add(SourceDatabase::Outbox(source), &identity, &plan, &self.options).unwrap();
         setup
