@@ -112,6 +112,23 @@ fn counts_match_the_rows() {
 }
 
 #[test]
+fn retries_are_counted_among_the_first_pending_events() {
+    let db = new_database();
+    let retries = || statistics::counts(&db.conn, NOW).unwrap().retries.map_or(0, |retries| retries.events);
+    db.run(
+        "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 10001)
+         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
+            schema_version, payload_json) SELECT n, 'asset', n, 1, 'asset.made', 1, '{}' FROM numbers",
+    );
+    db.run("UPDATE outbox_events SET attempt_count = 1, failing_since = 5 WHERE seq >= 10000");
+    assert_eq!(retries(), 1);
+    db.publish("1", 1);
+    assert_eq!(retries(), 2, "exactly as many pending events as the limit");
+    db.publish("2", 2);
+    assert_eq!(retries(), 2, "fewer than the limit");
+}
+
+#[test]
 fn oldest_pending_age_counts_only_due_events() {
     let db = new_database();
     let age = || statistics::counts(&db.conn, NOW).unwrap().outbox.oldest_pending_age_seconds;

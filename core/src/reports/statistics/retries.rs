@@ -80,9 +80,11 @@ impl Retries {
                 count(*) FILTER (WHERE ?2 - failing_since >= ?3
                     OR unixepoch(available_at) * 1000 - failing_since >= ?3),
                 0, last_error, max(failing_since)
-            FROM outbox_events AS head WHERE attempt_count > 0 AND failing_since IS NOT NULL AND seq IN (
-                SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
-                WHERE status = 'pending' ORDER BY seq LIMIT ?1)";
+            FROM outbox_events AS head INDEXED BY idx_outbox_delivery
+            WHERE status = 'pending' AND attempt_count > 0 AND failing_since IS NOT NULL AND seq <= coalesce(
+                (SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
+                    WHERE status = 'pending' ORDER BY seq LIMIT 1 OFFSET ?1 - 1),
+                (SELECT max(seq) FROM outbox_events))";
         const OLDEST: &str = "SELECT created_at FROM outbox_events INDEXED BY idx_outbox_delivery
             WHERE status = 'pending' AND attempt_count > 0 AND failing_since IS NOT NULL ORDER BY seq LIMIT 1";
         Self::read(conn, (SQL, (SCAN_LIMIT, now, LASTING_MILLIS)), (OLDEST, []))
