@@ -34,8 +34,7 @@ pub(crate) fn prepare(tx: &Transaction<'_>, replaced: &Connection) -> Result<Opt
     let (Ok(templates), Ok(mut erasures)) = (subjects::read(replaced), list(replaced)) else {
         return Ok(Some(NO_AUDIT_LOG.into()));
     };
-    // Where its messages are, newest first.
-    // The erasures must be repeated even without this list. The backup has its own.
+    // The erasures must be repeated even without this list, which is newest first. The backup has its own.
     let destinations = destinations::read(replaced).unwrap_or_default();
     for destination in destinations.into_iter().rev() {
         destinations::record(tx, destination)?;

@@ -7,6 +7,8 @@ use super::shop::{Kind, Shop};
 use crate::support::{await_status, execute, has_problem, s, try_run};
 
 const DELETE: &str = "DELETE FROM people WHERE id = 'p1'";
+const DAMAGE: &str =
+    "UPDATE outboxd_meta SET value = json_set(value, '$.status', 'archived') WHERE key GLOB 'tombstone *'";
 
 fn returned(status: &Value) -> &Value {
     &status["capture"]["external"]["erased_rows_returned"]
@@ -83,8 +85,6 @@ fn erased_row_that_a_restore_brings_back_is_reported_and_never_sent() {
 
 #[test]
 fn unreadable_tombstone_withholds_only_its_row_until_it_is_given_up() {
-    const DAMAGE: &str =
-        "UPDATE outboxd_meta SET value = json_set(value, '$.status', 'archived') WHERE key GLOB 'tombstone *'";
     for kind in [Kind::External, Kind::ReadOnly] {
         let mut shop = Shop::with_people(kind, false);
         shop.back_up_application();
@@ -107,6 +107,25 @@ fn unreadable_tombstone_withholds_only_its_row_until_it_is_given_up() {
         shop.change("INSERT INTO people (id, note) VALUES ('p1', 'somebody else')", 1);
         await_status(&shop.node, "no report", s(60), |status| !has_problem(status, "state_unreadable"));
     }
+}
+
+#[test]
+fn unreadable_tombstone_survives_a_restore_of_both_files() {
+    let mut shop = Shop::with_people(Kind::External, false);
+    shop.back_up_application();
+    shop.db("backup");
+    shop.change(DELETE, 1);
+    shop.erase("");
+    shop.stop();
+    execute(&shop.outbox(), DAMAGE);
+    shop.restore_application();
+    shop.db("restore");
+    shop.restart();
+    shop.await_idle();
+    shop.change("UPDATE people SET small = 8", 1);
+    await_status(&shop.node, "the report", s(60), |status| has_problem(status, "state_unreadable"));
+    assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
+    assert!(!shop.stored().contains(MARK));
 }
 
 #[test]
