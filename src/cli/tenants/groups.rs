@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::cli::render::escape_control;
-use outboxd_core::suggestion::{Target, shell};
+use outboxd_core::suggestion::{Command, Suggestion, Target, Tenants, shell};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
 
@@ -41,7 +41,7 @@ impl<K: Ord> Groups<K> {
     }
 }
 
-/// Makes one tenant's message stand for several, of which the reader chooses one. The tenant's path becomes the pattern,
+/// Makes one tenant's message apply to several, of which the reader chooses one. The tenant's path becomes the pattern,
 /// and its `--tenant` gets the placeholder.
 ///
 /// Errors, findings and the details of captures are formatted while the job runs, for one tenant. Only then is it known
@@ -50,6 +50,17 @@ pub(super) fn with_placeholder(text: &str, pattern: &TenantPattern, name: &str) 
     let option = |name| format!(" {}", shell::option("--tenant", name));
     let text = text.replace(&*pattern.path(name).to_string_lossy(), &pattern.to_string());
     text.replace(&option(name), &option(Target::PLACEHOLDER))
+}
+
+/// Makes one tenant's message apply to all tenants. Only a command for one file keeps `--tenant`, with the placeholder.
+pub(super) fn for_all(text: &str, pattern: &TenantPattern, name: &str) -> String {
+    let mut text = with_placeholder(text, pattern, name);
+    for command in Command::ALL {
+        // Without files, this is how each suggestion of the command begins.
+        let render = |tenants| Suggestion::new(*command).render(&Target { tenants, ..Target::default() });
+        text = text.replace(&render(Tenants::Unknown), &render(Tenants::All));
+    }
+    text
 }
 
 /// Lists tenants that have a problem, such as `a, b and 12 more`.

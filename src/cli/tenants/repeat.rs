@@ -107,7 +107,7 @@ impl<'a, R> Merged<'a, R> {
             let output = match names.len() {
                 1 => text(self.render, report, Tenants::One(name.to_string())),
                 all if all == summary.done + summary.failed.len() => {
-                    groups::with_placeholder(&text(self.render, report, Tenants::All), self.pattern, name)
+                    groups::for_all(&text(self.render, report, Tenants::All), self.pattern, name)
                 }
                 _ => shared,
             };
@@ -155,10 +155,11 @@ mod tests {
         let pattern = TenantPattern::parse("t/{tenant}.db".as_ref()).unwrap().unwrap();
         let mut merged = Merged::new(&pattern, |detail: &String, out| out.line(detail));
         for name in ["a", "b"] {
-            merged.add(name.into(), suggest!(Audit).render(&Target::for_tenant(name)));
+            let detail = Target::for_tenant(name).enter(|| format!("{}; {}", suggest!(Audit), suggest!(Resume)));
+            merged.add(name.into(), detail);
         }
         let mut summary = Summary::new(&pattern);
         summary.done = 2;
-        assert_eq!(merged.describe(&summary, "--tenant"), "a, b:\n  outboxd audit --tenant NAME\n");
+        assert_eq!(merged.describe(&summary, "--tenant"), "a, b:\n  outboxd audit --tenant NAME; outboxd resume\n");
     }
 }
