@@ -14,6 +14,11 @@ fn returned(status: &Value) -> &Value {
     &status["capture"]["external"]["erased_rows_returned"]
 }
 
+fn statement_to_give_up(status: &Value) -> &str {
+    let record = status["database"]["unreadable_records"][0].as_str().unwrap();
+    record.split_once("run: ").unwrap().1
+}
+
 impl Shop {
     /// The row to erase has a value of every storage class.
     fn with_people(kind: Kind, has_stream: bool) -> Self {
@@ -102,8 +107,7 @@ fn unreadable_tombstone_withholds_only_its_row_until_it_is_given_up() {
         assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
         assert!(!shop.stored().contains(MARK));
 
-        let (_, remedy) = status["database"]["unreadable_records"][0].as_str().unwrap().split_once("run: ").unwrap();
-        execute(&shop.outbox(), remedy);
+        execute(&shop.outbox(), statement_to_give_up(&status));
         shop.change("INSERT INTO people (id, note) VALUES ('p1', 'somebody else')", 1);
         await_status(&shop.node, "no report", s(60), |status| !has_problem(status, "state_unreadable"));
     }
@@ -123,9 +127,13 @@ fn unreadable_tombstone_survives_a_restore_of_both_files() {
     shop.restart();
     shop.await_idle();
     shop.change("UPDATE people SET small = 8", 1);
-    await_status(&shop.node, "the report", s(60), |status| has_problem(status, "state_unreadable"));
+    let status = await_status(&shop.node, "the report", s(60), |status| has_problem(status, "state_unreadable"));
+    shop.await_report();
     assert!(!shop.sent_after(3).contains(MARK), "{}", shop.sent_after(3));
     assert!(!shop.stored().contains(MARK));
+
+    execute(&shop.outbox(), statement_to_give_up(&status));
+    await_status(&shop.node, "no report of the row", s(60), |status| *returned(status) == json!([]));
 }
 
 #[test]

@@ -157,10 +157,18 @@ impl<T: Serialize + DeserializeOwned> Key<Json<T>> {
     fn unreadable(&self, error: &serde_json::Error) -> UnreadableRecord {
         let mut remedy =
             "install the version of outboxd that wrote it, or restore a backup of outboxd's file".to_owned();
-        // The row hashes of an external capture are useless without these records.
-        if !self.name.starts_with(super::CAPTURE_PREFIX) {
-            remedy +=
-                &format!("; to give the record up, run: DELETE FROM outboxd_meta WHERE key = {}", literal(&self.name));
+        let give_up =
+            format!("to give the record up, run: DELETE FROM outboxd_meta WHERE key = {}", literal(&self.name));
+        if let Some(row) = self.name.strip_prefix(super::TOMBSTONE.prefix()) {
+            // The report of the withheld row would otherwise outlast the tombstone.
+            let report = literal(super::ERASED_ROW_RETURNED.of(row).name());
+            remedy += &format!(
+                " from after the erasure. If the row's id has been reused, backfill its table afterwards, which sends \
+                 the changes that were held back; {give_up} OR key = {report}"
+            );
+        } else if !self.name.starts_with(super::CAPTURE_PREFIX) {
+            // The row hashes of an external capture are useless without the records of that prefix.
+            remedy += &format!("; {give_up}");
         }
         UnreadableRecord {
             record: format!("the record {:?} of outboxd_meta", self.name),
