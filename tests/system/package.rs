@@ -120,6 +120,10 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     machine.commit(DATABASE, 10, 3);
     machine.await_published(DATABASE, 4);
 
+    // The second instance has a unit file of its own, which does not come from the package.
+    machine.run(&["cp", "/usr/lib/systemd/system/outboxd@.service", "/etc/systemd/system/outboxd@own.service"]);
+    machine.run(&["systemctl", "enable", "outboxd@blog", "outboxd@own"]);
+
     let [remove, purge] = commands("apt-get purge")[..] else { panic!("two commands remove the package") };
     run_documented(&machine, remove);
     assert_eq!(machine.property("ActiveState"), "inactive");
@@ -129,6 +133,8 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     let purged = run_documented(&machine, purge);
     assert!(purged.contains("keeping /var/lib/outboxd because"), "{purged}");
     assert!(!machine.path("var/lib/outboxd@blog").exists());
+    let links = machine.run(&["find", "/etc/systemd/system", "-type", "l", "-name", "outboxd*"]);
+    assert_eq!(links, "/etc/systemd/system/multi-user.target.wants/outboxd@own.service\n");
     assert!(!machine.path("etc/outboxd").exists() && !machine.path("usr/lib/systemd/system/outboxd.service").exists());
     machine.await_published(DATABASE, 4);
 }
