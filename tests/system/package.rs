@@ -15,13 +15,17 @@ use crate::support::{assert_contains, code_block};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
 const PAGE: &str = include_str!("../../docs/install.md");
+const SCRIPT: &str = "packaging/deb/build";
 
 /// Runs the page's command that builds the file `name`, with the executable under test in place of a release build.
 pub(crate) fn build_package(directory: &Path, name: &str) -> PathBuf {
-    const SCRIPT: &str = "packaging/deb/build";
     let start = format!("{SCRIPT} target/deb/outboxd");
     let end = format!(" --output {name}");
     let options = PAGE.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix(&end)).expect(name);
+    build_package_with(options, directory, name)
+}
+
+fn build_package_with(options: &str, directory: &Path, name: &str) -> PathBuf {
     let mut command = Command::new(Path::new(REPOSITORY).join(SCRIPT));
     command.arg(env!("CARGO_BIN_EXE_outboxd")).args(options.split_whitespace());
     // xz takes many seconds to compress a debug build.
@@ -137,6 +141,20 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     assert_eq!(links, "/etc/systemd/system/multi-user.target.wants/outboxd@own.service\n");
     assert!(!machine.path("etc/outboxd").exists() && !machine.path("usr/lib/systemd/system/outboxd.service").exists());
     machine.await_published(DATABASE, 4);
+}
+
+#[test]
+fn released_package_requires_only_the_glibc_that_it_is_linked_for() {
+    const RELEASE: &str = include_str!("../../tools/release");
+    let between = |start: &str, end: &str| RELEASE.split_once(start).unwrap().1.split_once(end).unwrap().0;
+    let glibc = between("--target \"$host.", "\"");
+    let options = between(&format!("{SCRIPT} \"$program\""), "--output");
+    let directory = tempfile::tempdir().unwrap();
+    let package = build_package_with(options, directory.path(), "outboxd.deb");
+
+    let control = stdout_of("dpkg-deb", &["--field"], &package);
+    assert_contains(&control, &["Package: outboxd\n", &format!("Depends: libc6 (>= {glibc}), systemd\n")]);
+    assert_contains(&stdout_of("dpkg-deb", &["--contents"], &package), &["/usr/bin/outboxd", "/outboxd.service"]);
 }
 
 #[test]
