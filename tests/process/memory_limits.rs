@@ -102,12 +102,19 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
         "duplicate_window":120000000000,"max_msgs":-1,"max_bytes":-1,"max_msg_size":-1,"max_msgs_per_subject":-1},
         "created":"2026-01-01T00:00:00Z","state":{"messages":1000,"first_seq":1,"last_seq":1000}}"#;
     raw::respond_to_all(world.nats.port(), "$JS.hub.API.STREAM.INFO.EVENTS", stream.into());
-    let client = world.client();
-    let requests = client.subscribe("$JS.hub.API.STREAM.MSG.GET.EVENTS").expect("subscribe");
+    let mut requests = raw::Subscription::new(world.nats.port(), "$JS.hub.API.STREAM.MSG.GET.EVENTS");
     node.set("stream.domain", "hub").set("stream.manage", "check");
     node.start().expect("start daemon");
     await_log(&node, "cannot check whether the database is older", s(60));
-    assert_eq!(requests.count(), 2);
+
+    let mut sequences = Vec::new();
+    for body in requests.take_bodies() {
+        let request: serde_json::Value = serde_json::from_slice(&body).expect("parse the request");
+        sequences.push(request["seq"].as_u64().expect("a sequence"));
+    }
+    // The timeout has freed the budget, so the daemon may already be checking its own five events.
+    sequences.retain(|&seq| seq > 5);
+    assert_eq!(sequences.len(), 2, "{sequences:?}");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! A minimal NATS client for malformed input. It publishes arbitrary header blocks and sends canned replies.
+//! A minimal NATS client for malformed input. It publishes arbitrary header blocks, sends canned replies and records
+//! requests.
 
 use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::net::TcpStream;
@@ -57,6 +58,41 @@ pub fn respond_to_all(port: u16, subject: &str, response: Vec<u8>) {
     };
     // The thread exits when the server closes the connection.
     std::thread::spawn(move || drop(serve()));
+}
+
+/// A subscription whose messages wait in the socket until they are taken.
+pub struct Subscription(BufReader<TcpStream>);
+
+impl Subscription {
+    /// Returns once the server has the subscription.
+    pub fn new(port: u16, subject: &str) -> Self {
+        let mut socket = connect(port);
+        write!(socket, "SUB {subject} 1\r\n").expect("send");
+        let mut subscription = Self(BufReader::new(socket));
+        subscription.take_bodies();
+        subscription
+    }
+
+    /// Returns the bodies of the messages that the server has processed since the last call. They must have no headers.
+    pub fn take_bodies(&mut self) -> Vec<Vec<u8>> {
+        self.0.get_mut().write_all(b"PING\r\n").expect("send");
+        let mut bodies = Vec::new();
+        loop {
+            let mut line = String::new();
+            let read = self.0.read_line(&mut line).expect("read");
+            assert!(read > 0, "the server closed the connection");
+            let words: Vec<&str> = line.split_whitespace().collect();
+            match words[..] {
+                ["PONG"] => return bodies,
+                ["MSG", .., length] => {
+                    let mut body = vec![0; length.parse().expect("parse length")];
+                    self.0.read_exact(&mut body).expect("read");
+                    bodies.push(body);
+                }
+                _ => {}
+            }
+        }
+    }
 }
 
 fn connect(port: u16) -> TcpStream {
