@@ -11,9 +11,10 @@ use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
-use outboxd_lab::server::{NatsServer, ServerOptions, unused_port};
+use outboxd_lab::server::{NatsServer, unused_port};
 use outboxd_lab::workdir::Workdir;
 
+use super::support::leaf::{hub_options, start_leaf};
 use super::support::proxy::Proxy;
 use super::support::{await_in, code_block, eventually, executable, s};
 
@@ -43,10 +44,7 @@ impl Hub {
     fn start() -> Self {
         let dir = Workdir::new("leaf-nodes").expect("a working directory");
         let leaf_port = unused_port().expect("a port");
-        // Without `no_advertise`, a leaf node would learn this address and bypass the proxy.
-        let extra = format!("leafnodes {{ listen: \"127.0.0.1:{leaf_port}\", no_advertise: true }}");
-        let plan = ServerOptions { extra, jetstream: "domain: hub".into(), ..ServerOptions::default() };
-        let nats = NatsServer::start_with_options(&dir.path().join("hub"), plan).expect("the hub");
+        let nats = NatsServer::start_with_options(&dir.path().join("hub"), hub_options(leaf_port)).expect("the hub");
         Self { nats, leaf_port, ledger: ExpectedEvents::default(), dir }
     }
 
@@ -57,14 +55,7 @@ impl Hub {
     /// Starts a site whose daemon uses the TOML in `settings`.
     fn site(&self, name: &str, settings: &str) -> Site {
         let link = Proxy::start(self.leaf_port);
-        let remote = link.url().replace("nats://", "nats-leaf://");
-        let plan = ServerOptions {
-            extra: format!("leafnodes {{ remotes: [ {{ url: \"{remote}\" }} ] }}"),
-            jetstream: format!("domain: {name}"),
-            ..ServerOptions::default()
-        };
-        let nats =
-            NatsServer::start_with_options(&self.dir.path().join(format!("nats-{name}")), plan).expect("a leaf node");
+        let nats = start_leaf(self.dir.path(), name, &link);
         let mut node = Node::new(&executable(), self.dir.path(), name, &nats.url()).expect("a node");
         node.set("relay.lease", "3s").set("relay.ack_wait", "1s").set("log.format", "text");
         for (table, value) in settings.parse::<toml::Table>().expect("TOML") {

@@ -8,11 +8,13 @@ mod cli;
 pub mod doctor;
 pub mod fake_systemd;
 pub mod latency;
+pub mod leaf;
 mod markdown;
 pub mod orders;
 pub mod proxy;
 pub mod raw;
 mod sql;
+pub mod store;
 mod wait;
 pub mod webhooks;
 

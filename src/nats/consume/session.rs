@@ -2,15 +2,18 @@
 //!
 //! Invariants:
 //!
+//! - The start is decided and recorded before any message is applied or acked. The recorded position is the only
+//!   evidence that the stream was rolled back, and the next batch overwrites it.
 //! - A message is acked only after the inbox has committed it.
 //! - Every ack is either confirmed by the server or followed by a check of the consumer.
 //! - Messages that a session loses are redelivered, because the next session starts at the database's position.
+
+mod direct_read;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::{Client, Event};
-use tokio::sync::mpsc;
 
 use crate::limits;
 use crate::nats::api::{RequestError, StreamInfo};
@@ -22,15 +25,17 @@ use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
-use crate::ports::{Delivery, DeliveryReceipt};
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::deliveries::DeliveryTracker;
 use outboxd_core::inbox::start::StreamReads;
-use outboxd_core::inbox::types::{Backlog, InboxPosition, MessageMarker};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::inbox::types::{Backlog, MessageMarker};
 
 /// How long to wait for the results of open batches after the connection was lost.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// After this many failed checks for a rollback in a row, a session starts without the check. A stream that this daemon
+/// cannot read must not stop the inbox for good.
+const MAX_FAILED_CHECKS: u32 = 3;
 
 /// State that carries over from one session to the next.
 #[derive(Debug, Default)]
@@ -44,6 +49,29 @@ pub(super) struct SessionHistory {
     /// The configuration of a consumer that was deleted for re-creation, kept until its replacement exists.
     replaced: Option<ConsumerConfig>,
     expiry_warning: ExpiryWarning,
+    /// The number of checks for a rollback that have failed in a row.
+    failed_checks: u32,
+}
+
+impl SessionHistory {
+    /// Notes that the message at the position cannot be read. Fails the session if another attempt may succeed.
+    fn on_failed_check(&mut self, durable: &str, fault: RequestError) -> Result<(), SessionEnd> {
+        if self.failed_checks >= MAX_FAILED_CHECKS {
+            return Ok(());
+        }
+        let is_lasting = matches!(fault, RequestError::Denied { .. } | RequestError::Incomplete { .. });
+        self.failed_checks = if is_lasting { MAX_FAILED_CHECKS } else { self.failed_checks + 1 };
+        if self.failed_checks < MAX_FAILED_CHECKS {
+            return Err(failed(format!("cannot check whether the stream has lost messages: {fault}")));
+        }
+        tracing::warn!(
+            durable,
+            %fault,
+            "inbox: cannot check whether the stream has lost messages; until the stream can be read, a power failure at \
+             the NATS server can make the inbox skip events"
+        );
+        Ok(())
+    }
 }
 
 /// Runs one session to its end.
@@ -134,39 +162,30 @@ struct SessionSetup<'a> {
     history: &'a mut SessionHistory,
 }
 
+/// A start plan whose position is in the database, and the state of the server that the plan is based on.
+struct RecordedStart {
+    stream: StreamInfo,
+    consumer: Option<ConsumerInfo>,
+    plan: StartPlan,
+}
+
 impl SessionSetup<'_> {
     /// Brings the database position and the consumer into agreement before the first pull.
     async fn prepare(&mut self) -> Result<SessionStart, SessionEnd> {
         if self.history.connection_lost {
-            // Reading the stream directly would bypass a pause.
-            if !matches!(self.durable.info().await, Ok(Some(consumer)) if consumer.paused) {
-                self.read_past_unparsable().await?;
-            }
-            self.ack_processed().await?;
+            self.recover().await?;
             self.history.connection_lost = false;
         }
-        let (stream, mut consumer, plan) = self.wait_for_plan().await?;
-        if let Some(note) = &plan.warning {
-            tracing::warn!(durable = self.settings.inbox.durable, "inbox: {note}");
-        }
-        if let Some(removed) = &plan.maybe_expired {
-            let inbox = &self.settings.inbox;
-            self.history.expiry_warning.report(&inbox.durable, &inbox.stream, removed);
-        }
-        if let Some(progress) = plan.new_progress {
-            self.context.sink.set_position(progress).await.map_err(position_error)?;
-        }
-        let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
-        if covers_stream && self.lacks_next(&stream, plan.start_after).await {
-            self.context.sink.report_loss();
-        }
+        let RecordedStart { stream, mut consumer, plan } = self.record_start().await?;
         if plan.recreate {
             self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
             match self.durable.delete().await {
                 Ok(()) => consumer = None,
-                // This user may not delete the consumer, so keep it and nak its unacked messages.
+                // This user may not delete the consumer, so keep it and nak its unprocessed messages.
                 Err(fault @ (RequestError::Rejected { .. } | RequestError::Denied { .. })) => {
                     tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
+                    self.ack_processed(consumer.as_ref(), plan.start_after).await;
+                    consumer = self.durable.info().await?;
                 }
                 Err(fault) => return Err(fault.into()),
             }
@@ -191,6 +210,7 @@ impl SessionSetup<'_> {
         if !limits.is_empty() {
             tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
         }
+        let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         Ok(SessionStart {
             stream: self.settings.inbox.stream.as_str().into(),
             backlog: stream.backlog(),
@@ -203,9 +223,50 @@ impl SessionSetup<'_> {
         })
     }
 
+    /// Decides where the inbox continues, and records that position. It changes nothing on the server.
+    async fn record_start(&mut self) -> Result<RecordedStart, SessionEnd> {
+        let (stream, consumer, mut plan) = self.wait_for_plan().await?;
+        let inbox = &self.settings.inbox;
+        if let Some(note) = &plan.warning {
+            tracing::warn!(durable = inbox.durable, "inbox: {note}");
+        }
+        if let Some(removed) = &plan.maybe_expired {
+            self.history.expiry_warning.report(&inbox.durable, &inbox.stream, removed);
+        }
+        if let Some(progress) = plan.new_progress.take() {
+            self.context.sink.set_position(progress).await.map_err(position_error)?;
+        }
+        if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await {
+            self.context.sink.report_loss();
+        }
+        Ok(RecordedStart { stream, consumer, plan })
+    }
+
+    /// Moves the position past any message that may have broken the previous connection.
+    async fn recover(&mut self) -> Result<(), SessionEnd> {
+        let start = self.record_start().await?;
+        // Reading the stream directly would bypass a pause.
+        let is_paused = start.consumer.as_ref().is_some_and(|consumer| consumer.paused);
+        let position = if is_paused { start.plan.start_after } else { self.read_past_unparsable(&start).await? };
+        if start.stream.retains_until_acked() {
+            self.ack_processed(start.consumer.as_ref(), position).await;
+        }
+        Ok(())
+    }
+
+    /// Acks the pending messages up to `position`. A consumer that is kept, or one of a work queue, would otherwise
+    /// redeliver an unparsable message forever.
+    async fn ack_processed(&self, consumer: Option<&ConsumerInfo>, position: u64) {
+        let Some(unacked) = consumer.and_then(ConsumerInfo::unacked) else { return };
+        let (first, last) = unacked.into_inner();
+        if let Err(fault) = self.durable.ack(first..=last.min(position)).await {
+            tracing::debug!(%fault, "inbox: processed messages may be redelivered");
+        }
+    }
+
     /// Returns the stream, the consumer and the start plan. Unless this daemon is the leader, first waits until no
     /// other client pulls from the consumer.
-    async fn wait_for_plan(&self) -> Result<(StreamInfo, Option<ConsumerInfo>, StartPlan), SessionEnd> {
+    async fn wait_for_plan(&mut self) -> Result<(StreamInfo, Option<ConsumerInfo>, StartPlan), SessionEnd> {
         loop {
             let stream = self.stream_info().await?;
             let (consumer, plan) = self.plan(&stream).await?;
@@ -241,7 +302,7 @@ impl SessionSetup<'_> {
     }
 
     /// Returns the consumer and the start plan, after reading the messages that the plan depends on.
-    async fn plan(&self, stream: &StreamInfo) -> Result<(Option<ConsumerInfo>, StartPlan), SessionEnd> {
+    async fn plan(&mut self, stream: &StreamInfo) -> Result<(Option<ConsumerInfo>, StartPlan), SessionEnd> {
         let recorded = self.context.sink.position().await.map_err(position_error)?;
         let consumer = self.durable.info().await?;
         let inbox = &self.settings.inbox;
@@ -254,124 +315,32 @@ impl SessionSetup<'_> {
             let Some(seq) = plan.wanted_read else { return Ok((consumer, plan)) };
             match reader.first(seq, ">").await {
                 Ok(found) => reads.insert(seq, found.map(|entry| MessageMarker::of(&entry.message))),
-                // This user may be unable to read the stream.
                 Err(fault) if reads.is_empty() && !matches!(fault, RequestError::Disconnected { .. }) => {
-                    tracing::debug!(%fault, "inbox: cannot check whether the stream has lost messages");
+                    self.history.on_failed_check(&inbox.durable, fault)?;
                     return Ok((consumer, plan));
                 }
                 Err(fault) => return Err(fault.into()),
             };
+            self.history.failed_checks = 0;
         }
     }
-
-    /// After a lost connection, reads batches directly from the stream until one contains no unparsable message.
-    async fn read_past_unparsable(&mut self) -> Result<(), SessionEnd> {
-        let stream = self.stream_info().await?;
-        while let Some(after) = self.acked_position(&stream).await? {
-            let batch = match self.read_batch(after).await {
-                Ok(batch) => batch,
-                Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
-                Err(fault) => {
-                    // This user may be unable to read the stream. Mention that only if the connection breaks again.
-                    self.history.direct_read_error = format!(
-                        ", possibly because of an unparsable message; reading the stream directly failed: {fault}"
-                    );
-                    return Ok(());
-                }
-            };
-            self.history.direct_read_error.clear();
-            let unparsable = batch.iter().rev().find(|message| is_unparsable(message)).map(|m| m.stream_seq);
-            if !batch.is_empty() {
-                self.deliver_batch(&stream, after, batch).await?;
-            }
-            let Some(seq) = unparsable else { return Ok(()) };
-            let stream = &self.settings.inbox.stream;
-            tracing::warn!(stream, seq, "inbox: read a message directly because the client cannot parse it");
-            if self.context.stop.is_cancelled() {
-                return Err(SessionEnd::Stopped);
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns the sequence up to which this stream is processed. Returns `None` if the database has no position for
-    /// it, which the start plan handles.
-    async fn acked_position(&self, stream: &StreamInfo) -> Result<Option<u64>, SessionEnd> {
-        let progress = self.context.sink.position().await.map_err(position_error)?;
-        let position = progress.map(|progress| progress.position);
-        let is_same_stream =
-            |p: &InboxPosition| p.stream == self.settings.inbox.stream && p.stream_created == stream.created;
-        Ok(position.filter(is_same_stream).map(|position| position.acked_seq))
-    }
-
-    /// Acks pending messages that the database has already processed. A stream that retains messages until they are
-    /// acked would otherwise redeliver an unparsable one forever.
-    async fn ack_processed(&self) -> Result<(), SessionEnd> {
-        let stream = self.stream_info().await?;
-        let Some(acked) = self.acked_position(&stream).await? else { return Ok(()) };
-        if !stream.retains_until_acked() {
-            return Ok(());
-        }
-        let consumer = self.durable.info().await?;
-        let Some(unacked) = consumer.as_ref().and_then(ConsumerInfo::unacked) else { return Ok(()) };
-        let (first, last) = unacked.into_inner();
-        if let Err(fault) = self.durable.ack(first..=last.min(acked)).await {
-            tracing::debug!(%fault, "inbox: processed messages may be redelivered");
-        }
-        Ok(())
-    }
-
-    /// Reads up to one batch of messages with sequences above `after`.
-    async fn read_batch(&self, after: u64) -> Result<Vec<InboundMessage>, RequestError> {
-        let inbox = &self.settings.inbox;
-        let reader = StreamReader::open(self.read_context.clone()).await?;
-        let mut batch = Vec::new();
-        let mut next = after.saturating_add(1);
-        let mut bytes = 0;
-        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
-            let mut first: Option<InboundMessage> = None;
-            for filter in &inbox.filter_subjects {
-                if let Some(found) = reader.first_with_payload(next, filter).await?
-                    && first.as_ref().is_none_or(|first| found.stream_seq < first.stream_seq)
-                {
-                    first = Some(found);
-                }
-            }
-            let Some(message) = first else { break };
-            next = message.stream_seq.saturating_add(1);
-            bytes += message.approx_size();
-            batch.push(message);
-        }
-        Ok(batch)
-    }
-
-    async fn deliver_batch(
-        &mut self,
-        stream: &StreamInfo,
-        previous_seq: u64,
-        messages: Vec<InboundMessage>,
-    ) -> Result<(), SessionEnd> {
-        let (sender, mut results) = mpsc::unbounded_channel();
-        self.context.sink.deliver(Delivery {
-            stream: self.settings.inbox.stream.as_str().into(),
-            stream_created: stream.created.as_str().into(),
-            previous_seq,
-            unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
-            backlog: stream.backlog(),
-            messages,
-            receipt: DeliveryReceipt::new(0, sender),
-        });
-        let Some((_, Some(_))) = results.recv().await else { return Err(failed(LOST_BATCH.into())) };
-        self.history.progressed = true;
-        Ok(())
-    }
-}
-
-/// Returns whether the client would fail to parse the message. It splits the control line at any Unicode whitespace.
-fn is_unparsable(message: &InboundMessage) -> bool {
-    let is_illegal = |c: char| c.is_whitespace() || c == char::REPLACEMENT_CHARACTER;
-    message.unreadable.is_some() || message.subject.contains(is_illegal)
 }
 
 /// The reason given when the consumer actor exits while holding a batch, or the database rejects the whole batch.
 pub(super) const LOST_BATCH: &str = "the inbox could not process a batch; it will be redelivered";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_for_a_rollback_is_given_up_only_if_it_keeps_failing() {
+        let timeout = || RequestError::Timeout { what: "STREAM.MSG.GET" };
+        let mut history = SessionHistory::default();
+        let starts = [(); 4].map(|()| history.on_failed_check("hub", timeout()).is_ok());
+        assert_eq!(starts, [false, false, true, true]);
+
+        let too_large = RequestError::Incomplete { why: "too large".into() };
+        assert!(SessionHistory::default().on_failed_check("hub", too_large).is_ok());
+    }
+}
