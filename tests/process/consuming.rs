@@ -1,6 +1,7 @@
 //! Tests of the inbox under server restarts, daemon crashes and failover.
 
 mod limits;
+mod power_failure;
 mod tables;
 
 use outboxd_lab::application::EventGenerator;

@@ -5,11 +5,12 @@
 //! - A dedupe record and its handler's changes commit together or not at all.
 //! - A failed handler leaves no changes behind and does not affect other messages in the batch.
 //! - Handler failures are counted only in this module.
-//! - Messages are processed in stream order. A batch changes nothing if it belongs to another stream or does not
-//!   continue from the recorded position.
+//! - Messages are processed in stream order. A batch changes nothing if it belongs to another stream, does not
+//!   continue from the recorded position, or shows that the stream has reused a processed sequence.
 //! - An event waits as long as an earlier event of its aggregate is waiting.
 //! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
 
+mod continuity;
 mod dedupe_records;
 mod progress;
 
@@ -97,17 +98,8 @@ pub fn apply(
 ) -> Result<ApplyResult> {
     let settings = &inbox.settings;
     let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
+    continuity::check(&settings.durable, &recorded, batch, range.clone())?;
     let mut acked = recorded.acked_seq;
-    let previous =
-        batch.messages[..range.start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
-    if previous > acked {
-        let durable = &settings.durable;
-        let message = format!(
-            "the durable consumer {durable} is at sequence {acked} in the database, but this batch of messages \
-             continues from {previous}"
-        );
-        return Err(StoreError::Conflict(message));
-    }
     let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable, &recorded)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;

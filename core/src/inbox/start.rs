@@ -197,12 +197,7 @@ fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_
     if last_seen.stream_seq == 0 {
         return Ok(None);
     }
-    let is_intact = match stream.first_from(last_seen.stream_seq)? {
-        // Either this is the same message, or that one has expired and this is a later one.
-        Some(next) => next == last_seen || next.stream_seq != last_seen.stream_seq,
-        None => stream.last_seq >= last_seen.stream_seq,
-    };
-    if is_intact {
+    if !has_lost(last_seen, stream)? {
         return Ok(None);
     }
     let is_older = |message: MessageMarker| message.stored_at <= last_seen.stored_at;
@@ -223,6 +218,23 @@ fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_
         None => MessageMarker::default(),
     };
     Ok(Some(Rollback { last_kept, last_seen, reused_at }))
+}
+
+/// Returns whether the stream ends before the last seen message, or has reused a sequence up to that message.
+fn has_lost(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<bool, Unread> {
+    let seq = last_seen.stream_seq;
+    let found = stream.first_from(seq)?.filter(|message| message.stream_seq == seq);
+    if let Some(message) = found {
+        return Ok(message != last_seen);
+    }
+    if stream.last_seq < seq {
+        return Ok(true);
+    }
+    // The stream has removed either that message or one that had reused its sequence. The messages before it tell which.
+    let earlier = StreamFacts { last_seq: seq - 1, ..stream };
+    let is_seen = |message: MessageMarker| message.stream_seq < seq && message.stored_at <= last_seen.stored_at;
+    let (_, first_unseen) = partition(earlier, is_seen)?;
+    Ok(first_unseen.is_some_and(|message| message.stream_seq < seq))
 }
 
 /// Returns the last message that satisfies `is_before`, and the message after it. This is a binary search.

@@ -131,7 +131,8 @@ impl Simulator {
     }
 
     fn start_session(&mut self) {
-        let can_start = self.is_server_up() && self.receiver.open_batches == 0;
+        // A session does not wait for ever for the batches of its predecessor.
+        let can_start = self.is_server_up() && (self.receiver.open_batches == 0 || self.rng.one_in(2));
         let id = self.next_id();
         let Some(stream) = self.server.stream.as_ref().filter(|_| can_start) else { return self.reconnect_receiver() };
         let recorded = position::read_progress(self.inbox.conn(), DURABLE).expect("the position is read");

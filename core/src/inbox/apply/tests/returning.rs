@@ -123,17 +123,26 @@ impl Site {
             if messages.is_empty() {
                 break;
             }
-            let batch = InboundBatch {
-                stream: "EVENTS".into(),
-                stream_created: self.stream.created.as_str().into(),
-                previous_seq: acked,
-                is_unfiltered: self.is_unfiltered,
-                backlog,
-                messages: Arc::new(messages),
-            };
-            self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now)).unwrap();
+            self.deliver(acked, messages, backlog).unwrap();
         }
         self.db.text(&format!("SELECT coalesce(group_concat(id, ''), '') FROM stock WHERE rowid > {before}"))
+    }
+
+    fn deliver(
+        &mut self,
+        previous_seq: u64,
+        messages: Vec<InboundMessage>,
+        backlog: Backlog,
+    ) -> Result<Vec<Disposition>> {
+        let batch = InboundBatch {
+            stream: "EVENTS".into(),
+            stream_created: self.stream.created.as_str().into(),
+            previous_seq,
+            is_unfiltered: self.is_unfiltered,
+            backlog,
+            messages: Arc::new(messages),
+        };
+        self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now))
     }
 
     /// Runs one session.
@@ -233,6 +242,48 @@ fn reused_sequence_is_not_mistaken_for_a_passed_one() {
         site.lose_stream();
         site.refill("abcx");
         assert_eq!(site.consume(), "x", "{outage} {notices}");
+    }
+}
+
+#[test]
+fn rollback_is_found_although_the_message_at_the_position_was_removed() {
+    for later in ["", "w"] {
+        let mut site = having_passed("abcd");
+        site.roll_back(1, MINUTE);
+        site.publish(&format!("xyz{later}"));
+        site.stream.messages.retain(|message| message.stream_seq != 4);
+        assert_eq!(site.consume(), format!("xy{later}"));
+    }
+}
+
+#[test]
+fn removed_message_at_the_position_is_no_rollback() {
+    for removed in [4..=4, 3..=5, 1..=4] {
+        let mut site = having_passed("abcd");
+        site.publish("xy");
+        site.stream.messages.retain(|message| !removed.contains(&message.stream_seq));
+        assert_eq!(site.connect(), StartReason::Continued, "{removed:?}");
+    }
+}
+
+#[test]
+fn rollback_during_a_session_refuses_the_batch_and_a_redelivery_does_not() {
+    for has_lost_message_in_batch in [false, true] {
+        let mut site = having_passed("ab");
+        site.publish("c");
+        let backlog = site.backlog();
+        let before = site.stream.messages.clone();
+        let redelivered = site.deliver(2, before[..2].to_vec(), backlog).unwrap();
+        assert_eq!(redelivered, [Disposition::Duplicate, Disposition::Duplicate]);
+
+        let kept = if has_lost_message_in_batch { 2 } else { 1 };
+        site.roll_back(kept, MINUTE);
+        site.publish("xyz");
+        let lost = before[2..].iter().filter(|_| has_lost_message_in_batch);
+        let new = site.stream.messages.iter().filter(|message| message.stream_seq > kept);
+        let batch = Vec::from_iter(lost.chain(new).cloned());
+        assert!(matches!(site.deliver(2, batch, backlog), Err(StoreError::Conflict(_))));
+        assert_eq!(site.consume(), "xyz");
     }
 }
 
