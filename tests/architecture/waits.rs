@@ -32,7 +32,8 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
 
 /// The functions that may compare the elapsed time with a limit.
 const TIMED_RUNS: &[(&str, &str)] = &[
-    // It runs for a configured time.
+    // They run for a configured time.
+    ("tests/process/chaos/pipeline.rs", "every_event_takes_effect_once_and_in_order_through_power_failures"),
     ("tests/process/chaos.rs", "random_faults_and_operator_actions_preserve_guarantees"),
 ];
 

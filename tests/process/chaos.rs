@@ -8,10 +8,13 @@
 //!
 //! `OUTBOXD_CHAOS_SEED` repeats a sequence of actions. `OUTBOXD_CHAOS_PLAY=discard,freeze-server` restricts the run to
 //! the listed operator actions and faults.
+//!
+//! [`pipeline`] has a second scenario, in which the server loses messages. It reads the same variables.
 
 mod faults;
 mod operators;
 mod oracle;
+mod pipeline;
 mod receivers;
 
 use std::collections::{BTreeMap, HashSet};
@@ -66,22 +69,41 @@ fn env_number(name: &str) -> Option<u64> {
 }
 
 /// Returns the actions listed in `OUTBOXD_CHAOS_PLAY`, or all of them if none is listed.
-fn selected_actions(all: &[(&'static str, Action)]) -> Vec<(&'static str, Action)> {
+fn selected_actions<A: Copy>(all: &[(&'static str, A)]) -> Vec<(&'static str, A)> {
     let filter = std::env::var("OUTBOXD_CHAOS_PLAY").unwrap_or_default();
-    let is_listed = |(name, _): &(&'static str, Action)| filter.split(',').any(|listed| listed == *name);
+    let is_listed = |(name, _): &(&'static str, A)| filter.split(',').any(|listed| listed == *name);
     let chosen: Vec<_> = all.iter().copied().filter(is_listed).collect();
     if chosen.is_empty() { all.to_vec() } else { chosen }
+}
+
+/// Returns the seed of this run, and prints it.
+fn seed() -> u64 {
+    let seed = env_number("OUTBOXD_CHAOS_SEED").unwrap_or_else(rand::random);
+    println!("OUTBOXD_CHAOS_SEED={seed}");
+    seed
+}
+
+/// Sleeps for up to `max_ms` milliseconds.
+fn random_sleep(rng: &mut StdRng, max_ms: u64) {
+    std::thread::sleep(Duration::from_millis(rng.random_range(0..max_ms)));
+}
+
+/// Restarts the daemon if the test has killed it, as a service manager would. Returns whether it was still running.
+fn restart_if_killed(node: &mut Node) -> bool {
+    let Some(status) = node.daemon().expect("daemon was started").try_wait() else { return true };
+    // A daemon that the test has killed has no exit code.
+    assert!(status.code().is_none(), "a daemon exited unexpectedly ({status}): {}", node.log());
+    node.spawn().expect("restart daemon");
+    false
 }
 
 #[test]
 fn random_faults_and_operator_actions_preserve_guarantees() {
     let duration = s(env_number("OUTBOXD_CHAOS_SECONDS").unwrap_or(15));
-    let seed = env_number("OUTBOXD_CHAOS_SEED").unwrap_or_else(rand::random);
-    println!("OUTBOXD_CHAOS_SEED={seed}");
     let mut faults = selected_actions(faults::ALL);
     let mut operators = selected_actions(operators::ALL);
     let mut executed: BTreeMap<&str, usize> = faults.iter().chain(&operators).map(|(name, _)| (*name, 0)).collect();
-    let mut chaos = Chaos::new(seed);
+    let mut chaos = Chaos::new(seed());
     while chaos.started.elapsed() < duration {
         operators::poison(&mut chaos);
         chaos.start_producer();
@@ -165,9 +187,8 @@ impl Chaos {
         executed
     }
 
-    /// Sleeps for up to `max_ms` milliseconds.
     fn random_sleep(&mut self, max_ms: u64) {
-        std::thread::sleep(Duration::from_millis(self.rng.random_range(0..max_ms)));
+        random_sleep(&mut self.rng, max_ms);
     }
 
     /// Clears all faults and restarts killed daemons, as a service manager would.
@@ -180,11 +201,8 @@ impl Chaos {
             self.proxies[index].reset();
         }
         for node in self.nodes.iter_mut().chain(&mut self.receivers) {
-            match node.daemon().expect("daemon was started").try_wait() {
-                None => node.signal(Signal::CONT).expect("send SIGCONT"),
-                // There is no exit code, so the test killed it.
-                Some(status) if status.code().is_none() => node.spawn().expect("restart daemon"),
-                Some(status) => panic!("a daemon exited unexpectedly ({status}): {}", node.log()),
+            if restart_if_killed(node) {
+                node.signal(Signal::CONT).expect("send SIGCONT");
             }
         }
     }
