@@ -18,7 +18,9 @@ use outboxd_core::event::time;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::lost_events::Ack;
 use outboxd_core::refill::jobs::WriteJob;
-use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, Obstacle};
+use outboxd_core::refill::state_machine::{
+    CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind, Obstacle,
+};
 
 /// What the checks of a database have found. A tenant keeps it while its file is closed. Clones share it.
 #[derive(Clone, Default)]
@@ -33,11 +35,11 @@ struct Checked {
     loss: Option<Box<ReportedLoss>>,
 }
 
-/// An ack that the stream has lost, and whose event is not pending.
+/// An ack that the stream has lost or may have lost, and whose event is not pending.
 struct ReportedLoss {
     ack: Ack,
     why: String,
-    may_be_consumed: bool,
+    kind: LossKind,
 }
 
 impl LossMemory {
@@ -54,14 +56,15 @@ impl LossMemory {
         self.0.lock().loss.as_ref().map(|loss| loss.ack.clone())
     }
 
+    fn is_reporting(&self, ack: &Ack, kind: LossKind) -> bool {
+        self.0.lock().loss.as_ref().is_some_and(|loss| loss.ack == *ack && loss.kind == kind)
+    }
+
     /// Copies the loss, or its end, to the status.
     pub(super) fn show(&self, status: &SharedDatabaseStatus) {
-        let loss = self.0.lock().loss.as_ref().map(|loss| (loss.why.clone(), loss.may_be_consumed));
-        let (why, may_be_consumed) = loss.unwrap_or_default();
-        status.update(|status| {
-            status.problems.stream_lost = why;
-            status.problems.stream_lost_is_queue = may_be_consumed;
-        });
+        let loss = self.0.lock().loss.as_ref().map(|loss| (loss.why.clone(), loss.kind));
+        let (why, kind) = loss.unwrap_or_default();
+        status.update(|status| status.problems.set_stream_loss(why, kind));
     }
 }
 
@@ -90,7 +93,7 @@ impl<'a> LossMonitor<'a> {
         self.memory.0.lock().generation = None;
     }
 
-    /// Ends the report once the lost event has been published again or deleted.
+    /// Ends the report once the lost event has been published again, erased or deleted.
     pub(super) async fn end_settled_report(&self) {
         if let Some(ack) = self.memory.lost_ack()
             && !self.is_recorded(ack).await
@@ -186,7 +189,7 @@ impl<'a> LossMonitor<'a> {
     }
 
     async fn report(&self, capabilities: &StreamCapabilities, report: CheckReport) {
-        let CheckReport { lost, may_be_consumed, failure } = report;
+        let CheckReport { lost, kind, failure } = report;
         let tenant = self.context.shared_status.tenant();
         if let Some(error) = &failure {
             tracing::warn!(tenant, error, "cannot check the stream for lost events; publishing anyway");
@@ -198,15 +201,22 @@ impl<'a> LossMonitor<'a> {
             return;
         };
         // An operator may have repaired the stream during the check.
-        if self.memory.lost_ack().as_ref() == Some(&ack) || !self.is_recorded(ack.clone()).await {
+        if self.memory.is_reporting(&ack, kind) || !self.is_recorded(ack.clone()).await {
             return;
         }
         let stream = &capabilities.stream;
         let sequence = ack.stream_seq;
         let when = ack.published_at.map_or(String::new(), |at| format!(" at {}", time::rfc3339(at)));
-        let why = format!("stream {stream} had acknowledged sequence {sequence}{when}, and no longer has that event");
-        tracing::error!(tenant, why, "the stream has lost events; {}", loss_remedy(may_be_consumed));
-        self.set_loss(Some(ReportedLoss { ack, why, may_be_consumed }));
+        let mut why =
+            format!("stream {stream} had acknowledged sequence {sequence}{when}, and no longer has that event");
+        let remedy = loss_remedy(kind);
+        if kind == LossKind::MaybeDeleted {
+            why.push_str(", which came just before other events that the stream lost");
+            tracing::error!(tenant, why, "the stream may have lost events; {remedy}");
+        } else {
+            tracing::error!(tenant, why, "the stream has lost events; {remedy}");
+        }
+        self.set_loss(Some(ReportedLoss { ack, why, kind }));
     }
 
     fn set_loss(&self, loss: Option<ReportedLoss>) {

@@ -397,6 +397,7 @@ pub(super) struct StreamConfig {
     pub(super) sealed: bool,
     pub(super) allow_direct: bool,
     pub(super) allow_atomic: bool,
+    pub(super) allow_rollup_hdrs: bool,
     pub(super) allow_msg_counter: bool,
     pub(super) republish: Option<serde_json::Value>,
     pub(super) mirror: Option<serde_json::Value>,

@@ -1,5 +1,6 @@
 //! A stream that loses events: the daemon publishes them again, before the newer events of their aggregates.
 
+mod holes;
 mod restraint;
 
 use std::time::Duration;

@@ -29,6 +29,18 @@ pub struct CheckedStream {
     /// The stream's last sequence before this database published to it.
     #[serde(default)]
     pub first_seen_seq: Option<u64>,
+    /// The lost ends that have a hole below them, or have not been examined yet. Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lost_ends: Vec<LostEnd>,
+}
+
+/// Where a stream has lost its end. A refill replaces the acks that show this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LostEnd {
+    /// The highest sequence below the lost acks that the stream had reached when the loss was found.
+    pub after_seq: u64,
+    /// The time of the latest lost ack. An ack with a later time can have a lower sequence, because sequences are reused.
+    pub acked_until: Option<Millis>,
 }
 
 impl CheckedStream {
@@ -43,5 +55,15 @@ impl CheckedStream {
 
     pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         CHECKED_STREAM.set(tx, self)
+    }
+
+    /// Replaces the lost ends, and leaves the rest of the record as it is.
+    pub(crate) fn write_lost_ends(tx: &Transaction<'_>, lost_ends: &[LostEnd]) -> Result<()> {
+        match CHECKED_STREAM.get(tx)? {
+            Some(checked) if checked.lost_ends != lost_ends => {
+                Self { lost_ends: lost_ends.to_vec(), ..checked }.write(tx)
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 }

@@ -8,12 +8,12 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use super::checked_stream::CheckedStream;
+use super::checked_stream::{CheckedStream, LostEnd};
 use super::lost_places::{self, LostPlaces};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
 use super::{generation, private_stream, rows, status};
-use crate::event::{Millis, SearchLimit, Seq, StoredPlace};
+use crate::event::{Millis, SearchLimit, Seq, StoredPlace, time};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
@@ -45,10 +45,13 @@ impl Ack {
         })
     }
 
-    /// Returns false once the row has been requeued, published again or deleted.
+    /// Returns false once the row has been requeued, published again, erased or deleted.
     pub fn is_recorded(&self, conn: &Connection) -> Result<bool> {
-        const SQL: &str = "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
-            WHERE seq = ?1 AND status = 'published' AND stream_seq = ?2";
+        const SQL: &str = concat!(
+            "SELECT seq, event_id, stream_seq, published_at FROM outbox_events
+            WHERE seq = ?1 AND status = 'published' AND stream_seq = ?2 AND NOT ",
+            is_erased!()
+        );
         let recorded = conn.fetch_optional(SQL, (self.seq, sql_seq(self.stream_seq)), Self::from_row).step(STEP)?;
         Ok(recorded.as_ref() == Some(self))
     }
@@ -128,6 +131,19 @@ pub(crate) fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>
     sample.extend(fetch_acks(conn, SQL, stream, higher, 1)?);
     sample.sort_by_key(|ack| std::cmp::Reverse(ack.seq));
     Ok(())
+}
+
+/// Returns the highest ack that `stream` gave before a lost end. Like [`add_highest`], this reads the whole table.
+pub(crate) fn highest_below(conn: &Connection, stream: &str, end: LostEnd) -> Result<Option<Ack>> {
+    const SQL: &str = concat!(
+        select_acks!(),
+        " AND stream_seq <= ?6 AND (?7 IS NULL OR published_at <= ?7) ORDER BY stream_seq DESC LIMIT 1"
+    );
+    let AckRange { after, until, above_stream_seq } = AckRange::ALL;
+    let private_until = private_stream::used_until(conn)?;
+    let acked_until = end.acked_until.map(time::format_stored);
+    let values = (stream, after, until, sql_seq(above_stream_seq), private_until, sql_seq(end.after_seq), acked_until);
+    conn.fetch_optional(SQL, values, Ack::from_row).step(STEP)
 }
 
 /// Returns the newest acks of `stream`, and those of the oldest rows.

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
+use super::holes::AckBelowEnd;
 use super::state_machine::{CheckInput, Obstacle};
 use crate::erase::excluded;
-use crate::outbox::checked_stream::CheckedStream;
+use crate::outbox::checked_stream::{CheckedStream, LostEnd};
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::lost_events::{self, AckRange, Loss, add_histories};
 use crate::outbox::{audit, lost_places, pause, reconcile, stream_gaps};
@@ -28,6 +29,7 @@ pub enum ReadJob {
     Begin { epoch: Epoch },
     Sample { stream: Arc<str>, needs_highest: bool },
     Page { stream: Arc<str>, range: AckRange },
+    AcksBelow { stream: Arc<str>, ends: Vec<LostEnd> },
 }
 
 impl ReadJob {
@@ -51,6 +53,14 @@ impl ReadJob {
             Self::Page { stream, range } => {
                 CheckInput::PageRead(add_histories(conn, lost_events::read_page(conn, stream, *range)?)?)
             }
+            Self::AcksBelow { stream, ends } => {
+                let mut found = Vec::new();
+                for &end in ends {
+                    let ack = lost_events::highest_below(conn, stream, end)?;
+                    found.extend(ack.map(|ack| AckBelowEnd { end, ack }));
+                }
+                CheckInput::AcksBelowRead(found)
+            }
         })
     }
 }
@@ -65,6 +75,8 @@ pub enum WriteJob {
     RecordLoss {
         epoch: Epoch,
         loss: Loss,
+        /// Replaces the recorded ends.
+        lost_ends: Vec<LostEnd>,
     },
     /// Records the number of events that have become pending.
     Audit {
@@ -96,7 +108,8 @@ impl WriteJob {
         }
         match self {
             Self::PollLeases { epoch } => Ok(CheckInput::LeasesPolled { is_leased: lease::any_of_epoch(tx, *epoch)? }),
-            Self::RecordLoss { loss, .. } => {
+            Self::RecordLoss { loss, lost_ends, .. } => {
+                CheckedStream::write_lost_ends(tx, lost_ends)?;
                 let requeued = lost_events::record(tx, loss)?;
                 excluded::remove_from(tx, &requeued.event_ids)?;
                 Ok(CheckInput::LossRecorded(requeued))

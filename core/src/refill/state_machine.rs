@@ -6,11 +6,13 @@
 //! 1. Wait until the publishers have recorded the acks of the previous connection.
 //! 2. Compare a few acks with the stream. Usually none is lost, and the check ends.
 //! 3. Compare all acks, newest first, and requeue the lost events if that is allowed.
-//! 4. Record the stream.
+//! 4. Look for a [hole](super::holes) below each end that the stream has lost.
+//! 5. Record the stream.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::holes::{AckBelowEnd, LostEnds};
 use super::jobs::{OutboxState, ReadJob, StreamChange, WriteJob};
 use super::stream::{MessageIds, StreamHead};
 use crate::event::{Millis, SearchLimit, time};
@@ -64,6 +66,7 @@ pub enum CheckInput {
     PageRead(Vec<AckHistory>),
     LossRecorded(Requeued),
     Audited,
+    AcksBelowRead(Vec<AckBelowEnd>),
     StreamRecorded,
     Waited,
     Obstructed(Obstacle),
@@ -103,13 +106,25 @@ pub enum Obstacle {
 pub struct CheckReport {
     /// A lost ack whose event has not become pending.
     pub lost: Option<Ack>,
-    /// Whether consumers may have finished that event and removed it from the stream.
-    pub may_be_consumed: bool,
+    pub kind: LossKind,
     /// The last error, if the check was given up.
     pub failure: Option<String>,
 }
 
-/// What the state machine does with the next [`CheckInput::Waited`] or [`CheckInput::IdsRead`].
+/// What is known about the event of a lost ack.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LossKind {
+    /// The stream has lost the event.
+    #[default]
+    Certain,
+    /// Consumers may have finished the event and removed it from the stream.
+    MaybeConsumed,
+    /// The event is in a [hole](super::holes), unless somebody has deleted its message.
+    MaybeDeleted,
+}
+
+/// What the state machine does with the next [`CheckInput::Waited`], [`CheckInput::HeadRead`] or
+/// [`CheckInput::IdsRead`].
 #[derive(Debug)]
 enum Stage {
     Beginning,
@@ -126,6 +141,13 @@ enum Stage {
     },
     Comparing {
         page: Vec<AckHistory>,
+    },
+    LookingForHoles {
+        acks: Vec<AckBelowEnd>,
+    },
+    /// The head is read again, because the stream's limits may have removed these messages during the check.
+    ConfirmingHoles {
+        absent: Vec<AckBelowEnd>,
     },
 }
 
@@ -148,6 +170,9 @@ pub struct LossCheck {
     checked: CheckedStream,
     change: StreamChange,
     lost: Option<Ack>,
+    lost_ends: LostEnds,
+    /// The highest ack in the latest hole.
+    hole: Option<Ack>,
     /// The number of events that have become pending, and have no audit entry yet.
     requeued: u64,
     failures: u32,
@@ -168,6 +193,8 @@ impl LossCheck {
             checked: CheckedStream::default(),
             change: StreamChange::Continued,
             lost: None,
+            lost_ends: LostEnds::default(),
+            hole: None,
             requeued: 0,
             failures: 0,
         };
@@ -187,13 +214,18 @@ impl LossCheck {
             CheckInput::LossRecorded(requeued) => self.on_loss_recorded(requeued),
             CheckInput::Audited => {
                 self.requeued = 0;
-                self.record_stream()
+                self.look_for_holes()
             }
+            CheckInput::AcksBelowRead(acks) => self.on_acks_below(acks),
             CheckInput::StreamRecorded => self.finish(None),
             CheckInput::Waited => match self.stage {
                 Stage::PollingLeases { .. } => self.poll_leases(),
                 Stage::Watching { .. } => CheckEffect::ReadHead,
-                Stage::Beginning | Stage::Probing { .. } | Stage::Comparing { .. } => self.begin(),
+                Stage::Beginning
+                | Stage::Probing { .. }
+                | Stage::Comparing { .. }
+                | Stage::LookingForHoles { .. }
+                | Stage::ConfirmingHoles { .. } => self.begin(),
             },
             CheckInput::Obstructed(obstacle) => CheckEffect::Finish(Err(obstacle)),
             // No event can be leased either.
@@ -256,6 +288,11 @@ impl LossCheck {
         if head.created != self.settings.stream_created {
             return CheckEffect::Finish(Err(Obstacle::Replaced));
         }
+        if let Stage::ConfirmingHoles { absent } = &mut self.stage {
+            let mut holes = std::mem::take(absent);
+            holes.retain(|hole| !head.may_have_removed(&hole.ack, now));
+            return self.record_holes(holes);
+        }
         let quiet = match self.stage {
             Stage::Watching { quiet } if head.last_seq == self.head.last_seq => quiet + Millis::from(RETRY_MILLIS),
             _ => 0,
@@ -275,6 +312,7 @@ impl LossCheck {
     fn probe(&mut self, now: Millis) -> CheckEffect {
         self.checked = self.outbox.previous.clone().unwrap_or_default();
         self.change = StreamChange::Continued;
+        self.lost_ends = LostEnds::new(self.checked.lost_ends.clone());
         if !self.is_same_stream() {
             self.checked.created.clone_from(&self.head.created);
             self.checked.first_seen_seq = Some(self.head.last_seq);
@@ -323,7 +361,10 @@ impl LossCheck {
         match std::mem::replace(&mut self.stage, Stage::Beginning) {
             Stage::Probing { confirmed, unconfirmed } => self.on_probed(&confirmed, &unconfirmed, ids),
             Stage::Comparing { page } => self.on_compared(page, ids),
-            Stage::Beginning | Stage::PollingLeases { .. } | Stage::Watching { .. } => self.begin(),
+            Stage::LookingForHoles { acks } => self.on_ids_below(acks, ids),
+            Stage::Beginning | Stage::PollingLeases { .. } | Stage::Watching { .. } | Stage::ConfirmingHoles { .. } => {
+                self.begin()
+            }
         }
     }
 
@@ -348,12 +389,12 @@ impl LossCheck {
             if has_new_loss {
                 self.leave_to_operator(true);
             }
-            return self.record_stream();
+            return self.look_for_holes();
         }
         // A refill changes the order of aggregates. In the returning original, the probes can match by chance.
         let may_have_returned = self.outbox.has_had_loss;
         let are_probes_inconclusive = !self.is_same_stream() && (may_have_returned || self.has_acks_since_creation());
-        if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.record_stream() }
+        if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.look_for_holes() }
     }
 
     /// Returns whether the stream may have stored events before it was checked. That happens if it replaces another
@@ -404,8 +445,10 @@ impl LossCheck {
             self.change = StreamChange::Replaced { has_expired: false };
         }
         let stream_created = self.outbox.previous.as_ref().map(|previous| previous.created.clone()).unwrap_or_default();
+        self.lost_ends.extend(&acks, &self.head);
         let loss = Loss { stream_created, clock_offset: self.clock_offset, acks };
-        CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss })
+        let lost_ends = self.lost_ends.to_vec();
+        CheckEffect::Write(WriteJob::RecordLoss { epoch: self.settings.epoch, loss, lost_ends })
     }
 
     fn choose_remedy(&self, AckHistory { ack, former_seqs, .. }: &AckHistory, ids: &MessageIds) -> Remedy {
@@ -424,6 +467,10 @@ impl LossCheck {
     }
 
     fn on_loss_recorded(&mut self, requeued: Requeued) -> CheckEffect {
+        if let Some(previous) = &mut self.outbox.previous {
+            // The job has stored them.
+            previous.lost_ends = self.lost_ends.to_vec();
+        }
         if !requeued.event_ids.is_empty() {
             self.failures = 0;
         }
@@ -437,9 +484,39 @@ impl LossCheck {
 
     fn end_comparison(&self) -> CheckEffect {
         if self.requeued == 0 {
-            return self.record_stream();
+            return self.look_for_holes();
         }
         CheckEffect::Write(WriteJob::Audit { stream: self.settings.stream.clone(), events: self.requeued })
+    }
+
+    fn look_for_holes(&self) -> CheckEffect {
+        let ends = self.lost_ends.to_vec();
+        if ends.is_empty() {
+            return self.record_stream();
+        }
+        CheckEffect::Read(ReadJob::AcksBelow { stream: self.settings.stream.clone(), ends })
+    }
+
+    fn on_acks_below(&mut self, acks: Vec<AckBelowEnd>) -> CheckEffect {
+        let sequences = acks.iter().map(|below| below.ack.stream_seq).collect();
+        self.stage = Stage::LookingForHoles { acks };
+        self.read_ids(sequences)
+    }
+
+    fn on_ids_below(&mut self, mut acks: Vec<AckBelowEnd>, ids: &MessageIds) -> CheckEffect {
+        acks.retain(|below| self.head.is_empty_at(&below.ack, ids));
+        if acks.is_empty() {
+            return self.record_holes(acks);
+        }
+        self.stage = Stage::ConfirmingHoles { absent: acks };
+        CheckEffect::ReadHead
+    }
+
+    /// Keeps only the lost ends that have a hole below them.
+    fn record_holes(&mut self, mut holes: Vec<AckBelowEnd>) -> CheckEffect {
+        self.checked.lost_ends = holes.iter().map(|hole| hole.end).collect();
+        self.hole = holes.pop().map(|hole| hole.ack);
+        self.record_stream()
     }
 
     fn record_stream(&self) -> CheckEffect {
@@ -461,9 +538,17 @@ impl LossCheck {
     }
 
     fn finish(&self, failure: Option<String>) -> CheckEffect {
+        if self.lost.is_none() && self.hole.is_some() {
+            return CheckEffect::Finish(Ok(CheckReport {
+                lost: self.hole.clone(),
+                kind: LossKind::MaybeDeleted,
+                failure,
+            }));
+        }
         let is_unconfirmed =
             self.lost.as_ref().is_some_and(|lost| self.checked.is_unconfirmed(lost.seq, lost.published_at));
         let may_be_consumed = self.head.is_queue || (is_unconfirmed && self.checked.are_unconfirmed_consumable);
-        CheckEffect::Finish(Ok(CheckReport { lost: self.lost.clone(), may_be_consumed, failure }))
+        let kind = if may_be_consumed { LossKind::MaybeConsumed } else { LossKind::Certain };
+        CheckEffect::Finish(Ok(CheckReport { lost: self.lost.clone(), kind, failure }))
     }
 }

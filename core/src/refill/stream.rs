@@ -1,7 +1,8 @@
 //! What the state of a stream proves about the acks that it has given.
 //!
 //! A stream never reuses a sequence and never ends earlier than before, unless it has lost messages. A sequence that
-//! is merely empty is no loss: its message was purged, erased, consumed from a work queue, or removed by a limit.
+//! is merely empty proves no loss: its message was purged, erased, consumed from a work queue, or removed by a limit.
+//! Directly below a lost end, an empty sequence may be a [hole](super::holes).
 
 use std::collections::HashMap;
 
@@ -22,6 +23,7 @@ pub type MessageIds = HashMap<u64, String>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamHead {
     pub created: String,
+    pub first_seq: u64,
     pub last_seq: u64,
     /// When the last message was stored. `None` if the stream is empty.
     pub last_stored_at: Option<Millis>,
@@ -29,6 +31,8 @@ pub struct StreamHead {
     pub max_age: Millis,
     /// Whether the stream has work queue or interest retention.
     pub is_queue: bool,
+    /// Whether a message can displace earlier messages of its subject, through `max_msgs_per_subject` or as a rollup.
+    pub displaces_messages: bool,
     /// `None` before nats-server 2.10.
     pub server_time: Option<Millis>,
 }
@@ -46,6 +50,18 @@ impl StreamHead {
     /// `ids` must cover the ack's sequence.
     pub(super) fn has_lost(&self, ack: &Ack, ids: &MessageIds) -> bool {
         self.ends_before(ack) || ids.get(&ack.stream_seq).is_some_and(|id| !is_msg_id_of(id, &ack.event_id))
+    }
+
+    /// `ids` must cover the ack's sequence.
+    pub(super) fn is_empty_at(&self, ack: &Ack, ids: &MessageIds) -> bool {
+        !self.ends_before(ack) && !ids.contains_key(&ack.stream_seq)
+    }
+
+    /// Returns whether a purge, a limit or the retention policy explains why the ack's sequence is empty.
+    ///
+    /// A per-message TTL explains nothing, because an event cannot have a `Nats-TTL` header.
+    pub(super) fn may_have_removed(&self, ack: &Ack, now: Millis) -> bool {
+        ack.stream_seq < self.first_seq || self.is_queue || self.displaces_messages || self.has_expired(ack, now)
     }
 
     /// Returns whether a backup may still be filling the stream, whose end has not moved for `quiet`.

@@ -3,6 +3,7 @@
 mod capture;
 mod erase;
 mod guest_reader;
+mod holes;
 mod inbox_docs;
 mod lease;
 mod migrate;

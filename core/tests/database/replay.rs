@@ -230,7 +230,7 @@ fn requeue_of_lost_events_is_fenced_and_continues_after_an_interruption() {
     };
     let requeue = |db: &mut TestDb, epoch, acks: &[LostAck]| {
         let loss = Loss { stream_created: "old".into(), clock_offset: 0, acks: acks.to_vec() };
-        db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone() }.run(tx)).unwrap()
+        db.write(|tx| WriteJob::RecordLoss { epoch, loss: loss.clone(), lost_ends: Vec::new() }.run(tx)).unwrap()
     };
     let lost = remaining(&db);
     assert!(matches!(requeue(&mut db, epoch + 1, &lost), CheckInput::Obstructed(Obstacle::MayNotPublish)));

@@ -239,7 +239,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
         }
     }
     let lost = present(&problems.stream_lost);
-    found.add_if(StreamLostEvents, lost, |why| outbox::stream_lost_events(why, problems.stream_lost_is_queue));
+    found.add_if(StreamLostEvents, lost, |why| outbox::stream_lost_events(why, problems.stream_loss_kind()));
     found.add_if(WalKept, present(&problems.wal_kept), database::wal_kept);
 }
 

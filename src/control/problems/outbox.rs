@@ -6,6 +6,7 @@ use crate::control::status::PauseEnd;
 use crate::telemetry::humanize::{count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
 use outboxd_core::event::Millis;
+use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::{OutboxCounts, Retries};
 use outboxd_core::suggest;
 
@@ -21,8 +22,12 @@ pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
         .in_doctor(format!("the daemon cannot publish{reason}"), format!("{fix}; the daemon retries automatically"))
 }
 
-pub(super) fn stream_lost_events(why: &str, is_queue: bool) -> Description {
-    Description::with_fix("The stream has lost events", &format!("the {why}"), &loss_remedy(is_queue))
+pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
+    let headline = match kind {
+        LossKind::Certain | LossKind::MaybeConsumed => "The stream has lost events",
+        LossKind::MaybeDeleted => "The stream may have lost events",
+    };
+    Description::with_fix(headline, &format!("the {why}"), &loss_remedy(kind))
 }
 
 pub(super) fn paused(until: Millis) -> Description {

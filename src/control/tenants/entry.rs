@@ -7,6 +7,7 @@ use crate::control::problems::{self, Facts, ParkedFacts, Problem, ProblemKind, T
 use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, TenantWebhook};
 use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::event::{Millis, time};
+use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
 use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::departures;
@@ -55,14 +56,15 @@ pub(super) struct Remembered {
     pub(super) parked: Vec<ParkedAggregate>,
     pub(super) parked_aggregates: u64,
     stream_lost: String,
-    stream_lost_is_queue: bool,
+    stream_loss_kind: LossKind,
 }
 
 impl Remembered {
     /// Returns the problems that outlast the opening.
     pub(super) fn problems(&self) -> DatabaseProblems {
-        let stream_lost = self.stream_lost.clone();
-        DatabaseProblems { stream_lost, stream_lost_is_queue: self.stream_lost_is_queue, ..DatabaseProblems::default() }
+        let mut problems = DatabaseProblems::default();
+        problems.set_stream_loss(self.stream_lost.clone(), self.stream_loss_kind);
+        problems
     }
 }
 
@@ -114,7 +116,7 @@ impl Entry {
             parked: live.parked.iter().flatten().take(REMEMBERED_PARKED).cloned().collect(),
             parked_aggregates: live.parked_aggregates.iter().sum(),
             stream_lost: live.problems.stream_lost.clone(),
-            stream_lost_is_queue: live.problems.stream_lost_is_queue,
+            stream_loss_kind: live.problems.stream_loss_kind(),
         };
         self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));
     }

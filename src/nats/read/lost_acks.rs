@@ -59,10 +59,12 @@ impl AckChecker {
         let info = &self.reader.info;
         StreamHead {
             created: info.created.clone(),
+            first_seq: info.state.first_seq,
             last_seq: info.state.last_seq,
             last_stored_at: time::parse(&info.state.last_ts).filter(|_| info.state.messages > 0),
             max_age: info.config.max_age / 1_000_000,
             is_queue: info.config.retention != "limits",
+            displaces_messages: info.config.max_msgs_per_subject > 0 || info.config.allow_rollup_hdrs,
             server_time: time::parse(&info.ts),
         }
     }

@@ -18,8 +18,10 @@ use outboxd_core::capture::inline::health::CaptureHealth;
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::types::ConnectionState;
 use outboxd_core::publisher::batch_tuner::PublishMode;
+use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::Retries;
 use outboxd_core::suggest;
+use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 
@@ -197,12 +199,15 @@ pub struct DatabaseProblems {
     pub dropped: String,
     /// Why the WAL is large and cannot be truncated.
     pub wal_kept: String,
-    /// Why the stream must have lost events that it acknowledged. Absent if there is no sign of that.
+    /// The evidence that the stream has lost events that it acknowledged. Absent if there is no sign of that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_lost: String,
     /// Whether consumers may have finished the lost events, because the stream removes what they acknowledge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stream_lost_is_queue: bool,
+    /// Whether the loss is only possible, because somebody may have deleted the messages instead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stream_lost_is_uncertain: bool,
     /// Changes to captured tables that have no event.
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).
@@ -219,6 +224,25 @@ pub struct DatabaseProblems {
     /// Whether `uncaptured` is known to describe only broken captures, and no missed changes.
     #[serde(skip)]
     pub omits_missed_changes: bool,
+}
+
+impl DatabaseProblems {
+    /// An empty `why` ends the report.
+    pub(crate) fn set_stream_loss(&mut self, why: String, kind: LossKind) {
+        self.stream_lost = why;
+        self.stream_lost_is_queue = kind == LossKind::MaybeConsumed;
+        self.stream_lost_is_uncertain = kind == LossKind::MaybeDeleted;
+    }
+
+    pub(crate) fn stream_loss_kind(&self) -> LossKind {
+        if self.stream_lost_is_queue {
+            LossKind::MaybeConsumed
+        } else if self.stream_lost_is_uncertain {
+            LossKind::MaybeDeleted
+        } else {
+            LossKind::Certain
+        }
+    }
 }
 
 /// The change log in the application's file, as its reader sees it.
@@ -383,18 +407,33 @@ impl LiveDatabaseStatus {
 }
 
 /// Says what to do about events that the stream has lost, and that the daemon does not publish again by itself.
-pub(crate) fn loss_remedy(may_be_consumed: bool) -> String {
+pub(crate) fn loss_remedy(kind: LossKind) -> String {
     const END: &str = "this report ends once that event is published again, or is older than retention.published";
-    if may_be_consumed {
-        let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
-        return format!(
-            "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
-             `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
-             finished; {END}"
-        );
-    }
     let repair = suggest!(Verify, "--repair");
-    format!("run `{repair}` to publish them again, after any newer events of their aggregates; {END}")
+    match kind {
+        LossKind::Certain => {
+            format!("run `{repair}` to publish them again, after any newer events of their aggregates; {END}")
+        }
+        LossKind::MaybeConsumed => {
+            let replay = suggest!(EventsReplay, "--from", "TIME", "--as-new-msg-id");
+            format!(
+                "the stream removes consumed messages, so only the events that were not consumed yet are lost; run \
+                 `{replay}` with the time of the oldest of those, and expect repeats of any later events that were \
+                 finished; {END}"
+            )
+        }
+        LossKind::MaybeDeleted => {
+            // A tenant whose latest event is in the hole has no report of its own.
+            let all_tenants = Target::for_tenants(Tenants::All);
+            let verify = suggest!(Verify).render(&all_tenants);
+            let repair = repair.render(&all_tenants);
+            format!(
+                "a power failure at the server can leave such a hole; run `{verify}` to list the missing events, and \
+                 unless they were deleted on purpose, `{repair}` to publish them again, after any newer events of \
+                 their aggregates; do the same for every other daemon that publishes to the stream; {END}"
+            )
+        }
+    }
 }
 
 fn seconds_until(at: Millis, now: Millis) -> f64 {

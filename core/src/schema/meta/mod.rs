@@ -89,7 +89,8 @@ keys! {
     pub(crate) PRIVATE_STREAM: Key<Text> = "private_stream";
     /// The number of the last replay under new message ids.
     pub(crate) REPLAYS: Key<Integer> = "replays";
-    /// The stream to which the acks refer. Without the record, a check leaves missing events to the operator.
+    /// The stream to which the acks refer. Without the record, a check leaves missing events to the operator, and
+    /// only `verify` finds a hole.
     pub(crate) CHECKED_STREAM: Key<Cache> = "checked_stream";
     /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published
     /// without the header that lets consumers pass over it.

@@ -24,6 +24,7 @@ dev_additions = {"tables":true,"wal_mode":false,"captures":["orders"],"webhooks"
 destinations = [{"stream":"EVENTS","source":"shop"}]
 checked_stream = {"created":"2026-12-31T10:59:54.524910678Z","unconfirmed_until":0}
 checked_stream = {"created":"x","unconfirmed_until":4,"unconfirmed_at":9,"are_unconfirmed_consumable":true,"is_queue":true,"first_seen_seq":3}
+checked_stream = {"created":"x","unconfirmed_until":0,"lost_ends":[{"after_seq":40,"acked_until":9}]}
 lost places 1 = {"event":7,"places":[{"stream_created":"x","stream_seq":3,"acked_at":9}],"last_ack":[3,9],"search":{"stream_created":"y","last_seq":0},"left_in":"y"}
 stored id e1 = {"aggregate":7,"version":2,"stream":"EVENTS","stream_seq":3,"stored_at":9}
 webhook_outcomes:crm: = {"position":0,"at":1798714789910}

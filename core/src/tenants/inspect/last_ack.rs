@@ -31,6 +31,8 @@ pub(super) struct LastAck {
     stream_created: String,
     stream_seq: u64,
     published_at: Option<Millis>,
+    /// Whether a check has found a hole, or was interrupted before it could look for one.
+    may_have_hole: bool,
 }
 
 impl LastAck {
@@ -46,6 +48,7 @@ impl LastAck {
                 stream_created: checked.created,
                 stream_seq: row.get::<_, i64>(1)?.unsigned_abs(),
                 published_at: rows::timestamp(row, 2)?,
+                may_have_hole: !checked.lost_ends.is_empty(),
             }))
         };
         conn.fetch_optional(SQL, [], read).step(STEP)
@@ -54,6 +57,6 @@ impl LastAck {
     pub(super) fn may_be_lost(&self, stream: &ConnectedStream) -> bool {
         let is_earlier = self.published_at.is_none_or(|at| at <= stream.connected_at);
         let is_cut_off = is_earlier && self.stream_seq > stream.last_seq;
-        *self.stream == *stream.name && (self.stream_created != stream.created || is_cut_off)
+        *self.stream == *stream.name && (self.stream_created != stream.created || is_cut_off || self.may_have_hole)
     }
 }

@@ -14,7 +14,7 @@ use super::client::{PROBE_INTERVAL, StreamInfo};
 use super::injected_bugs::InjectedBug;
 use super::plan::EffectKind;
 use super::sender;
-use super::server::{Message, STREAM};
+use super::server::{Message, STREAM, Stream};
 use super::simulator::{NOBODY, Owner, Simulator};
 
 pub(super) struct Gate {
@@ -142,10 +142,12 @@ impl Simulator {
         let last = self.server.stream.as_ref().and_then(|stream| stream.from(1).last()).filter(|_| last_seq > 0);
         self.corrupt_head(StreamHead {
             created,
+            first_seq: self.server.stream.as_ref().map_or(0, Stream::first_seq),
             last_seq,
             last_stored_at: last.map(Message::stored_at),
             max_age: 0,
             is_queue: self.settings.is_work_queue,
+            displaces_messages: false,
             server_time: Some(self.server_time()),
         })
     }

@@ -50,6 +50,8 @@ pub(super) struct Event {
     pub(super) must_lack_column: bool,
     /// Whether a later event of the aggregate has entered an unchecked stream that lacked this event.
     pub(super) is_overtaken: bool,
+    /// Whether a power failure has left the event's sequence empty.
+    pub(super) is_in_hole: bool,
     /// Whether a loss has been reported since the ack was recorded.
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.

@@ -109,6 +109,12 @@ impl Oracle {
         self.has_session_since_rollback = false;
     }
 
+    /// Records that a power failure has taken this message, but not its sequence.
+    #[cfg(test)]
+    pub(super) fn on_hole(&mut self, message: &InboundMessage) {
+        self.events[self.copies[&message.stored_at]].is_in_hole = true;
+    }
+
     pub(super) fn on_replaced_during_check(&mut self) {
         self.all_copies().for_each(|copy| copy.has_changed_stream = true);
     }
@@ -333,12 +339,14 @@ impl Oracle {
     fn check_missing(&mut self, index: usize, stream: &Stream) {
         let event = &self.events[index];
         // Exception: an event that was overtaken is reported instead, because a refill would break the order.
-        let must_refill = self.settings.allows_refill() && !event.is_overtaken;
+        // Exception: an event in a hole is reported too, because its message may have been deleted on purpose.
+        let must_refill = self.settings.allows_refill() && !event.is_overtaken && !event.is_in_hole;
         let Some(acked_seq) = event.acked_seq.filter(|_| !must_refill) else {
             return self.fail(Invariant::Refilled, index, "is not in the stream");
         };
         // Exception: a work queue has consumed the event, or another message that has reused its sequence.
-        let looks_consumed = acked_seq <= stream.last_seq && !stream.messages.contains_key(&acked_seq);
+        let is_empty = acked_seq <= stream.last_seq && !stream.messages.contains_key(&acked_seq);
+        let looks_consumed = self.settings.is_work_queue && is_empty;
         if !event.is_reported && !looks_consumed {
             self.fail(Invariant::Refilled, index, "is lost, and no loss was reported");
         }

@@ -68,6 +68,23 @@ fn event_of_a_stream_that_was_never_checked_is_refilled_when_the_store_returns()
 }
 
 #[test]
+fn hole_below_a_lost_end_is_reported_although_the_sender_crashes() {
+    for crashes_after in [0, DOWNTIME, 2 * DOWNTIME] {
+        run(DEFAULTS, |simulator| {
+            simulator.write_events(&[1, 2, 1, 2], Ordinary);
+            simulator.cut_off(1, DOWNTIME);
+            let stream = simulator.server.stream.as_mut().expect("the stream exists");
+            for message in stream.messages.split_off(&2).values() {
+                simulator.oracle.on_hole(&message.inbound);
+            }
+            simulator.run_for(crashes_after);
+            simulator.crash_sender(DOWNTIME);
+            simulator.write_events(&[1], Ordinary);
+        });
+    }
+}
+
+#[test]
 fn event_whose_ack_was_lost_is_found_in_the_store_that_returns() {
     run(DEFAULTS, |simulator| {
         simulator.write_events(&[1], Ordinary);
