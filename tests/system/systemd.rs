@@ -7,6 +7,8 @@ use super::machine::{DATABASE, config};
 use super::support::{await_eq, s};
 use super::{fixture, unreachable_nats};
 
+const DATABASE_DROP_IN: &str = include_str!("../../systemd/outboxd.service.d/database.conf.example");
+
 #[test]
 fn unit_passes_systemd_verify_and_security_checks() {
     let fixture = fixture(false);
@@ -176,7 +178,18 @@ fn watchdog_restarts_a_hung_daemon() {
 }
 
 #[test]
+fn drop_in_runs_the_service_as_the_owner_of_the_database() {
+    assert_drop_in_gives_access(DATABASE_DROP_IN, "shop");
+}
+
+#[test]
 fn drop_in_gives_access_to_another_users_database() {
+    let as_owner = "User=shop\nGroup=shop\nSupplementaryGroups=outboxd\n";
+    let through_group = DATABASE_DROP_IN.replace(as_owner, "").replace("#SupplementaryGroups", "SupplementaryGroups");
+    assert_drop_in_gives_access(&through_group, "outboxd");
+}
+
+fn assert_drop_in_gives_access(drop_in: &str, user: &str) {
     let fixture = fixture(true);
     let machine = &fixture.machine;
     machine.run(&["useradd", "--system", "--user-group", "shop"]);
@@ -185,9 +198,9 @@ fn drop_in_gives_access_to_another_users_database() {
     machine.configure(&config(&fixture.url).replace(DATABASE, database));
     machine.run(&["outboxd", "db", "init"]);
     machine.run(&["sh", "-c", "chown shop:shop /srv/shop/data/* && chmod 0660 /srv/shop/data/*"]);
-    let example = include_str!("../../systemd/outboxd.service.d/database.conf.example");
-    machine.write("run/systemd/system/outboxd.service.d/database.conf", example);
+    machine.write("run/systemd/system/outboxd.service.d/database.conf", drop_in);
     machine.run(&["systemctl", "daemon-reload"]);
+    assert_eq!(machine.property("User"), user);
     machine.run(&["systemctl", "start", "outboxd.service"]);
     machine.commit(database, 0, 3);
     machine.await_published(database, 3);
