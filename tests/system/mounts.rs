@@ -1,5 +1,7 @@
 //! Applications in a mount namespace of their own, as in a container, whose files the daemon must not damage.
 
+mod readers;
+
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
@@ -29,6 +31,7 @@ enum Mount {
     File,
     ReadOnlyFile,
     Directory,
+    ReadOnlyDirectory,
 }
 
 /// The `sqlite3` shell as an application. Dropping it kills the shell.
@@ -118,10 +121,10 @@ impl Host {
         let inside = container.join(self.database.file_name().expect("a file name"));
         std::fs::write(&inside, "").expect("create mount point");
         let (source, target): (&Path, &Path) = match mount {
-            Mount::Directory => (self.database.parent().expect("a directory"), &container),
+            Mount::Directory | Mount::ReadOnlyDirectory => (self.database.parent().expect("a directory"), &container),
             Mount::File | Mount::ReadOnlyFile => (&self.database, &inside),
         };
-        let access = if mount == Mount::ReadOnlyFile { "ro" } else { "rw" };
+        let access = if matches!(mount, Mount::ReadOnlyFile | Mount::ReadOnlyDirectory) { "ro" } else { "rw" };
         let mut command = isolated_command("unshare");
         command.args(["--mount", "sh", "-c", SCRIPT, access]).args([source, target, &inside]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("unshare is installed");

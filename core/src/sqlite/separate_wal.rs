@@ -8,12 +8,20 @@
 //! This process then remembers a *sighting* of the file, because the end of the lock proves nothing. A program that was
 //! killed still has its WAL, and applies it when its container starts again. A marker file passes the sighting on to
 //! commands and to the next daemon.
+//!
+//! A reader that may not write our -shm file shows the sign too, if it connects while no other process uses that file.
+//! SQLite then keeps the reader's index in memory. A sighting is therefore no proof of a separate WAL, and our WAL is
+//! stale only once the contents of the database have changed.
 
+mod baseline;
+mod contents;
 mod sighted_file;
 mod sighting;
 
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -34,7 +42,9 @@ use sighting::{Holders, Presence};
 pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
     container mounts only the database file, leave the daemon running, stop that program cleanly, and mount the \
     directory instead, as docs/containers.md describes. If the database was renamed while it was open, close it in \
-    every program, and rename its old -wal file to match";
+    every program, and rename its old -wal file to match. A reader that may not write the -shm file looks the same if \
+    it connects first. outboxd then continues once the application has stayed connected for two seconds and has \
+    committed. To avoid that wait, run outboxd as the owner of the database";
 
 /// How long the sign must last, and in how many samples. The number matters if this process was suspended meanwhile.
 const LASTING: Duration = Duration::from_secs(2);
@@ -47,7 +57,13 @@ const MAX_INTERVAL: Duration = Duration::from_millis(2);
 /// The sample at which the descriptors of the lock's holder are listed. That is too slow for every sample.
 const LISTING_SAMPLE: u32 = 16;
 
-static SIGHTED: Mutex<Vec<SightedFile>> = Mutex::new(Vec::new());
+/// The interval between two checks of a sighting that is [undecided](Presence::Undecided).
+const UNDECIDED_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A sighting, or `None` once it has ended. Each has its own lock, because a check may read the whole database.
+type SharedSighting = Arc<Mutex<Option<SightedFile>>>;
+
+static SIGHTED: Mutex<BTreeMap<PathBuf, SharedSighting>> = Mutex::new(BTreeMap::new());
 
 /// Whether a check may change the files beside the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,21 +91,19 @@ fn check(database: &Path, sidecars: Sidecars) -> Result<()> {
 }
 
 /// Returns whether another program may have commits in a separate WAL. The first call that finds the sign blocks until
-/// the sign has ended or has lasted.
+/// the sign has ended or has lasted. A call also blocks while a sighting is about to end.
 pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
     let Ok(path) = database.canonicalize() else { return false };
-    let presence = follow(&path, sidecars);
+    let presence = await_decision(&path, sidecars);
     match presence {
-        Presence::Connected => return true,
+        Presence::Connected | Presence::Undecided => return true,
         Presence::Reading => return false,
         Presence::Interrupted | Presence::Ended => {}
     }
     let Some(holder) = await_lasting_sign(&path) else { return presence == Presence::Interrupted };
-    let mut sighted = SIGHTED.lock();
-    sighted.retain(|file| file.path != path);
-    sighted.extend(SightedFile::new(&path, holder));
-    drop(sighted);
-    matches!(follow(&path, sidecars), Presence::Connected | Presence::Interrupted)
+    let sighting = Arc::new(Mutex::new(SightedFile::new(&path, holder)));
+    SIGHTED.lock().insert(path.clone(), sighting);
+    follow(&path, sidecars).forbids_writes()
 }
 
 /// Takes one sample of the sign, without opening a file. Only [`exists`] can decide whether the sign means anything.
@@ -97,16 +111,40 @@ pub fn is_suspected(database: &LockInspector, index: &LockInspector) -> bool {
     index.index_user().is_none() && database.shared_holder().is_some()
 }
 
-/// Updates the sighting of a file, if this process or the marker has one.
-fn follow(path: &Path, sidecars: Sidecars) -> Presence {
-    let mut sighted = SIGHTED.lock();
-    let remembered = sighted.extract_if(.., |file| file.path == path).next();
-    let Some(mut file) = remembered.or_else(|| SightedFile::from_marker(path)) else { return Presence::Ended };
-    let presence = file.update(sidecars);
-    if presence != Presence::Ended {
-        sighted.push(file);
+/// Follows a sighting until it is decided, for at most [`LASTING`]. A command has no later check that could end it.
+fn await_decision(path: &Path, sidecars: Sidecars) -> Presence {
+    let mut presence = follow(path, sidecars);
+    let deadline = Instant::now() + LASTING;
+    let mut is_due = false;
+    while presence == Presence::Undecided && !is_due {
+        std::thread::sleep(UNDECIDED_INTERVAL);
+        is_due = Instant::now() >= deadline;
+        presence = follow(path, sidecars);
     }
     presence
+}
+
+/// Updates the sighting of a file, if this process or the marker has one.
+fn follow(path: &Path, sidecars: Sidecars) -> Presence {
+    let Some(shared) = find_sighting(path) else { return Presence::Ended };
+    let mut sighting = shared.lock();
+    let presence = sighting.as_mut().map_or(Presence::Ended, |file| file.update(sidecars));
+    if presence == Presence::Ended {
+        *sighting = None;
+        SIGHTED.lock().retain(|_, other| !Arc::ptr_eq(other, &shared));
+    }
+    presence
+}
+
+fn find_sighting(path: &Path) -> Option<SharedSighting> {
+    let mut sighted = SIGHTED.lock();
+    if let Some(shared) = sighted.get(path) {
+        return Some(shared.clone());
+    }
+    let file = SightedFile::from_marker(path)?;
+    let shared = Arc::new(Mutex::new(Some(file)));
+    sighted.insert(path.into(), shared.clone());
+    Some(shared)
 }
 
 fn read_holders(path: &Path) -> Holders {
@@ -116,8 +154,15 @@ fn read_holders(path: &Path) -> Holders {
         return Holders::default();
     }
     match descriptors::try_keep_open(&sidecar(path, "-shm")) {
-        Ok(index) => Holders { database: holder, index: LockInspector::from(index).index_user() },
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Holders { database: holder, index: None },
+        Ok(index) => {
+            let index = LockInspector::from(index);
+            // The header of an index that nobody has mapped is a leftover.
+            let commit = if index.is_index_live() { index.header().last_commit() } else { None };
+            Holders { database: holder, index: index.index_user(), commit }
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Holders { database: holder, ..Holders::default() }
+        }
         // The locks of a file that cannot be opened are unknown.
         Err(_) => Holders::default(),
     }

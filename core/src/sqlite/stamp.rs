@@ -92,7 +92,7 @@ impl FileStamp {
 
     /// Returns whether there may have been a commit since the `earlier` stamp. A WAL that is merely gone shows none.
     pub(crate) fn has_writes_since(&self, earlier: &Self) -> bool {
-        self.has_wal_writes_since(earlier) || self.has_database_writes_since(earlier) || self.changed != earlier.changed
+        self.has_wal_writes_since(earlier) || !self.has_same_database(earlier)
     }
 
     pub(super) fn has_wal_writes_since(&self, earlier: &Self) -> bool {
@@ -101,6 +101,11 @@ impl FileStamp {
 
     pub(super) fn has_database_writes_since(&self, earlier: &Self) -> bool {
         self.database != earlier.database
+    }
+
+    /// Returns whether nothing about the database file differs from the `earlier` stamp, not even its ctime.
+    pub(super) fn has_same_database(&self, earlier: &Self) -> bool {
+        self.database == earlier.database && self.changed == earlier.changed
     }
 
     /// Returns for how long after a write another one can leave the stamp unchanged.
@@ -120,8 +125,12 @@ impl FileStamp {
     ///
     /// Two writes within one tick of the file system's clock get the same timestamp, and need not change the size.
     pub fn is_settled(&self, read_at: SystemTime) -> bool {
+        self.is_database_settled(read_at) && self.wal.is_none_or(|wal| wal.modified.differs_from_writes_at(read_at))
+    }
+
+    /// Like [`Self::is_settled`], for the writes to the database file alone.
+    pub(super) fn is_database_settled(&self, read_at: SystemTime) -> bool {
         self.changed.differs_from_writes_at(read_at)
-            && self.wal.is_none_or(|wal| wal.modified.differs_from_writes_at(read_at))
     }
 }
 

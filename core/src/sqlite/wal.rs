@@ -5,6 +5,7 @@
 //! back to back act as each other's readers, and one of them is always checkpointing. [`truncate`] therefore has to
 //! wait for a gap.
 
+pub(super) mod frames;
 pub mod idle;
 pub(crate) mod index;
 

@@ -153,7 +153,11 @@ fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {
             "keep the database on a local disk under a single name, and mount its directory rather than the file".into()
         }
         StoreError::LostLocks { .. } => "restart the application".into(),
-        StoreError::SeparateWal { .. } => "mount the directory of the database in every container".into(),
+        StoreError::SeparateWal { .. } => {
+            "mount the directory of the database in every container; if the other program only reads, run outboxd as \
+             the owner of the database"
+                .into()
+        }
         StoreError::NoAccess { .. } => {
             "follow the advice above, or run doctor as root or as the owner of the file".into()
         }

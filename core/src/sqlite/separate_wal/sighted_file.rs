@@ -6,39 +6,39 @@ use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
+use super::baseline::Baseline;
 use super::sighting::{Presence, Sighting, Writes};
 use super::{Sidecars, read_holders, set_aside};
 use crate::platform;
 use crate::sqlite::connection::{FileIdentity, sidecar};
-use crate::sqlite::stamp::FileStamp;
+use crate::sqlite::locks::LockInspector;
+use crate::sqlite::wal::index::CommitId;
 use crate::sqlite::{descriptors, lock_file, orphaned_wal};
 
-const MAX_MARKER_BYTES: u64 = 4_096;
+/// A marker has about 30 bytes for each page in our WAL.
+const MAX_MARKER_BYTES: u64 = 64 << 20;
 
 pub(crate) fn marker_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.separate")
 }
 
-/// The contents of the marker file.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// The contents of the marker file. The marker of an earlier release has only `holder`, `identity` and `stamp`.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {
     holder: i32,
     identity: FileIdentity,
-    /// The stamp at the last check.
-    stamp: FileStamp,
+    /// The last commit in our index when the program was sighted.
+    #[serde(default)]
+    commit: Option<CommitId>,
+    /// The files at the last check.
+    #[serde(flatten)]
+    files: Baseline,
 }
 
 impl Marker {
-    /// A marker that cannot be decoded is being written, or was cut off by a crash. It applies to the file as it is now.
-    fn read(database: &Path) -> Option<Self> {
-        const UNKNOWN_HOLDER: i32 = 0;
-        let file = lock_file::open_lock_file(&marker_path(database), database, false).ok()?;
-        let contents = io::BufReader::new(file.take(MAX_MARKER_BYTES));
-        serde_json::from_reader(contents).ok().or_else(|| Self::new(database, UNKNOWN_HOLDER))
-    }
-
     fn new(database: &Path, holder: i32) -> Option<Self> {
-        Some(Self { holder, identity: FileIdentity::from_path(database)?, stamp: FileStamp::read(database)? })
+        let commit = LockInspector::new(&sidecar(database, "-shm")).header().last_commit();
+        Some(Self { holder, identity: FileIdentity::from_path(database)?, commit, files: Baseline::read(database)? })
     }
 
     fn write(&self, database: &Path) -> io::Result<()> {
@@ -49,9 +49,11 @@ impl Marker {
 }
 
 pub(super) struct SightedFile {
-    pub(super) path: PathBuf,
+    path: PathBuf,
     sighting: Sighting,
     last: Marker,
+    /// No check has completed the baseline yet, so there is nothing to compare the files with.
+    is_new: bool,
     /// What this process has last written to the marker file.
     stored: Option<Marker>,
     /// The program has opened the file read-only, so its WAL has no commits.
@@ -60,43 +62,69 @@ pub(super) struct SightedFile {
 
 impl SightedFile {
     pub(super) fn new(path: &Path, holder: i32) -> Option<Self> {
-        Marker::new(path, holder).map(|marker| Self::with(path, marker))
+        let marker = Marker::new(path, holder)?;
+        Some(Self { is_new: true, ..Self::with(path, marker) })
     }
 
+    /// A marker that cannot be decoded is being written, or was cut off by a crash. It applies to the file as it is now.
     pub(super) fn from_marker(path: &Path) -> Option<Self> {
-        Marker::read(path).map(|marker| Self::with(path, marker))
+        const UNKNOWN_HOLDER: i32 = 0;
+        let file = lock_file::open_lock_file(&marker_path(path), path, false).ok()?;
+        match serde_json::from_reader(io::BufReader::new(file.take(MAX_MARKER_BYTES))) {
+            Ok(marker) => Some(Self::with(path, marker)),
+            Err(_) => Self::new(path, UNKNOWN_HOLDER),
+        }
     }
 
     fn with(path: &Path, last: Marker) -> Self {
-        Self { path: path.into(), sighting: Sighting::new(last.holder), last, stored: None, is_only_read: false }
+        let sighting = Sighting::new(last.holder, last.commit);
+        Self { path: path.into(), sighting, last, is_new: false, stored: None, is_only_read: false }
     }
 
     pub(super) fn update(&mut self, sidecars: Sidecars) -> Presence {
+        self.try_update(sidecars).unwrap_or_else(|error| {
+            tracing::debug!(database = %self.path.display(), %error, "cannot compare the database with its last state");
+            Presence::Connected
+        })
+    }
+
+    /// The baseline advances only if this succeeds, so that no write goes unnoticed.
+    fn try_update(&mut self, sidecars: Sidecars) -> io::Result<Presence> {
         // The stamp is read before the locks, so that the checkpoint of a closing program counts as later than its lock.
-        let current = Marker::new(&self.path, self.last.holder).filter(|file| file.identity == self.last.identity);
-        let earlier = self.last;
-        let presence = current.map_or(Presence::Ended, |current| self.observe(current));
-        if current.is_some() && self.sighting.is_our_wal_stale() && !self.is_only_read {
-            if sidecars == Sidecars::Maintained {
+        let is_same_file = FileIdentity::from_path(&self.path) == Some(self.last.identity);
+        let Some(mut files) = Baseline::read(&self.path).filter(|_| is_same_file) else {
+            return Ok(self.store(Presence::Ended, sidecars));
+        };
+        if self.is_only_read {
+            let presence = self.observe(Writes::NONE);
+            return Ok(self.store(presence, sidecars));
+        }
+        let Some(comparison) = files.compare(&self.last.files, &self.path)? else { return Ok(Presence::Undecided) };
+        let presence = self.observe(if self.is_new { Writes::NONE } else { comparison.writes });
+        if self.sighting.is_our_wal_stale() && !self.is_only_read {
+            if sidecars == Sidecars::Maintained && !files.has_later_wal_writes(&self.path) {
                 set_aside(&self.path);
             }
             if presence == Presence::Ended && orphaned_wal::has_frames(&self.path) {
                 // Nothing may open the database with that WAL. The next check must find the same writes.
-                self.last = earlier;
-                return Presence::Interrupted;
+                return Ok(Presence::Interrupted);
             }
         }
-        if sidecars == Sidecars::Maintained {
-            self.store(presence);
+        if presence.forbids_writes() {
+            files.complete(&self.last.files, &self.path, &comparison)?;
+            self.last.files = files;
+            self.is_new = false;
         }
-        presence
+        Ok(self.store(presence, sidecars))
     }
 
-    fn observe(&mut self, current: Marker) -> Presence {
-        let earlier = std::mem::replace(&mut self.last, current).stamp;
-        let to_database = current.stamp.has_database_writes_since(&earlier);
-        let to_wal = current.stamp.has_wal_writes_since(&earlier);
-        let presence = self.sighting.observe(read_holders(&self.path), Writes { to_database, to_wal }, Instant::now());
+    fn observe(&mut self, writes: Writes) -> Presence {
+        let mut holders = read_holders(&self.path);
+        if self.is_only_read {
+            // The program is no obstacle. If the sighting ended, its sign would stop the daemon anew.
+            holders.commit = None;
+        }
+        let presence = self.sighting.observe(holders, writes, Instant::now());
         self.is_only_read |= presence == Presence::Connected && self.has_no_writers();
         match presence {
             Presence::Connected if self.is_only_read => Presence::Reading,
@@ -112,14 +140,23 @@ impl SightedFile {
         has_writers == Some(false) && read_holders(&self.path).database == Some(self.last.holder)
     }
 
-    fn store(&mut self, presence: Presence) {
-        if matches!(presence, Presence::Reading | Presence::Ended) {
+    /// Brings the marker file up to date, and returns `presence`.
+    fn store(&mut self, presence: Presence, sidecars: Sidecars) -> Presence {
+        if sidecars == Sidecars::Untouched {
+            return presence;
+        }
+        if !presence.forbids_writes() {
             // A marker that stays is outdated by the next write.
             let _ = std::fs::remove_file(marker_path(&self.path));
-        } else if self.stored.replace(self.last) != Some(self.last)
-            && let Err(error) = self.last.write(&self.path)
-        {
-            tracing::warn!(database = %self.path.display(), %error, "cannot record that the file has a separate WAL");
+        } else if self.stored.as_ref() != Some(&self.last) {
+            self.stored = Some(self.last.clone());
+            if let Err(error) = self.last.write(&self.path) {
+                tracing::warn!(database = %self.path.display(), %error, "cannot record that the file has a separate WAL");
+            }
         }
+        presence
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,7 +1,9 @@
 //! The header of the WAL index (the -shm file): how long the WAL is, and which snapshots readers use.
 //!
 //! The layout is part of SQLite's file format (sqlite.org/walformat.html, section 2.1). It is read without a lock, so
-//! the values are hints for scheduling and nothing else.
+//! a single reading is only a hint.
+
+use serde::{Deserialize, Serialize};
 
 /// Number of read marks, each with its own lock.
 pub(crate) const READ_MARKS: usize = 5;
@@ -16,7 +18,16 @@ pub struct WalIndexHeader {
     /// Frames that a checkpoint has copied into the database.
     pub checkpointed: u32,
     page_size: u32,
+    /// The checksum of the last committed frame.
+    checksum: [u32; 2],
     marks: [u32; READ_MARKS],
+}
+
+/// Identifies a commit that was made through a WAL index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CommitId {
+    pub(crate) count: u32,
+    pub(crate) checksum: [u32; 2],
 }
 
 impl WalIndexHeader {
@@ -30,7 +41,14 @@ impl WalIndexHeader {
             size => size.into(),
         };
         let marks = std::array::from_fn(|mark| word(100 + 4 * mark));
-        Self { commits: word(8), frames: word(16), checkpointed: word(96), page_size, marks }
+        let checksum = [word(24), word(28)];
+        Self { commits: word(8), frames: word(16), checkpointed: word(96), page_size, checksum, marks }
+    }
+
+    /// Returns the last commit since the index was rebuilt. A connection that finds no other one rebuilds the index, and
+    /// starts counting at zero.
+    pub(crate) fn last_commit(&self) -> Option<CommitId> {
+        (self.commits > 0).then_some(CommitId { count: self.commits, checksum: self.checksum })
     }
 
     /// Returns the bytes of pages in the WAL. The file itself keeps its size when the WAL restarts.
