@@ -1,4 +1,4 @@
-//! Digests of a database file, which tell a checkpoint of our WAL from any other write.
+//! Digests of a database file, which distinguish a checkpoint of our WAL from any other write.
 //!
 //! A checkpoint, even a partial or an interrupted one, does only two things to the file. It copies frames of the WAL to
 //! their pages, and it truncates the file to the size of the last commit. Any other difference is a foreign write.
