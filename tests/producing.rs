@@ -194,10 +194,17 @@ assert include_name('orders', 'table', {{}}) and include_name('outbox_events', '
 #[test]
 fn uninstall_keeps_processed_events_only_if_the_application_uses_it() {
     const CREATE: &str = "CREATE TABLE processed_events (event_id TEXT PRIMARY KEY, processed_at TEXT)";
+    const RECORD: &str = "INSERT INTO processed_events VALUES ('plant:evt-1', '2026-12-01 12:00:00.000Z')";
+    const INBOX_HAS_RUN: &str = "INSERT INTO outboxd_inbox_position (durable, stream, stream_created, settled_seq)
+        VALUES ('outboxd', 'EVENTS', '', 1)";
     for (before_init, after_init, is_kept) in [
         (CREATE, "", true),
         ("", "INSERT INTO processed_events (event_id) VALUES ('evt-1')", true),
-        ("", "INSERT INTO processed_events VALUES ('plant:evt-1', '2026-12-01 12:00:00.000Z')", false),
+        ("", "INSERT INTO processed_events (event_id) VALUES ('stripe:evt-1')", true),
+        ("", RECORD, true),
+        ("", &format!("{INBOX_HAS_RUN}; {RECORD}"), false),
+        ("", &format!("{INBOX_HAS_RUN}; {RECORD}; INSERT INTO processed_events VALUES ('plant:evt-2', 1)"), true),
+        ("", "", false),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("app.db");

@@ -789,7 +789,7 @@ keys! {
              \"0s\" keeps rows forever.";
         processed: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long deduplication records are kept. They detect events that arrive again with a different stream \
-             sequence.";
+             sequence. The application's own rows in `processed_events` are not removed.";
         inbox: Duration, DURATION_OR_ZERO, "\"30d\"", Hot,
             "How long inbox messages in the state \"done\" are kept. Dead letters are kept until they are retried or \
              discarded.";

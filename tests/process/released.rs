@@ -25,7 +25,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::workdir::Workdir;
 
 use self::scenario::publish;
-use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
+use super::support::{World, await_eq, executable, execute, processed_count, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
 const RELEASES: [(&str, i64); 6] =
@@ -264,6 +264,21 @@ fn database_of_each_release_can_be_restored() {
         run(&node, "db backup copy.db");
         run(&node, "db restore copy.db");
         assert_continues(&world, &mut node);
+    }
+}
+
+#[test]
+fn dedupe_records_of_each_release_expire_without_an_inbox_and_spare_the_applications_rows() {
+    for (release, _) in RELEASES {
+        let (_world, mut node) = scenario::unpack(&fixture(release));
+        assert!(processed_count(&node) > 0, "{release}");
+        execute(
+            &node,
+            "INSERT INTO processed_events SELECT 'shop:paid', datetime(min(processed_at)) FROM processed_events",
+        );
+        node.set("inbox.enabled", false).set("retention.processed", "1s").write_config().expect("config.toml");
+        run(&node, "db prune");
+        assert_eq!(query_column(&node, "SELECT event_id FROM processed_events"), ["shop:paid"], "{release}");
     }
 }
 

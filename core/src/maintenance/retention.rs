@@ -9,8 +9,10 @@
 //!   [`SUMMARY_MARKER`](webhooks::SUMMARY_MARKER) shows.
 //! - An event is kept until every webhook is done with it, including webhooks that are no longer configured.
 //! - A row that another table references is kept.
+//! - A row of `processed_events` is deleted only if an inbox has written it. See `own_records`.
 
 pub mod clock;
+pub(super) mod own_records;
 pub mod schedule;
 
 use std::path::Path;
@@ -18,6 +20,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
+use self::own_records::{Extension, ForeignPrefix};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::audit;
@@ -107,6 +110,9 @@ impl RetentionClass {
 
     /// Prepares [`RetentionQueries::scan`], unless the table cannot be pruned.
     fn prepare_scan(self, conn: &Connection) -> Result<Option<CachedStatement<'_>>> {
+        if self == RetentionClass::Processed && !own_records::has_inbox_run(conn)? {
+            return Ok(None);
+        }
         match conn.prepare_cached(self.queries_for(conn)?.scan) {
             // A classic `processed_events` table that is WITHOUT ROWID has no insertion order, so its rows are kept.
             Err(_) if self == RetentionClass::Processed => Ok(None),
@@ -161,11 +167,10 @@ impl RetentionClass {
             // Uses `_rowid_` because the application's table may have a column named `rowid`.
             RetentionClass::Processed => RetentionQueries {
                 table: "processed_events",
-                scan: "SELECT _rowid_, processed_at, processed_at, 1, 0 FROM processed_events
-                    WHERE _rowid_ > ?1 ORDER BY _rowid_ LIMIT ?2",
+                scan: &own_records::SCAN,
                 prefetch: "SELECT count(*) FROM processed_events p
                     CROSS JOIN processed_events i ON i.event_id = p.event_id WHERE p._rowid_ = ?1",
-                delete: "DELETE FROM processed_events WHERE _rowid_ = ?1",
+                delete: &own_records::DELETE,
             },
             RetentionClass::Inbox => RetentionQueries {
                 table: "inbox_events",
@@ -224,7 +229,15 @@ pub fn find_expired(
     let mut seen = 0;
     let mut has_new = false;
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(found) };
-    let mut rows = statement.query((after, limit as i64)).step(STEP)?;
+    if class == RetentionClass::Processed {
+        let mut prefix = ForeignPrefix::known(conn)?;
+        found.more = after <= prefix.end && prefix.extend(conn, limit)? == Extension::LimitReached;
+        found.cursor = after.max(prefix.end);
+        if found.more {
+            return Ok(found);
+        }
+    }
+    let mut rows = statement.query((found.cursor, limit as i64)).step(STEP)?;
     while let Some(row) = rows.next().step(STEP)? {
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;

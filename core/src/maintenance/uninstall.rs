@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use crate::capture::Captures;
 use crate::capture::external::admin::{prune, read_only, report};
 use crate::capture::external::{LOG_TABLE, application};
+use crate::maintenance::retention::own_records;
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, emit_table, meta, webhooks};
@@ -16,7 +17,6 @@ use crate::sqlite::guest::writer::GuestWriter;
 use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
-use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 use crate::text::count_with;
 use crate::webhook::{removal, store};
@@ -276,16 +276,13 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
     Ok(plan)
 }
 
-/// Returns whether the application has created `processed_events`, or has recorded an event there.
+/// Returns whether the application has created `processed_events`, or may have recorded an event there.
 fn has_own_consumer(conn: &Connection) -> Result<bool> {
-    // The inbox writes times in this format. Its earlier releases did not, but their keys begin with a source.
-    const OWN_RECORD: &str = "SELECT 1 FROM processed_events
-        WHERE processed_at NOT GLOB '????-??-?? ??:??:??.???Z' AND NOT instr(event_id, ':')";
     if schema::stored_sql(conn, ddl::PROCESSED.name)?.is_none() {
         return Ok(false);
     }
     let existed_before = meta::PROCESSED_EXISTED.exists(conn)?;
-    Ok(existed_before || conn.exists(OWN_RECORD, []).step("read processed_events")?)
+    Ok(existed_before || own_records::has_foreign_row(conn)?)
 }
 
 /// Describes the application's triggers and views that use one of our views. Dropping the view would break them.

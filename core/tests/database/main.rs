@@ -11,6 +11,7 @@ mod migration_script;
 mod model;
 mod operations;
 mod ordering;
+mod own_records;
 mod publisher;
 mod replay;
 mod support;

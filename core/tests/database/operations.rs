@@ -17,6 +17,7 @@ use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::operations::discard_everywhere;
 use rusqlite::{Connection, Transaction, params};
 
+use crate::own_records::INBOX_HAS_RUN;
 use crate::support::{ids, in_transaction, new_outbox};
 
 /// 2026-10-07 01:20:00 UTC.
@@ -528,7 +529,8 @@ fn retention_deletes_only_old_verifiable_events() {
         CREATE TABLE notes (event TEXT REFERENCES outbox_events (event_id)); INSERT INTO notes VALUES ('kept')",
     );
     db.run(&format!(
-        "INSERT INTO processed_events VALUES ('p1', '{old}'), ('p2', '{young}'), ('p3', 'once');
+        "{INBOX_HAS_RUN};
+         INSERT INTO processed_events VALUES ('p1', '{old}Z'), ('p2', '{young}Z'), ('p3', 'once'), ('p4', '{old}');
          INSERT INTO inbox_events (subject, payload, state, done_at) VALUES ('s', 'p', 'done', '{old}'), ('s', 'p', 'dead', '{old}'), ('s', 'p', 'stored', NULL), ('s', 'p', 'done', '{young}');
          INSERT INTO outboxd_audit (at, actor, verb, target) VALUES ('{old}', 'a', 'v', 't'), ('{young}', 'a', 'v', 't')",
         young = time::format_stored(NOW)
@@ -543,7 +545,7 @@ fn retention_deletes_only_old_verifiable_events() {
         db.text("SELECT group_concat(event_id) FROM (SELECT event_id FROM outbox_events ORDER BY seq)"),
         "unproven,failed,pending,kept,young"
     );
-    assert_eq!(db.text("SELECT group_concat(event_id) FROM processed_events"), "p2,p3");
+    assert_eq!(db.text("SELECT group_concat(event_id) FROM processed_events"), "p2,p3,p4");
     assert_eq!(
         retention::prune(&db.path, &before, "ann", |_| ()).unwrap().iter().map(|(_, n)| n).sum::<u64>(),
         0,
@@ -573,9 +575,9 @@ fn retention_trusts_a_forward_clock_jump_after_a_day_and_a_correction_immediatel
 fn recent_dedupe_record_is_kept_despite_an_application_column_named_rowid() {
     let db = new_database();
     db.run(&format!(
-        "DROP TABLE processed_events;
+        "{INBOX_HAS_RUN}; DROP TABLE processed_events;
          CREATE TABLE processed_events (event_id TEXT PRIMARY KEY, processed_at TEXT, rowid INTEGER);
-         INSERT INTO processed_events VALUES ('old', '{old}', 7), ('young', '{young}', 7)",
+         INSERT INTO processed_events VALUES ('old', '{old}Z', 7), ('young', '{young}Z', 7)",
         old = time::format_stored(NOW - 10_000),
         young = time::format_stored(NOW)
     ));

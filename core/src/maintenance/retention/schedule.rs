@@ -8,6 +8,7 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 
 use super::clock::ProcessTime;
+use super::own_records::ForeignPrefix;
 use super::{DAY, RetentionClass, add_start, read_starts, record_start};
 use crate::event::Millis;
 use crate::outbox::rows::timestamp;
@@ -20,7 +21,7 @@ const MAX_DELAY: Millis = 3_600_000;
 /// The shortest time between two attempts to delete rows that the application references or protects.
 const MIN_RETRY_DELAY: Millis = 60_000;
 
-/// The most rows that are read to find the oldest one.
+/// The most rows that are read to find the oldest one, besides the [`ForeignPrefix`] of `processed_events`.
 const SCAN_ROWS: i64 = 256;
 
 /// Returns the system time at which a round is due, which is 0 if that has passed, or `None` if no row will expire.
@@ -86,7 +87,13 @@ pub fn record_leftovers(tx: &Transaction<'_>, trusted: Millis) -> Result<()> {
 fn oldest(conn: &Connection, class: RetentionClass) -> Result<Option<Millis>> {
     const STEP: &str = "find the oldest row";
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(None) };
-    let mut rows = statement.query([0, SCAN_ROWS]).step(STEP)?;
+    let mut after = 0;
+    if class == RetentionClass::Processed {
+        let mut prefix = ForeignPrefix::known(conn)?;
+        prefix.extend(conn, usize::MAX)?;
+        after = prefix.end;
+    }
+    let mut rows = statement.query([after, SCAN_ROWS]).step(STEP)?;
     let mut oldest = None::<Millis>;
     let mut inserted = None;
     let mut seen = 0;

@@ -1,0 +1,128 @@
+//! Distinguishes the inbox's records in `processed_events` from the application's rows, which are never deleted.
+//!
+//! The name and the layout of the table are common, and an application may use any key. A row is the inbox's only if an
+//! inbox has run on the file, and `processed_at` is text in one of these forms:
+//!
+//! | Form | Written by | Further condition |
+//! |---|---|---|
+//! | `2026-12-01 12:00:00.000Z` | The inbox | |
+//! | `2026-12-01 12:00:00.000` | The inbox of schema 5 | The file had schema 5 at that time, as its audit log shows. |
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use parking_lot::Mutex;
+use rusqlite::Connection;
+
+use crate::schema::{self, meta};
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::sql_text::literal;
+use crate::sqlite::statements::CachedStatements;
+
+const STEP: &str = "read processed_events";
+
+/// Returns the SQL condition for a record that an inbox has written. It is never NULL.
+///
+/// Only schema 5 had `outboxd_inbox_failures`, so the audit log of any other file is not searched.
+fn is_own_record() -> String {
+    format!(
+        "((typeof(processed_at) = 'text'
+            AND (processed_at GLOB '????-??-?? ??:??:??.???Z'
+                OR processed_at GLOB '????-??-?? ??:??:??.???'
+                AND EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'outboxd_inbox_failures')
+                AND processed_at >= (SELECT value FROM outboxd_meta WHERE key = {created_at})
+                AND processed_at <= (SELECT at FROM outboxd_audit
+                    WHERE verb = 'upgrade' AND detail GLOB 'schema version 5 *'))
+            AND julianday(processed_at) IS NOT NULL
+            AND EXISTS (SELECT 1 FROM outboxd_inbox_position)) IS TRUE)",
+        created_at = literal(meta::CREATED_AT.name())
+    )
+}
+
+/// The scan of retention. The application's rows are selected without a time, so they neither expire nor end the scan.
+pub(super) static SCAN: LazyLock<String> = LazyLock::new(|| {
+    format!(
+        "SELECT id, at, at, 1, 0 FROM (SELECT _rowid_ AS id, iif({}, processed_at, NULL) AS at FROM processed_events)
+         WHERE id > ?1 ORDER BY id LIMIT ?2",
+        is_own_record()
+    )
+});
+
+/// Deletes row `?1`, unless a row of the application has got that rowid since the scan.
+pub(super) static DELETE: LazyLock<String> =
+    LazyLock::new(|| format!("DELETE FROM processed_events WHERE _rowid_ = ?1 AND {}", is_own_record()));
+
+/// Returns whether an inbox has ever run on this file.
+pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {
+    let has_table = schema::stored_sql(conn, "outboxd_inbox_position")?.is_some();
+    Ok(has_table && conn.exists("SELECT 1 FROM outboxd_inbox_position", []).step("read the position of the inbox")?)
+}
+
+/// Returns whether the table has a row that may be the application's.
+pub(in crate::maintenance) fn has_foreign_row(conn: &Connection) -> Result<bool> {
+    let has_evidence = has_inbox_run(conn)? && schema::stored_sql(conn, "outboxd_audit")?.is_some();
+    let is_own = if has_evidence { is_own_record() } else { "0".into() };
+    conn.exists(&format!("SELECT 1 FROM processed_events WHERE NOT {is_own}"), []).step(STEP)
+}
+
+/// The application's rows before the inbox's first record. They accumulate, so a process reads each of them only once.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ForeignPrefix {
+    /// The rowid of the last row, or 0 if there is none.
+    pub(super) end: i64,
+    /// The key of the last row, in hexadecimal. A new record can get a lower rowid only if that row is deleted, or moved
+    /// by a `VACUUM`.
+    last_key: String,
+}
+
+/// The known prefix of each file that has one, by path. A tenant's retention worker is too short-lived to hold it.
+static PREFIXES: Mutex<BTreeMap<String, ForeignPrefix>> = Mutex::new(BTreeMap::new());
+
+/// Why [`ForeignPrefix::extend`] has stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Extension {
+    /// The next row is a record of the inbox, or there is none.
+    Complete,
+    LimitReached,
+}
+
+impl ForeignPrefix {
+    /// Returns the prefix that this process has found so far, or an empty one if its last row is no longer in place.
+    pub(super) fn known(conn: &Connection) -> Result<Self> {
+        const SQL: &str = "SELECT 1 FROM processed_events WHERE _rowid_ = ?1 AND hex(event_id) = ?2";
+        let known = file(conn).and_then(|file| PREFIXES.lock().get(file).cloned());
+        let Some(known) = known else { return Ok(Self::default()) };
+        let is_in_place = conn.exists(SQL, (known.end, &known.last_key)).step(STEP)?;
+        Ok(if is_in_place { known } else { Self::default() })
+    }
+
+    /// Adds up to `limit` of the application's rows that follow, and remembers the result.
+    pub(super) fn extend(&mut self, conn: &Connection, limit: usize) -> Result<Extension> {
+        let is_own = is_own_record();
+        let sql = format!(
+            "SELECT _rowid_, hex(event_id), {is_own} FROM processed_events WHERE _rowid_ > ?1 ORDER BY _rowid_"
+        );
+        let mut statement = conn.prepare_cached(&sql).step(STEP)?;
+        let mut rows = statement.query([self.end]).step(STEP)?;
+        let mut added = 0;
+        while added < limit {
+            let Some(row) = rows.next().step(STEP)? else { break };
+            let is_own: bool = row.get(2).step(STEP)?;
+            if is_own {
+                break;
+            }
+            self.end = row.get(0).step(STEP)?;
+            self.last_key = row.get(1).step(STEP)?;
+            added += 1;
+        }
+        if let Some(file) = file(conn).filter(|_| added > 0) {
+            PREFIXES.lock().insert(file.to_owned(), self.clone());
+        }
+        Ok(if added == limit { Extension::LimitReached } else { Extension::Complete })
+    }
+}
+
+/// Returns the path of the database, unless it is in memory.
+fn file(conn: &Connection) -> Option<&str> {
+    conn.path().filter(|path| !path.is_empty())
+}

@@ -1,0 +1,201 @@
+//! Retention in a `processed_events` table that the application shares with the inbox.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use outboxd_core::event::{Millis, time};
+use outboxd_core::maintenance::retention::clock::ProcessTime;
+use outboxd_core::maintenance::retention::{self, RetentionClass, schedule};
+use rusqlite::Connection;
+
+use crate::support::new_outbox;
+
+pub(crate) const INBOX_HAS_RUN: &str =
+    "INSERT INTO outboxd_inbox_position (durable, stream, stream_created, settled_seq)
+    VALUES ('outboxd', 'EVENTS', '', 1)";
+
+/// 2026-10-07 01:20:00 UTC.
+const NOW: Millis = 1_791_336_000_000;
+const DAY: Millis = 86_400_000;
+const OLD_RECORD: &str = "INSERT INTO processed_events VALUES ('own', '2020-01-01 12:00:00.000Z')";
+
+struct Shop {
+    conn: Connection,
+    path: PathBuf,
+    _dir: tempfile::TempDir,
+}
+
+impl Shop {
+    /// The column `processed_at` has no type, so that it keeps every value as it is.
+    fn new() -> Self {
+        let (dir, path) = new_outbox();
+        let shop = Self { conn: Connection::open(&path).unwrap(), path, _dir: dir };
+        shop.run(
+            "DROP TABLE processed_events; CREATE TABLE processed_events (event_id TEXT PRIMARY KEY, processed_at)",
+        );
+        shop
+    }
+
+    fn with_inbox() -> Self {
+        let shop = Self::new();
+        shop.run(INBOX_HAS_RUN);
+        shop
+    }
+
+    fn run(&self, sql: &str) {
+        self.conn.execute_batch(sql).unwrap();
+    }
+
+    fn add_foreign_rows(&self, count: usize, at: &str) {
+        self.run(&format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})
+             INSERT INTO processed_events SELECT hex(randomblob(8)), '{at}' FROM n"
+        ));
+    }
+
+    fn prune(&self) -> u64 {
+        retention::prune(&self.path, &[(RetentionClass::Processed, NOW - DAY)], "ann", |_| ()).unwrap()[0].1
+    }
+
+    fn keys(&self) -> String {
+        const SQL: &str = "SELECT group_concat(event_id, ',' ORDER BY event_id) FROM processed_events";
+        self.conn.query_row(SQL, [], |row| row.get(0)).unwrap()
+    }
+
+    /// Returns when the file is due for retention if it is a tenant's.
+    fn next_round(&self) -> Option<Millis> {
+        let periods = [(RetentionClass::Processed, Duration::from_millis(DAY.unsigned_abs()))];
+        let time = ProcessTime { wall: NOW, trusted: NOW, uptime: 2 * DAY };
+        schedule::next_round(&self.conn, &periods, false, time).unwrap()
+    }
+
+    /// Returns the number of instructions that SQLite runs for `work`.
+    fn cost(&self, work: impl FnOnce()) -> u64 {
+        let steps = Arc::new(AtomicU64::new(0));
+        let counter = steps.clone();
+        self.conn.progress_handler(1, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u64::MAX)).unwrap();
+        work();
+        steps.load(Ordering::Relaxed)
+    }
+}
+
+#[test]
+fn nothing_expires_until_an_inbox_has_run() {
+    let shop = Shop::new();
+    shop.run(OLD_RECORD);
+    assert_eq!((shop.next_round(), shop.prune()), (None, 0));
+    shop.run(INBOX_HAS_RUN);
+    assert_eq!((shop.next_round(), shop.prune()), (Some(0), 1));
+}
+
+#[test]
+fn rows_with_any_other_time_are_kept_whatever_their_key_and_wake_no_tenant() {
+    let shop = Shop::with_inbox();
+    for (number, at) in [
+        "'2020-01-01 12:00:00'",
+        "'2020-01-01 12:00:00Z'",
+        "'2020-01-01 12:00:00.000'",
+        "'2020-01-01 12:00:00.000000Z'",
+        "'2020-01-01 12:00:00.000+00:00'",
+        "'2020-01-01T12:00:00.000Z'",
+        "'2020-01-01'",
+        "'yyyy-mm-dd hh:mm:ss.fffZ'",
+        "CAST('2020-01-01 12:00:00.000Z' AS BLOB)",
+        "1577880000",
+        "2458850.0",
+        "NULL",
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        shop.run(&format!("INSERT INTO processed_events VALUES ('plant:{number}', {at})"));
+    }
+    let foreign = shop.keys();
+    shop.run(OLD_RECORD);
+    assert_eq!(shop.prune(), 1);
+    assert_eq!((shop.keys(), shop.next_round()), (foreign, None));
+}
+
+#[test]
+fn records_expire_behind_any_number_of_old_or_new_foreign_rows() {
+    let shop = Shop::with_inbox();
+    shop.add_foreign_rows(1_000, "2020-01-01 12:00:00");
+    shop.run(OLD_RECORD);
+    shop.add_foreign_rows(1_000, "2099-01-01 12:00:00");
+    shop.run("INSERT INTO processed_events VALUES ('own too', '2020-01-02 12:00:00.000Z')");
+    shop.run(&format!("INSERT INTO processed_events VALUES ('young', '{}Z')", time::format_stored(NOW)));
+    assert_eq!((shop.next_round(), shop.prune()), (Some(0), 2));
+    assert!(shop.next_round().is_some_and(|due| due > NOW + DAY), "{:?}", shop.next_round());
+}
+
+#[test]
+fn foreign_rows_are_read_once() {
+    const ROWS: usize = 5_000;
+    let shop = Shop::with_inbox();
+    shop.add_foreign_rows(ROWS, "2020-01-01 12:00:00");
+    assert_eq!(shop.prune(), 0);
+    let cost = shop.cost(|| {
+        assert_eq!(shop.next_round(), None);
+        assert!(!retention::find_expired(&shop.conn, RetentionClass::Processed, NOW, 0, 1_000).unwrap().more);
+    });
+    assert!(cost < ROWS as u64, "{cost}");
+}
+
+#[test]
+fn record_that_reuses_the_rowid_of_a_foreign_row_expires() {
+    let shop = Shop::with_inbox();
+    shop.add_foreign_rows(10, "2020-01-01 12:00:00");
+    assert_eq!(shop.prune(), 0);
+    shop.run(&format!("DELETE FROM processed_events; {OLD_RECORD}"));
+    shop.add_foreign_rows(20, "2020-01-01 12:00:00");
+    assert_eq!(shop.prune(), 1);
+}
+
+#[test]
+fn foreign_row_that_takes_the_rowid_of_an_expired_record_is_kept() {
+    let mut shop = Shop::with_inbox();
+    shop.run(OLD_RECORD);
+    let expired = retention::find_expired(&shop.conn, RetentionClass::Processed, NOW, 0, 10).unwrap();
+    assert_eq!(expired.ids, [1]);
+    shop.run("DELETE FROM processed_events; INSERT INTO processed_events VALUES ('paid', '2020-01-01 12:00:00')");
+    let tx = shop.conn.transaction().unwrap();
+    assert_eq!(retention::delete(&tx, RetentionClass::Processed, &expired.ids).unwrap().deleted, 0);
+}
+
+#[test]
+fn time_without_a_zone_is_the_inboxs_only_while_the_file_had_schema_5() {
+    let shop = Shop::with_inbox();
+    shop.run(
+        "CREATE TABLE outboxd_inbox_failures (durable);
+         UPDATE outboxd_meta SET value = '2020-02-01 00:00:00.000' WHERE key = 'created_at';
+         INSERT INTO processed_events VALUES ('before', '2020-01-15 12:00:00.000'), ('own', '2020-02-15 12:00:00.000'),
+             ('classic', '2020-02-15 12:00:00'), ('after', '2020-03-15 12:00:00.000')",
+    );
+    assert_eq!(shop.prune(), 0, "the time of the upgrade is unknown");
+    shop.run(
+        "DELETE FROM processed_events WHERE event_id = 'after';
+         INSERT INTO outboxd_audit (at, actor, verb, target, detail)
+         VALUES ('2020-03-01 00:00:00.000', 'outboxd', 'upgrade', 'schema', 'schema version 5 was upgraded to 6');
+         INSERT INTO processed_events VALUES ('later', '2020-03-15 12:00:00.000')",
+    );
+    assert_eq!((shop.prune(), shop.keys().as_str()), (1, "before,classic,later"));
+}
+
+#[test]
+fn statement_in_the_upgrade_notes_deletes_only_old_rows_of_the_application() {
+    let notes = include_str!("../../../docs/upgrade.md");
+    let mut blocks = notes.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let statement = blocks.find(|sql| sql.contains("processed_events")).expect("the statement");
+    let shop = Shop::with_inbox();
+    shop.run(OLD_RECORD);
+    shop.run(
+        "INSERT INTO processed_events VALUES ('old', datetime('now', '-31 days')), ('young', datetime('now', '-29 days')),
+            ('old iso', strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-31 days')), ('unix', unixepoch())",
+    );
+    for _ in 0..2 {
+        shop.run(statement);
+        assert_eq!(shop.keys(), "own,unix,young");
+    }
+}
