@@ -26,6 +26,7 @@ use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::connection::{self, ConnectionSettings, Synchronous};
 use outboxd_core::sqlite::error::{Step, StoreError};
+use outboxd_core::sqlite::journal::Journal;
 use outboxd_core::sqlite::wal;
 use outboxd_core::sqlite::writes::yielder::Yielder;
 
@@ -164,8 +165,8 @@ fn apply_yielding(
     yielder: &Yielder,
     request: &Request,
 ) -> Result<Outcome, StoreError> {
-    // An erasure holds the write lock no longer than retention, so it syncs afterwards.
-    let syncs_later = matches!(request, Request::Erase { .. });
+    // An erasure holds the write lock no longer than retention, so it syncs the WAL afterwards.
+    let syncs_later = matches!(request, Request::Erase { .. }) && Journal::of(conn)? == Journal::Wal;
     connection::set_synchronous(conn, if syncs_later { Synchronous::Normal } else { Synchronous::Full })?;
     let inboxes = inboxes(context, conn)?;
     let actor = context::actor();

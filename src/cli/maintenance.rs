@@ -18,7 +18,7 @@ use crate::cli::tenants::Scope;
 use crate::cli::{CliError, Exit, render, status};
 use outboxd_core::capture::external::admin::read_only;
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
+use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::{Maintenance, Observer};
 use outboxd_core::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_core::sqlite::error::StoreError;
@@ -100,6 +100,7 @@ enum HeldLock {
 
 fn prepare_file(context: &Context, steps: &Steps<'_>) -> Result<ExclusiveLock, CliError> {
     tenants::check_maintenance(context.config().configured_path())?;
+    lock::check_before_creating(context.database(), &maintenance_of(context).settings)?;
     let lock = ExclusiveLock::acquire(context.database())?;
     steps.prepare(context, &steps.terminal())?;
     Ok(lock)

@@ -60,16 +60,22 @@ pub(super) async fn open(
         },
         single_connection_time: if config.tenant.is_some() { limits::BRIEF_OPENING } else { Duration::ZERO },
     };
+    let settings = ConnectionSettings {
+        busy_timeout: options.busy_timeout,
+        autocheckpoint: config.database.checkpoint != Checkpoint::Off,
+    };
+    // A tenant's file has been inspected.
+    if config.tenant.is_none() {
+        let path = path.to_owned();
+        let checked = tokio::task::spawn_blocking(move || lock::check_before_creating(&path, &settings)).await;
+        checked.map_err(|error| StoreError::Crashed(format!("while opening the database: {error}")))??;
+    }
     let lock = match SharedLock::acquire(path) {
         Err(error @ StoreError::Maintenance { .. }) => return Err(error),
         other => other,
     };
     tenants::check_maintenance(config.configured_path())?;
     if maintenance::session::is_unfinished(path) {
-        let settings = ConnectionSettings {
-            busy_timeout: options.busy_timeout,
-            autocheckpoint: config.database.checkpoint != Checkpoint::Off,
-        };
         finish(Maintenance {
             database: path.to_owned(),
             settings,

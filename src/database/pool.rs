@@ -153,7 +153,12 @@ impl Store {
             Some(conn) => connection::reopen(conn, &path, &settings)?,
             None => connection::open_outbox(&path, &settings)?,
         };
-        opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
+        // A file that is refused keeps its journal mode.
+        let outdated = upgrade::outdated(&opened.conn, &path)?;
+        opened.convert_to_wal(&path)?;
+        if outdated.is_some() {
+            opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
+        }
         ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
         let database_identity =
             FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;

@@ -1,5 +1,6 @@
 //! What the operator commands have in common. The submodules share these helpers through `use super::*`.
 
+mod refusals;
 mod reports;
 mod selectors;
 mod suggestions;

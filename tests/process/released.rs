@@ -231,6 +231,18 @@ fn failed_migration_changes_nothing() {
     }
 }
 
+#[test]
+fn migration_that_cannot_add_the_debezium_view_does_not_upgrade() {
+    for (release, version) in older_schemas() {
+        let (_world, node) = scenario::unpack(&fixture(release));
+        execute(&node, "DROP VIEW outbox; CREATE TABLE outbox (id)");
+        let refused = node.cli(&["db", "migrate", "--compat", "debezium"]).expect("command runs");
+        assert!(refused.code != Some(0) && refused.stderr.contains("a table named outbox"), "{refused:?}");
+        assert_eq!(schema_version(&node.database()), version);
+        assert!(!node.dir().join(format!("app.db.schema-{version}.bak")).exists());
+    }
+}
+
 /// A container's entry point may run these before it starts the daemon.
 #[test]
 fn commands_work_before_the_daemon_has_upgraded_the_database() {

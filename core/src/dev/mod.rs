@@ -12,13 +12,13 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use crate::capture::{self, CaptureOptions};
-use crate::maintenance::{direct, upgrade};
+use crate::maintenance::{self, direct, upgrade};
 use crate::outbox::private_stream;
 use crate::outbox::stream_history::published_stream;
 use crate::schema::meta::{self, Cache, Key};
 use crate::schema::{self, SchemaLayout, emit_table};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step};
+use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::orphaned_wal;
 use crate::webhook::store;
 pub use directory::DevDirectory;
@@ -58,6 +58,9 @@ pub fn survey(path: &Path, tables: &[String]) -> Result<Survey> {
     let is_empty = schema::inspect(&conn)? == SchemaLayout::Empty;
     if is_empty && emit_table::exists(&conn)? {
         schema::require_current(&conn, path)?;
+    }
+    if is_empty {
+        maintenance::try_init(path, "", false, |_| Ok::<_, StoreError>(()))?;
     }
     // Tables that need a repair or an upgrade first cannot be tried out.
     let can_try = if is_empty { !schema::was_initialized(&conn)? } else { upgrade::outdated(&conn, path)?.is_none() };

@@ -1,11 +1,13 @@
 //! Database access for subcommands that run without a daemon. Each call uses a short-lived connection.
+//!
+//! No call changes the journal mode, so a command that is refused leaves the file as it was.
 
 use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
 use crate::maintenance::upgrade;
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
+use crate::sqlite::connection::{self, Access, ConnectionSettings, OpenedConnection};
 use crate::sqlite::error::{Result, Step};
 
 /// Opens an initialized database read-only.
@@ -31,7 +33,7 @@ pub fn read<T>(path: &Path, job: impl FnOnce(&Connection) -> Result<T>) -> Resul
 /// # Errors
 /// Returns the errors of [`connection::open`], [`upgrade::prepare_to_write`], `job` and the commit.
 pub fn write<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-    let mut conn = open_to_write(path)?;
+    let mut conn = open_to_write(path)?.conn;
     let tx = connection::begin(&mut conn, path)?;
     let output = job(&tx)?;
     tx.commit().step("commit the transaction")?;
@@ -43,11 +45,11 @@ pub fn write<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) ->
 /// # Errors
 /// See [`write()`].
 pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) -> Result<T> {
-    job(&connection::begin(&mut open_to_write(path)?, path)?)
+    job(&connection::begin(&mut open_to_write(path)?.conn, path)?)
 }
 
-pub(super) fn open_to_write(path: &Path) -> Result<Connection> {
-    let mut conn = connection::open_outbox(path, &ConnectionSettings::default())?.conn;
-    upgrade::prepare_to_write(&mut conn, path)?;
-    Ok(conn)
+pub(super) fn open_to_write(path: &Path) -> Result<OpenedConnection> {
+    let mut opened = connection::open_outbox(path, &ConnectionSettings::default())?;
+    upgrade::prepare_to_write(&mut opened.conn, path)?;
+    Ok(opened)
 }

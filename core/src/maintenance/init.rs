@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction};
 
 use crate::capture::inline::sidecar;
 use crate::capture::{self, CaptureFault};
@@ -56,34 +56,15 @@ fn set_orphaned_wal_aside(path: &Path) -> Result<Option<String>> {
 /// `source` identifies this outbox. If it is empty, the previous source is kept or a new one is generated.
 ///
 /// # Errors
-/// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`].
+/// Returns [`StoreError::Classic`], [`StoreError::Foreign`], or an error from [`connection::open`]. A file that is
+/// refused stays unchanged, and keeps its journal mode.
 pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitReport> {
     let is_new = !path.exists();
     let wal_notice = set_orphaned_wal_aside(path)?;
-    let mut opened = connection::open(path, Access::Create, &ConnectionSettings::default())?;
+    let mut opened = connection::open_in_current_mode(path, Access::Create, &ConnectionSettings::default())?;
+    opened.convert_to_wal_after(path, |tx| apply(tx, path, source, created_example).map(drop))?;
     let tx = connection::begin(&mut opened.conn, path)?;
-    let (created_tables, restored) = match schema::require_current(&tx, path) {
-        Ok(()) => (false, dropped_tables::restore_missing(&tx)?),
-        Err(StoreError::NoTables { .. }) if schema::was_initialized(&tx)? => {
-            (false, dropped_tables::restore_outbox(&tx, path, source)?)
-        }
-        Err(StoreError::NoTables { .. }) => {
-            // A daemon that has outlived a reset goes on publishing under its source.
-            match lock_file::last_source(path) {
-                Some(running) if source.is_empty() && lock_file::has_relay(path) => schema::create(&tx, &running)?,
-                _ => schema::create(&tx, source)?,
-            }
-            (true, Vec::new())
-        }
-        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(&tx, found)? => {
-            (false, dropped_tables::restore_missing(&tx)?)
-        }
-        // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
-        // the daemon.
-        Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
-        Err(other) => return Err(other),
-    };
-    let created_example = created_example && schema::create_assets(&tx)?;
+    let Changes { created_tables, restored, created_example } = apply(&tx, path, source, created_example)?;
     let source = meta::SOURCE.get(&tx)?.unwrap_or_default();
     let mut notes = Vec::from_iter(connection::file_system_warning(path));
     notes.extend(wal_notice);
@@ -92,10 +73,69 @@ pub fn init(path: &Path, source: &str, created_example: bool) -> Result<InitRepo
     Ok(InitReport { created_tables, restored, created_example, source, notes, wal_conversion: opened.wal_conversion })
 }
 
+/// Runs [`init`] and then `job` in a transaction that is rolled back, to find out whether either would be refused. If the
+/// file is missing, a database in memory is used.
+///
+/// # Errors
+/// Returns the errors of [`init`] and of `job`.
+pub fn try_init<E: From<StoreError>>(
+    path: &Path,
+    source: &str,
+    with_example: bool,
+    job: impl FnOnce(&Transaction<'_>) -> Result<(), E>,
+) -> Result<(), E> {
+    let settings = ConnectionSettings::default();
+    let run = |tx: Transaction<'_>| {
+        apply(&tx, path, source, with_example)?;
+        job(&tx)
+    };
+    if path.exists() {
+        return run(connection::open_in_current_mode(path, Access::Create, &settings)?.begin_trial(path)?);
+    }
+    let mut memory = Connection::open_in_memory().step("open a database in memory")?;
+    connection::configure(&memory, Access::Create, &settings)?;
+    run(connection::begin(&mut memory, path)?)
+}
+
+/// What [`apply`] has changed. See [`InitReport`].
+struct Changes {
+    created_tables: bool,
+    restored: Vec<String>,
+    created_example: bool,
+}
+
+/// Creates or restores our tables. It has no effect outside the transaction.
+fn apply(tx: &Transaction<'_>, path: &Path, source: &str, with_example: bool) -> Result<Changes> {
+    let (created_tables, restored) = match schema::require_current(tx, path) {
+        Ok(()) => (false, dropped_tables::restore_missing(tx)?),
+        Err(StoreError::NoTables { .. }) if schema::was_initialized(tx)? => {
+            (false, dropped_tables::restore_outbox(tx, path, source)?)
+        }
+        Err(StoreError::NoTables { .. }) => {
+            // A daemon that has outlived a reset goes on publishing under its source.
+            match lock_file::last_source(path) {
+                Some(running) if source.is_empty() && lock_file::has_relay(path) => schema::create(tx, &running)?,
+                _ => schema::create(tx, source)?,
+            }
+            (true, Vec::new())
+        }
+        Err(StoreError::Older { found, .. }) if upgrade::has_lost_tables(tx, found)? => {
+            (false, dropped_tables::restore_missing(tx)?)
+        }
+        // An application may run this at every start, with a different version than the daemon's. Upgrades are left to
+        // the daemon.
+        Err(StoreError::Older { .. } | StoreError::Newer { .. } | StoreError::Unsuitable { .. }) => (false, Vec::new()),
+        Err(other) => return Err(other),
+    };
+    let created_example = with_example && schema::create_assets(tx)?;
+    Ok(Changes { created_tables, restored, created_example })
+}
+
 /// Creates the outbox of an external capture, in a file that is missing or has no tables.
 pub fn init_external_outbox(path: &Path, source: &str) -> Result<()> {
     if path.exists() {
-        let conn = connection::open_without_conversion(path, Access::Read, &ConnectionSettings::default())?;
+        // A read-only connection would leave a -wal and a -shm file beside a file that is refused.
+        let conn = connection::open_without_conversion(path, Access::Write, &ConnectionSettings::default())?;
         if let Some(table) = capture::application_tables(&conn)?.first() {
             let why = format!(
                 "it has an application's table, {table}, but the outbox of an external capture needs a file of its \

@@ -22,9 +22,9 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-use crate::maintenance::session;
+use crate::maintenance::{session, upgrade};
 use crate::platform;
-use crate::sqlite::connection::sidecar;
+use crate::sqlite::connection::{self, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::lock_file;
 
@@ -37,6 +37,20 @@ const LEADER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Returns the path of the lock file. It is the same for every symbolic link to the database.
 pub(crate) fn path(database: &Path) -> PathBuf {
     sidecar(&session::resolve(database), ".outboxd.maintenance")
+}
+
+/// Refuses a database without a usable outbox, unless it has the lock file already. Call this before taking a lock, so
+/// that no lock file is left beside a database that is refused.
+///
+/// # Errors
+/// Those of [`connection::open_outbox`] and [`upgrade::outdated`].
+pub fn check_before_creating(database: &Path, settings: &ConnectionSettings) -> Result<()> {
+    if path(database).exists() || session::is_unfinished(database) {
+        return Ok(());
+    }
+    // A daemon opens the database by this path, and names it in its messages.
+    let database = database.canonicalize().map_err(|_| StoreError::missing_or_inaccessible(database))?;
+    upgrade::outdated(&connection::open_outbox(&database, settings)?.conn, &database).map(drop)
 }
 
 /// Returns the path of the file that carries the request.

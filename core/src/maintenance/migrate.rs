@@ -88,6 +88,10 @@ pub fn migrate_with_progress(
     let mut conn = connection::open_without_conversion(path, Access::Write, &settings)?;
     let mut upgraded = Vec::new();
     if matches!(schema::inspect(&conn)?, SchemaLayout::Ours { version } if versions::is_released(version)) {
+        // The upgrade commits by itself, so it must not precede this refusal.
+        if options.debezium {
+            has_debezium(&conn)?;
+        }
         progress("backing up and upgrading the database".into());
         upgraded = upgrade::upgrade(&mut conn, path)?;
     }

@@ -32,4 +32,4 @@ pub mod session;
 pub mod uninstall;
 pub mod upgrade;
 
-pub use init::{InitReport, init, init_external_outbox};
+pub use init::{InitReport, init, init_external_outbox, try_init};

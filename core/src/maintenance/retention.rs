@@ -329,7 +329,9 @@ pub fn prune(
     actor: &str,
     pause: impl Fn(Duration),
 ) -> Result<Vec<(&'static str, u64)>> {
-    let mut conn = direct::open_to_write(path)?;
+    let mut opened = direct::open_to_write(path)?;
+    opened.convert_to_wal(path)?;
+    let mut conn = opened.conn;
     // Avoid syncing while the lock is held. Rows that reappear after a power failure are simply deleted again.
     connection::set_synchronous(&conn, Synchronous::Normal)?;
     let mut pacer = Pacer::default();

@@ -23,7 +23,7 @@ use crate::capture::{self, CaptureResult, Captures, Difference};
 use crate::maintenance;
 use crate::outbox::audit;
 use crate::schema::{self, SchemaLayout};
-use crate::sqlite::connection::{self, ConnectionSettings};
+use crate::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
 use crate::sqlite::error::{Result, Step, StoreError, chain};
 
 pub use crate::capture::inline::reconcile::Observer;
@@ -69,8 +69,9 @@ impl Maintenance {
             observer.info("finishing an interrupted maintenance first");
             self.finish(observer)?;
         }
-        let mut conn = self.open(observer)?;
-        schema::require_current(&conn, &self.database)?;
+        let opened = connection::open_outbox(&self.database, &self.settings)?;
+        schema::require_current(&opened.conn, &self.database)?;
+        let mut conn = self.convert(opened, observer)?;
         if let Captures::External(report) = Captures::read(&conn)? {
             // The command is about to write the application's file.
             report.ensure_single_wal()?;
@@ -170,7 +171,14 @@ impl Maintenance {
 
     /// Opens the database, and converts it back to WAL mode if necessary.
     fn open(&self, observer: &dyn Observer) -> Result<Connection> {
-        let opened = connection::open_outbox(&self.database, &self.settings)?;
+        self.convert(connection::open_outbox(&self.database, &self.settings)?, observer)
+    }
+
+    /// Converts the database to WAL mode, unless it lacks our tables.
+    fn convert(&self, mut opened: OpenedConnection, observer: &dyn Observer) -> Result<Connection> {
+        if schema::stored_sql(&opened.conn, "outboxd_meta")?.is_some() {
+            opened.convert_to_wal(&self.database)?;
+        }
         for note in &opened.notes {
             observer.info(note);
         }

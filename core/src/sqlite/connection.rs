@@ -104,6 +104,8 @@ pub struct OpenedConnection {
     pub notes: Vec<String>,
     /// The one of `notes` that reports the conversion to WAL mode, if there was one.
     pub wal_conversion: Option<String>,
+    /// Whether the file did not exist before.
+    is_new: bool,
 }
 
 /// Identifies a file by device and inode.
@@ -150,59 +152,86 @@ const WAL_CAVEATS: &str = "WAL mode is stored in the file. While the daemon runs
 /// directory, or in rollback-journal mode and in use. Other common errors are [`StoreError::NoFile`],
 /// [`StoreError::NotADatabase`], [`StoreError::ReadOnly`] and [`StoreError::Denied`].
 pub fn open(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
-    open_with(path, access, Conversion::Always, || connect(path, access, settings))
-}
-
-/// Like [`open`] for writing, for a caller that goes on to refuse a file without an outbox. Such a file keeps its
-/// journal mode.
-pub fn open_outbox(path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
-    open_with(path, Access::Write, Conversion::OfOutbox, || connect(path, Access::Write, settings))
-}
-
-/// Which files a writable connection converts to WAL mode.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Conversion {
-    Always,
-    OfOutbox,
-}
-
-impl Conversion {
-    fn applies_to(self, conn: &Connection) -> Result<bool> {
-        Ok(self == Self::Always || conn.table_exists(None, "outboxd_meta").step("read the schema")?)
+    let mut opened = open_in_current_mode(path, access, settings)?;
+    if access != Access::Read {
+        opened.convert_to_wal(path)?;
     }
+    Ok(opened)
+}
+
+/// Like [`open`] for writing, for a caller that may still refuse the file. The file keeps its journal mode until
+/// [`OpenedConnection::convert_to_wal`].
+pub fn open_outbox(path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
+    open_in_current_mode(path, Access::Write, settings)
+}
+
+/// Like [`open_outbox`], with any access mode.
+pub(crate) fn open_in_current_mode(
+    path: &Path,
+    access: Access,
+    settings: &ConnectionSettings,
+) -> Result<OpenedConnection> {
+    open_with(path, access, || connect(path, access, settings))
 }
 
 /// Like [`open_outbox`], with a writable connection to `path` that exists already and keeps its parsed schema.
 pub fn reopen(conn: Connection, path: &Path, settings: &ConnectionSettings) -> Result<OpenedConnection> {
     let settings = ConnectionSettings { autocheckpoint: settings.autocheckpoint && may_checkpoint(path), ..*settings };
-    open_with(path, Access::Write, Conversion::OfOutbox, || {
+    open_with(path, Access::Write, || {
         configure(&conn, Access::Write, &settings).map_err(|e| e.with_path(path))?;
         Ok(conn)
     })
 }
 
-fn open_with(
-    path: &Path,
-    access: Access,
-    conversion: Conversion,
-    connect: impl FnOnce() -> Result<Connection>,
-) -> Result<OpenedConnection> {
+fn open_with(path: &Path, access: Access, connect: impl FnOnce() -> Result<Connection>) -> Result<OpenedConnection> {
     if access != Access::Read {
         orphaned_wal::ensure_safe_to_write(path)?;
     }
-    let existed = FileIdentity::from_path(path);
+    let is_new = FileIdentity::from_path(path).is_none();
     let conn = open_suitable(path, access, connect)?;
-    let may_convert = access != Access::Read && conversion.applies_to(&conn)?;
-    let is_converted = may_convert && ensure_wal_mode(&conn, path).map_err(|e| e.with_path(path))? && existed.is_some();
-    let wal_conversion = is_converted.then(|| {
-        format!(
-            "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
-             atomic only within each file",
-            path.display()
-        )
-    });
-    let notes = file_system_warning(path).into_iter().chain(wal_conversion.clone()).collect();
-    Ok(OpenedConnection { conn, notes, wal_conversion })
+    Ok(OpenedConnection { conn, notes: Vec::from_iter(file_system_warning(path)), wal_conversion: None, is_new })
+}
+
+impl OpenedConnection {
+    /// Converts the database to WAL mode, unless it is the application's file of an external capture.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Unsuitable`] if the file is in use, or its file system does not support WAL mode.
+    pub fn convert_to_wal(&mut self, path: &Path) -> Result<()> {
+        let is_converted = ensure_wal_mode(&self.conn, path).map_err(|e| e.with_path(path))?;
+        if is_converted && !self.is_new {
+            let note = format!(
+                "{} was in rollback-journal mode and is now in WAL mode; transactions over ATTACHed databases are now \
+                 atomic only within each file",
+                path.display()
+            );
+            self.notes.push(note.clone());
+            self.wal_conversion = Some(note);
+        }
+        Ok(())
+    }
+
+    /// Like [`convert_to_wal`](Self::convert_to_wal), but only if `trial` succeeds in a transaction that is rolled
+    /// back. The conversion cannot be part of a transaction, and a file that is refused must stay as it is.
+    pub(crate) fn convert_to_wal_after(
+        &mut self,
+        path: &Path,
+        trial: impl FnOnce(&Transaction<'_>) -> Result<()>,
+    ) -> Result<()> {
+        if !self.is_new && needs_conversion(&self.conn)? {
+            trial(&self.begin_trial(path)?)?;
+        }
+        self.convert_to_wal(path)
+    }
+
+    /// Like [`begin`], but reports a locked file in rollback-journal mode as its conversion would.
+    pub(crate) fn begin_trial(&mut self, path: &Path) -> Result<Transaction<'_>> {
+        let needs_conversion = needs_conversion(&self.conn)?;
+        match begin(&mut self.conn, path) {
+            Err(StoreError::Busy(_)) if needs_conversion => Err(in_use(path)),
+            begun => begun,
+        }
+    }
 }
 
 /// Returns a notice for the user if [`open`] would convert the file to WAL mode.
@@ -256,6 +285,7 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
             });
         }
         None => {
+            check_local(path, parent_dir(path))?;
             // If this fails, opening the connection reports the cause.
             let _ = permissions::create_database_file(path);
         }
@@ -437,24 +467,31 @@ fn needs_conversion(conn: &Connection) -> Result<bool> {
 
 /// Converts the database to WAL mode if necessary. Returns whether it was converted.
 fn ensure_wal_mode(conn: &Connection, path: &Path) -> Result<bool> {
+    const RETRY_INTERVAL: Duration = Duration::from_millis(1);
     if !needs_conversion(conn)? {
         return Ok(false);
     }
-    let unsuitable = |why: &str| StoreError::Unsuitable { path: path.into(), why: why.into() };
-    match conn
-        .query_row("PRAGMA journal_mode = WAL", [], |r| r.get::<_, String>(0))
-        .step("convert the database to WAL mode")
-    {
-        Ok(mode) if mode.eq_ignore_ascii_case("wal") => Ok(true),
-        Ok(_) => Err(unsuitable(
-            "its file system does not support the shared memory that WAL mode requires; move it to a local disk",
-        )),
-        Err(StoreError::Busy(_)) => Err(unsuitable(
-            "it is in rollback-journal mode and in use, so it cannot be converted to WAL mode; briefly stop the \
-             programs that have it open, or run `PRAGMA journal_mode=WAL` in one of them",
-        )),
-        Err(other) => Err(other),
+    let started = Instant::now();
+    loop {
+        let mode = conn.query_row("PRAGMA journal_mode = WAL", [], |r| r.get::<_, String>(0));
+        match mode.step("convert the database to WAL mode") {
+            Ok(mode) if mode.eq_ignore_ascii_case("wal") => return Ok(true),
+            Ok(_) => {
+                let why = "its file system does not support the shared memory that WAL mode requires; move it to a local disk";
+                return Err(StoreError::Unsuitable { path: path.into(), why: why.into() });
+            }
+            // The pragma upgrades a read lock, so SQLite does not call the busy handler to wait for another writer.
+            Err(StoreError::Busy(_)) if started.elapsed() < BUSY_TIMEOUT.get() => std::thread::sleep(RETRY_INTERVAL),
+            Err(StoreError::Busy(_)) => return Err(in_use(path)),
+            Err(other) => return Err(other),
+        }
     }
+}
+
+fn in_use(path: &Path) -> StoreError {
+    let why = "it is in rollback-journal mode and in use, so it cannot be converted to WAL mode; briefly stop the \
+        programs that have it open, or run `PRAGMA journal_mode=WAL` in one of them";
+    StoreError::Unsuitable { path: path.into(), why: why.into() }
 }
 
 /// Rejects a file whose locks or WAL would not be shared by all its writers.
@@ -480,13 +517,16 @@ pub(super) fn check_suitable(path: &Path) -> Result<()> {
                 .into(),
         );
     }
-    if let FileSystem::Network(kind) = platform::file_system(path) {
-        return unsuitable(format!(
-            "it is on a network file system ({kind}), where locks and shared memory are unreliable; move it to a \
-             local disk"
-        ));
-    }
-    Ok(())
+    check_local(path, path)
+}
+
+/// Rejects the database at `path` if `location`, which is the file or its directory, is on a network file system.
+fn check_local(path: &Path, location: &Path) -> Result<()> {
+    let FileSystem::Network(kind) = platform::file_system(location) else { return Ok(()) };
+    let why = format!(
+        "it is on a network file system ({kind}), where locks and shared memory are unreliable; move it to a local disk"
+    );
+    Err(StoreError::Unsuitable { path: path.into(), why })
 }
 
 /// Returns a warning if the database is on a file system that is only safe while no other machine uses it.

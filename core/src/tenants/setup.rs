@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use rusqlite::Connection;
+
 use super::inspect::{COPY_PAUSE, last_write};
 use crate::capture;
 use crate::capture::declared::{Declarations, Survey};
@@ -44,10 +46,12 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
         return Ok(Setup::NotDeclared);
     }
     drop(reader);
-    let mut conn = connection::open(claim.path(), Access::Write, &settings)?.conn;
+    let mut opened = connection::open_outbox(claim.path(), &settings)?;
+    opened.convert_to_wal_after(claim.path(), |tx| if lacks_tables(tx)? { schema::create(tx, "") } else { Ok(()) })?;
+    let mut conn = opened.conn;
     let tx = connection::begin(&mut conn, path)?;
     // Another daemon may have come first.
-    if schema::inspect(&tx)? == SchemaLayout::Empty && !schema::was_initialized(&tx)? {
+    if lacks_tables(&tx)? {
         schema::create(&tx, "")?;
         Survey::write(&tx, Some(&Survey::default()))?;
         // The application has been writing, so the triggers must not wait until the file is opened.
@@ -63,4 +67,8 @@ pub fn initialize(path: &Path, declarations: &Declarations, found_at: Millis, no
     let wal = claim.wal_identity();
     claim.close(conn, wal, true);
     Ok(Setup::Initialized)
+}
+
+fn lacks_tables(conn: &Connection) -> Result<bool> {
+    Ok(schema::inspect(conn)? == SchemaLayout::Empty && !schema::was_initialized(conn)?)
 }

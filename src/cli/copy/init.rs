@@ -14,9 +14,9 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
 use outboxd_core::copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
-use outboxd_core::maintenance::{self, direct};
+use outboxd_core::maintenance::{self, direct, upgrade};
 use outboxd_core::outbox::audit;
-use outboxd_core::sqlite::separate_wal;
+use outboxd_core::sqlite::{connection, separate_wal};
 
 /// The tables of the sources.
 struct SourceTables {
@@ -75,11 +75,17 @@ pub(super) fn init(
     let options = selection.options(Some(context));
     require_two_files(source, path, &options)?;
     let outdated = sources.await_captures();
-    // A request that the source refuses must not leave a new file behind.
-    if !path.exists() {
-        read(&sources, None, &options)?;
-    }
     separate_wal::ensure_absent(path)?;
+    // A request that is refused must not leave a new file, new tables or another journal mode behind.
+    let is_initialized = connection::wal_conversion_notice(path)?.is_none() && direct::open(path).is_ok();
+    if !is_initialized {
+        maintenance::try_init(path, &context.config().source, false, |tx| {
+            if upgrade::outdated(tx, path)?.is_none() {
+                read(&sources, Some(tx), &options)?.setup.apply(tx, alters)?;
+            }
+            Ok::<_, CliError>(())
+        })?;
+    }
     let initialized = maintenance::init(path, &context.config().source, false)?;
     let mut notes = Vec::from_iter(initialized.all_notes().into_iter().map(SetupNote::Other));
     let SourceTables { setup, skipped, needs_backfill, has_stream_gap } =

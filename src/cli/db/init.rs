@@ -37,9 +37,14 @@ pub(super) fn init(context: &Context, example: bool, json: JsonFlag) -> Result<I
     if config.tenant.is_some() {
         selection::create_directories(path)?;
     }
-    let wal_notice = advice::announce(context, json, advice::wal_notice(path)?)?;
+    let wal_notice = advice::wal_notice(path)?;
     let created_file = !path.exists();
     separate_wal::ensure_absent(path)?;
+    // A conversion that does not happen must not be announced.
+    if wal_notice.is_some() {
+        maintenance::try_init(path, &config.source, example, |_| Ok::<_, CliError>(()))?;
+    }
+    let wal_notice = advice::announce(context, json, wal_notice)?;
     let done = maintenance::init(path, &config.source, example)?;
     // No application opens the outbox of an external capture.
     let is_external = config.capture.database.is_some();
