@@ -2,14 +2,15 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`] and [`secrets`] have scenarios of their
-//! own, for the releases that have those features.
+//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`] and [`passed`] have
+//! scenarios of their own, for the releases that have those features.
 
 mod captures;
 mod custom_events;
 mod deliveries;
 mod external;
 mod interface;
+mod passed;
 mod queries;
 mod scenario;
 mod secrets;
@@ -25,11 +26,13 @@ use outboxd_lab::node::Node;
 use outboxd_lab::workdir::Workdir;
 
 use self::scenario::publish;
-use super::support::{World, await_eq, executable, execute, processed_count, query_column, query_i64, run, s, try_run_json};
+use super::support::{
+    World, await_eq, executable, execute, processed_count, query_column, query_i64, run, s, try_run_json,
+};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 6] =
-    [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6), ("aae8e8c", 6)];
+const RELEASES: [(&str, i64); 7] =
+    [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6), ("aae8e8c", 6), ("c20059a", 6)];
 
 /// The releases without webhooks and tenants, and those with them.
 const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
@@ -43,6 +46,9 @@ const EMIT_TABLE_RELEASES: &[(&str, i64)] = RELEASES.split_at(4).1;
 
 /// The releases with captured queries and tombstones, which also judge each row for secrets.
 const QUERY_RELEASES: &[(&str, i64)] = RELEASES.split_at(5).1;
+
+/// The releases whose inbox records what it has passed in earlier streams.
+const PASSED_RELEASES: &[(&str, i64)] = RELEASES.split_at(6).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
@@ -60,6 +66,7 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
         external::PART => EXTERNAL_RELEASES,
         custom_events::PART => EMIT_TABLE_RELEASES,
         queries::PART | secrets::PART => QUERY_RELEASES,
+        passed::PART => PASSED_RELEASES,
         _ => LATER_RELEASES,
     };
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
