@@ -85,8 +85,9 @@ impl Site {
         let leaf = leaf_port.map(|_| start_leaf(world.path(), name, &link));
         let mut node = world.node(name);
         node.set("nats.urls", vec![leaf.as_ref().map_or(link.url(), NatsServer::url)]);
+        node.set("stream.domain", "hub");
         match role {
-            Role::Sender => _ = node.set("stream.domain", "hub").set("relay.backoff.cap", "1s"),
+            Role::Sender => _ = node.set("relay.backoff.cap", "1s"),
             Role::Inbox => {
                 execute(&node, EFFECTS);
                 node.add_handler("*", "sql", HANDLER);
@@ -102,9 +103,11 @@ impl Site {
     fn await_caught_up(&self, world: &World) {
         if self.role == Role::Inbox {
             let client = world.client();
-            let stream = client.stream("EVENTS").expect("read stream");
-            let pulls = || client.block_on(stream.consumer_info(self.name)).map_or(0, |info| info.num_waiting);
-            await_in("a pull request", 1.., TIMEOUT, pulls);
+            let pulls = || {
+                let stream = client.stream("EVENTS").ok()?;
+                client.block_on(stream.consumer_info(self.name)).ok().map(|info| info.num_waiting)
+            };
+            await_in("a pull request", Some(1).., TIMEOUT, pulls);
             return;
         }
         let last = query_i64(&self.node, "SELECT max(seq) FROM outbox_events");

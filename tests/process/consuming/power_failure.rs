@@ -111,7 +111,7 @@ fn inbox_behind_a_leaf_node_skips_nothing_after_a_power_failure_at_the_hub() {
         let link = Proxy::start(leaf_port);
         let leaf = start_leaf(world.path(), "site", &link);
         let mut node = consumer(&world);
-        node.set("nats.urls", vec![leaf.url()]).set("inbox.domain", "hub");
+        node.set("nats.urls", vec![leaf.url()]).set("stream.domain", "hub").set("inbox.domain", "hub");
         let mut site = Site::start_with(world, node, link, RetentionPolicy::Limits);
         site.cut_power(put_back);
         site.publish(30);

@@ -127,16 +127,13 @@ fn outage(pipeline: &mut Pipeline, order: Order, damage: impl FnOnce(&Pipeline))
 
 /// Lets one daemon reach the server. With a head start, it catches up before the next daemon may connect.
 fn reconnect(pipeline: &mut Pipeline, index: usize, has_head_start: bool) {
-    // An inbox does not create a stream, so it may have to wait for a sender.
-    let has_stream = pipeline.world.client().stream("EVENTS").is_ok();
     let site = &mut pipeline.sites[index];
     site.link.reset();
     restart_if_killed(&mut site.node);
     let site = &pipeline.sites[index];
     pipeline.log(&format!("  {} reconnects, with a head start: {has_head_start}", site.name));
     // Behind a leaf node, an inbox may not notice the outage for ten seconds.
-    let can_catch_up = site.role == Role::Sender || (has_stream && site.leaf.is_none());
-    if has_head_start && can_catch_up {
+    if has_head_start && site.leaf.is_none() {
         site.await_caught_up(&pipeline.world);
     }
 }
