@@ -26,9 +26,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::workdir::Workdir;
 
 use self::scenario::publish;
-use super::support::{
-    World, await_eq, executable, execute, processed_count, query_column, query_i64, run, s, try_run_json,
-};
+use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
 const RELEASES: [(&str, i64); 7] =
@@ -288,16 +286,20 @@ fn database_of_each_release_can_be_restored() {
 
 #[test]
 fn dedupe_records_of_each_release_expire_without_an_inbox_and_spare_the_applications_rows() {
-    for (release, _) in RELEASES {
+    for (release, schema) in RELEASES {
         let (_world, mut node) = scenario::unpack(&fixture(release));
-        assert!(processed_count(&node) > 0, "{release}");
+        let mut kept = query_column(&node, "SELECT event_id FROM processed_events ORDER BY rowid");
+        assert!(!kept.is_empty(), "{release}");
+        // The times of schema 5 cannot be distinguished from an application's.
+        kept.retain(|_| schema == 5);
+        kept.push("shop:paid".into());
         execute(
             &node,
             "INSERT INTO processed_events SELECT 'shop:paid', datetime(min(processed_at)) FROM processed_events",
         );
         node.set("inbox.enabled", false).set("retention.processed", "1s").write_config().expect("config.toml");
         run(&node, "db prune");
-        assert_eq!(query_column(&node, "SELECT event_id FROM processed_events"), ["shop:paid"], "{release}");
+        assert_eq!(query_column(&node, "SELECT event_id FROM processed_events ORDER BY rowid"), kept, "{release}");
     }
 }
 

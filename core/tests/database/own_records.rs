@@ -165,25 +165,6 @@ fn foreign_row_that_takes_the_rowid_of_an_expired_record_is_kept() {
 }
 
 #[test]
-fn time_without_a_zone_is_the_inboxs_only_while_the_file_had_schema_5() {
-    let shop = Shop::with_inbox();
-    shop.run(
-        "CREATE TABLE outboxd_inbox_failures (durable);
-         UPDATE outboxd_meta SET value = '2020-02-01 00:00:00.000' WHERE key = 'created_at';
-         INSERT INTO processed_events VALUES ('before', '2020-01-15 12:00:00.000'), ('own', '2020-02-15 12:00:00.000'),
-             ('classic', '2020-02-15 12:00:00'), ('after', '2020-03-15 12:00:00.000')",
-    );
-    assert_eq!(shop.prune(), 0, "the time of the upgrade is unknown");
-    shop.run(
-        "DELETE FROM processed_events WHERE event_id = 'after';
-         INSERT INTO outboxd_audit (at, actor, verb, target, detail)
-         VALUES ('2020-03-01 00:00:00.000', 'outboxd', 'upgrade', 'schema', 'schema version 5 was upgraded to 6');
-         INSERT INTO processed_events VALUES ('later', '2020-03-15 12:00:00.000')",
-    );
-    assert_eq!((shop.prune(), shop.keys().as_str()), (1, "before,classic,later"));
-}
-
-#[test]
 fn statement_in_the_upgrade_notes_deletes_only_old_rows_of_the_application() {
     let notes = include_str!("../../../docs/upgrade.md");
     let mut blocks = notes.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next());
@@ -192,7 +173,8 @@ fn statement_in_the_upgrade_notes_deletes_only_old_rows_of_the_application() {
     shop.run(OLD_RECORD);
     shop.run(
         "INSERT INTO processed_events VALUES ('old', datetime('now', '-31 days')), ('young', datetime('now', '-29 days')),
-            ('old iso', strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-31 days')), ('unix', unixepoch())",
+            ('old iso', strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '-31 days')), ('unix', unixepoch()),
+            ('schema 5', strftime('%Y-%m-%d %H:%M:%f', 'now', '-31 days'))",
     );
     for _ in 0..2 {
         shop.run(statement);

@@ -1,12 +1,9 @@
 //! Distinguishes the inbox's records in `processed_events` from the application's rows, which are never deleted.
 //!
 //! The name and the layout of the table are common, and an application may use any key. A row is the inbox's only if an
-//! inbox has run on the file, and `processed_at` is text in one of these forms:
+//! inbox has run on the file, and `processed_at` is text in the form `2026-12-01 12:00:00.000Z`.
 //!
-//! | Form | Written by | Further condition |
-//! |---|---|---|
-//! | `2026-12-01 12:00:00.000Z` | The inbox | |
-//! | `2026-12-01 12:00:00.000` | The inbox of schema 5 | The file had schema 5 at that time, as its audit log shows. |
+//! The inbox of schema 5 wrote no `Z`. Many applications write that form too, so those records are kept.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -14,43 +11,29 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::schema::{self, meta};
+use crate::schema;
 use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::literal;
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read processed_events";
 
-/// Returns the SQL condition for a record that an inbox has written. It is never NULL.
-///
-/// Only schema 5 had `outboxd_inbox_failures`, so the audit log of any other file is not searched.
-fn is_own_record() -> String {
-    format!(
-        "((typeof(processed_at) = 'text'
-            AND (processed_at GLOB '????-??-?? ??:??:??.???Z'
-                OR processed_at GLOB '????-??-?? ??:??:??.???'
-                AND EXISTS (SELECT 1 FROM sqlite_master WHERE name = 'outboxd_inbox_failures')
-                AND processed_at >= (SELECT value FROM outboxd_meta WHERE key = {created_at})
-                AND processed_at <= (SELECT at FROM outboxd_audit
-                    WHERE verb = 'upgrade' AND detail GLOB 'schema version 5 *'))
-            AND julianday(processed_at) IS NOT NULL
-            AND EXISTS (SELECT 1 FROM outboxd_inbox_position)) IS TRUE)",
-        created_at = literal(meta::CREATED_AT.name())
-    )
-}
+/// The SQL condition for a record that an inbox has written. It is never NULL.
+const IS_OWN: &str = "((typeof(processed_at) = 'text'
+    AND processed_at GLOB '????-??-?? ??:??:??.???Z'
+    AND julianday(processed_at) IS NOT NULL
+    AND EXISTS (SELECT 1 FROM outboxd_inbox_position)) IS TRUE)";
 
 /// The scan of retention. The application's rows are selected without a time, so they neither expire nor end the scan.
 pub(super) static SCAN: LazyLock<String> = LazyLock::new(|| {
     format!(
-        "SELECT id, at, at, 1, 0 FROM (SELECT _rowid_ AS id, iif({}, processed_at, NULL) AS at FROM processed_events)
-         WHERE id > ?1 ORDER BY id LIMIT ?2",
-        is_own_record()
+        "SELECT id, at, at, 1, 0 FROM (SELECT _rowid_ AS id, iif({IS_OWN}, processed_at, NULL) AS at FROM processed_events)
+         WHERE id > ?1 ORDER BY id LIMIT ?2"
     )
 });
 
 /// Deletes row `?1`, unless a row of the application has got that rowid since the scan.
 pub(super) static DELETE: LazyLock<String> =
-    LazyLock::new(|| format!("DELETE FROM processed_events WHERE _rowid_ = ?1 AND {}", is_own_record()));
+    LazyLock::new(|| format!("DELETE FROM processed_events WHERE _rowid_ = ?1 AND {IS_OWN}"));
 
 /// Returns whether an inbox has ever run on this file.
 pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {
@@ -60,8 +43,7 @@ pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {
 
 /// Returns whether the table has a row that may be the application's.
 pub(in crate::maintenance) fn has_foreign_row(conn: &Connection) -> Result<bool> {
-    let has_evidence = has_inbox_run(conn)? && schema::stored_sql(conn, "outboxd_audit")?.is_some();
-    let is_own = if has_evidence { is_own_record() } else { "0".into() };
+    let is_own = if has_inbox_run(conn)? { IS_OWN } else { "0" };
     conn.exists(&format!("SELECT 1 FROM processed_events WHERE NOT {is_own}"), []).step(STEP)
 }
 
@@ -98,9 +80,8 @@ impl ForeignPrefix {
 
     /// Adds up to `limit` of the application's rows that follow, and remembers the result.
     pub(super) fn extend(&mut self, conn: &Connection, limit: usize) -> Result<Extension> {
-        let is_own = is_own_record();
         let sql = format!(
-            "SELECT _rowid_, hex(event_id), {is_own} FROM processed_events WHERE _rowid_ > ?1 ORDER BY _rowid_"
+            "SELECT _rowid_, hex(event_id), {IS_OWN} FROM processed_events WHERE _rowid_ > ?1 ORDER BY _rowid_"
         );
         let mut statement = conn.prepare_cached(&sql).step(STEP)?;
         let mut rows = statement.query([self.end]).step(STEP)?;
