@@ -230,7 +230,7 @@ fn has_lost(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<bool, U
     if stream.last_seq < seq {
         return Ok(true);
     }
-    // The stream has removed either that message or one that had reused its sequence. The messages before it tell which.
+    // The stream has removed either that message or one that had reused its sequence. The messages before it show which.
     let earlier = StreamFacts { last_seq: seq - 1, ..stream };
     let is_seen = |message: MessageMarker| message.stream_seq < seq && message.stored_at <= last_seen.stored_at;
     let (_, first_unseen) = partition(earlier, is_seen)?;

@@ -186,3 +186,30 @@ fn idle_shell_does_not_hide_a_mounted_file() {
     host.assert_refused("db prune", REMEDY);
     assert!(!host.node.log().contains("outboxd started"), "{}", host.node.log());
 }
+
+/// The shell's lock keeps the application from checkpointing its WAL when it closes.
+#[test]
+fn idle_shell_does_not_end_the_wait_for_the_wal_of_a_stopped_application() {
+    let mut host = Host::inline();
+    let mut application = host.start_application(Mount::File);
+    application.run(&format!("{TEN_NOTES} {EMIT}"));
+    host.node.spawn().expect("start daemon");
+    host.await_log(REMEDY);
+    let shell = host.start_application(Mount::Directory);
+    host.change_file(r#"touch "$0""#);
+    application.close();
+    for _ in 0..2 {
+        // These checks take longer than the shell would have to stay.
+        for _ in 0..12 {
+            host.change_file(r#"touch "$0""#);
+        }
+        host.node.stop(TIMEOUT).expect("stop daemon");
+        host.node.spawn().expect("start daemon");
+    }
+    assert!(!host.node.log().contains("outboxd started"), "{}", host.node.log());
+
+    shell.close();
+    host.start_application(Mount::File).close();
+    host.await_events(1);
+    assert_eq!(host.request(CHECK), "ok|10");
+}

@@ -30,6 +30,9 @@ struct Marker {
     /// The last commit in our index when the program was sighted.
     #[serde(default)]
     commit: Option<CommitId>,
+    /// The process that has used our index since the program was connected.
+    #[serde(default)]
+    bystander: Option<i32>,
     /// The files at the last check.
     #[serde(flatten)]
     files: Baseline,
@@ -38,7 +41,8 @@ struct Marker {
 impl Marker {
     fn new(database: &Path, holder: i32) -> Option<Self> {
         let commit = LockInspector::new(&sidecar(database, "-shm")).header().last_commit();
-        Some(Self { holder, identity: FileIdentity::from_path(database)?, commit, files: Baseline::read(database)? })
+        let identity = FileIdentity::from_path(database)?;
+        Some(Self { holder, identity, commit, bystander: None, files: Baseline::read(database)? })
     }
 
     fn write(&self, database: &Path) -> io::Result<()> {
@@ -77,7 +81,7 @@ impl SightedFile {
     }
 
     fn with(path: &Path, last: Marker) -> Self {
-        let sighting = Sighting::new(last.holder, last.commit);
+        let sighting = Sighting::new(last.holder, last.commit, last.bystander);
         Self { path: path.into(), sighting, last, is_new: false, stored: None, is_only_read: false }
     }
 
@@ -113,6 +117,7 @@ impl SightedFile {
         if presence.forbids_writes() {
             files.complete(&self.last.files, &self.path, &comparison)?;
             self.last.files = files;
+            self.last.bystander = self.sighting.bystander();
             self.is_new = false;
         }
         Ok(self.store(presence, sidecars))

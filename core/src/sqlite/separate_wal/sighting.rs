@@ -3,7 +3,10 @@
 //! | The program | The sighting ends once |
 //! |---|---|
 //! | Is connected | Another process has kept our index for [`LASTING`], and our WAL has received a commit meanwhile |
-//! | Has gone, or uses our index itself | The database or our WAL is written, or a process has kept our index for [`LASTING`] |
+//! | Has gone, or uses our index itself | The database or our WAL is written, or a process other than the bystander has kept our index for [`LASTING`] |
+//!
+//! The *bystander* is a process that has used our index since the program was connected, such as an idle shell. Its lock
+//! keeps a closing program from checkpointing, so the separate WAL may still have commits.
 //!
 //! Our WAL is stale from a write to the database that is not its own checkpoint, until its next commit.
 
@@ -80,14 +83,19 @@ pub(super) struct Sighting {
     /// The holder has shown the sign, and nothing suggests that it has closed the file since.
     has_stayed: bool,
     index_user: Option<IndexUser>,
+    bystander: Option<i32>,
     /// The last commit before the sighting, or before the current user of the index succeeded another one.
     earlier_commit: Option<CommitId>,
     is_our_wal_stale: bool,
 }
 
 impl Sighting {
-    pub(super) fn new(holder: i32, earlier_commit: Option<CommitId>) -> Self {
-        Self { holder, has_stayed: false, index_user: None, earlier_commit, is_our_wal_stale: false }
+    pub(super) fn new(holder: i32, earlier_commit: Option<CommitId>, bystander: Option<i32>) -> Self {
+        Self { holder, has_stayed: false, index_user: None, bystander, earlier_commit, is_our_wal_stale: false }
+    }
+
+    pub(super) fn bystander(&self) -> Option<i32> {
+        self.bystander
     }
 
     /// Returns whether the database was written after our WAL, by a program that did not use that WAL.
@@ -106,11 +114,13 @@ impl Sighting {
             DatabaseWrite::Unknown | DatabaseWrite::Compatible | DatabaseWrite::None => {}
         }
         self.follow_index_user(holders, now);
+        self.bystander = holders.index.filter(|user| is_connected || self.bystander == Some(*user));
         let has_new_commit = holders.commit.is_some() && holders.commit != self.earlier_commit;
         if is_connected && !has_new_commit {
             return Presence::Connected;
         }
-        let is_our_wal_in_use = self.index_user.is_some_and(|user| user.since + LASTING <= now);
+        let has_lasting_user = self.index_user.is_some_and(|user| user.since + LASTING <= now);
+        let is_our_wal_in_use = has_lasting_user && (has_new_commit || self.bystander.is_none());
         if is_our_wal_in_use {
             self.is_our_wal_stale = false;
             return Presence::Ended;
@@ -165,7 +175,7 @@ mod tests {
 
     /// Returns the presence after observations at intervals of half of [`LASTING`].
     fn presence_after(holder: i32, observations: &[(Holders, Writes)]) -> Option<Presence> {
-        let mut sighting = Sighting::new(holder, commit(5));
+        let mut sighting = Sighting::new(holder, commit(5), None);
         let mut now = Instant::now();
         let mut presence = None;
         for (holders, writes) in observations {
@@ -202,6 +212,22 @@ mod tests {
     }
 
     #[test]
+    fn idle_shell_that_outlasts_the_program_does_not_end_the_sighting() {
+        let beside = (BOTH, NOTHING);
+        let alone = (SHARING, NOTHING);
+        let successor = (Holders { database: Some(9), index: Some(9), commit: None }, NOTHING);
+        for (story, observations, presence) in [
+            ("the shell stays idle", &[beside, alone, alone, alone][..], Interrupted),
+            ("the program checkpoints its WAL", &[beside, alone, alone, (SHARING, FOREIGN)], Ended),
+            ("it is an application, and commits", &[beside, alone, alone, (SHARING, COMMIT)], Ended),
+            ("another process succeeds it", &[beside, alone, successor, successor, successor], Ended),
+            ("it connects after the program has gone", &[(NOBODY, NOTHING), alone, alone, alone], Ended),
+        ] {
+            assert_eq!(presence_after(7, observations), Some(presence), "{story}");
+        }
+    }
+
+    #[test]
     fn idle_shell_in_another_container_does_not_hide_a_program_that_has_stayed() {
         let separate = (Holders { database: Some(0), ..NOBODY }, NOTHING);
         let shell = (Holders { index: Some(0), ..separate.0 }, NOTHING);
@@ -232,7 +258,7 @@ mod tests {
             ("it connects to our WAL", [(SHARING, NOTHING), (SHARING, NOTHING)], Ended, false),
             ("it commits to our WAL", [(NOBODY, NOTHING), (SHARING, COMMIT)], Ended, false),
         ] {
-            let mut sighting = Sighting::new(7, None);
+            let mut sighting = Sighting::new(7, None, None);
             let mut now = Instant::now();
             let [_, last] = observations.map(|(holders, writes)| {
                 now += LASTING;
