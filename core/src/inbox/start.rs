@@ -158,15 +158,18 @@ fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> 
     let rollback = match found {
         Some(rollback) => rollback,
         None if acked_seq > stream.last_seq => {
-            Rollback { last_kept: stream.last_seq, last_seen, reused_at: stream.now }
+            Rollback { last_kept: stream.last_seq, last_empty: stream.last_seq, last_seen, reused_at: stream.now }
         }
         None => return Start { progress: recorded.clone(), reason: StartReason::Continued, wanted_read },
     };
     let last_kept = rollback.last_kept.min(acked_seq);
+    let last_empty = rollback.last_empty.min(acked_seq);
     let mut passed = leave(recorded, stream, policy);
     passed.roll_back(stream.created, last_kept, rollback.reused_at);
-    let reason = if last_kept < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
-    let position = stream.position(last_kept, rollback.last_seen);
+    // New messages may have had these sequences, and have been removed since.
+    passed.trail.add_gap(last_kept + 1..=last_empty);
+    let reason = if last_empty < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
+    let position = stream.position(last_empty, rollback.last_seen);
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
@@ -185,8 +188,12 @@ fn skip_returned_end(mut start: Start, stream: StreamFacts<'_>) -> Start {
 }
 
 struct Rollback {
+    /// The sequence of the newest message that remains of those seen.
     last_kept: u64,
-    /// The newest message that remains of those seen. It shows the next rollback.
+    /// The end of the empty sequences after `last_kept`, such as a hole. The consumer has been there before, so it
+    /// continues after them and does not count them as missed.
+    last_empty: u64,
+    /// The message at `last_empty`, which shows the next rollback.
     last_seen: MessageMarker,
     /// When the stream stored its first message after the rollback, or else the present.
     reused_at: Option<Millis>,
@@ -206,18 +213,20 @@ fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_
         is_older(message) && message.stream_seq < last_seen.stream_seq && trail.is_in_order(message)
     };
     let (kept, mut next) = partition(stream, was_seen)?;
+    let first_unseen = next.map_or(stream.last_seq.saturating_add(1), |next| next.stream_seq).min(last_seen.stream_seq);
     if next.is_some_and(is_older) {
         next = partition(stream, is_older)?.1;
     }
     let last_kept = kept.map_or(stream.first_seq.saturating_sub(1), |kept| kept.stream_seq).min(stream.last_seq);
+    let last_empty = first_unseen.saturating_sub(1).max(last_kept);
     let reused_at = next.map(passed::millis).or(stream.now);
     let last_seen = match kept {
-        Some(kept) => kept,
+        Some(kept) if kept.stream_seq == last_empty => kept,
         // The stream has removed that message, so any message at its sequence shows the next rollback.
-        None if last_kept > 0 => MessageMarker { stream_seq: last_kept, ..last_seen },
-        None => MessageMarker::default(),
+        _ if last_empty > 0 => MessageMarker { stream_seq: last_empty, ..last_seen },
+        _ => MessageMarker::default(),
     };
-    Ok(Some(Rollback { last_kept, last_seen, reused_at }))
+    Ok(Some(Rollback { last_kept, last_empty, last_seen, reused_at }))
 }
 
 /// Returns whether the stream ends before the last seen message, or has reused a sequence up to that message.

@@ -256,6 +256,49 @@ fn rollback_is_found_although_the_message_at_the_position_was_removed() {
     }
 }
 
+/// Returns an inbox that has passed six messages, of which two remain, two are a hole and two are lost.
+fn with_hole() -> Site {
+    let mut site = having_passed("abcdef");
+    site.roll_back(4, MINUTE);
+    site.stream.messages.truncate(2);
+    site
+}
+
+#[test]
+fn hole_that_was_passed_is_not_counted_as_missed() {
+    for connects_first in [false, true] {
+        let mut site = with_hole();
+        if connects_first {
+            assert_eq!(site.connect(), StartReason::RolledBack);
+        }
+        site.publish("xyz");
+        assert_eq!(site.consume(), "xyz");
+        assert_eq!(site.db.int("SELECT missed FROM outboxd_inbox_position"), 0);
+    }
+}
+
+#[test]
+fn second_rollback_that_reuses_a_hole_is_found() {
+    let mut site = with_hole();
+    site.connect();
+    assert_eq!(site.connect(), StartReason::Continued);
+    site.roll_back(2, MINUTE);
+    site.publish("xyz");
+    assert_eq!(site.consume(), "xyz");
+}
+
+#[test]
+fn new_message_that_was_removed_from_a_reused_sequence_is_applied_when_it_is_refilled() {
+    let mut site = having_passed("abc");
+    site.roll_back(1, MINUTE);
+    site.publish("xy");
+    site.stream.messages.retain(|message| message.stream_seq != 2);
+    assert_eq!(site.consume(), "y");
+    site.lose_stream();
+    site.refill("abcxy");
+    assert_eq!(site.consume(), "x");
+}
+
 #[test]
 fn removed_message_at_the_position_is_no_rollback() {
     for removed in [4..=4, 3..=5, 1..=4] {
