@@ -36,6 +36,8 @@ use requests::PullRequests;
 
 /// Interval at which the consumer's state is read while no messages arrive.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The server may respond to the first poll before it has registered the first pull request, so the second follows soon.
+const SECOND_POLL_DELAY: Duration = Duration::from_millis(500);
 /// The consumer is checked if nothing arrives for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
 /// The consumer is checked if an ack is not confirmed within this time.
@@ -125,7 +127,7 @@ impl<'a> PullSession<'a> {
             confirmations: VecDeque::new(),
             flows: false,
             paused: false,
-            next_poll: now + POLL_INTERVAL,
+            next_poll: now + SECOND_POLL_DELAY,
             rejection: None,
         })
     }
@@ -135,14 +137,7 @@ impl<'a> PullSession<'a> {
         let mut tick = tokio::time::interval(self.tick_interval());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.pull().await?;
-        // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
-        // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
-        if let Ok(Some(consumer)) = self.durable.info().await {
-            self.observe(&consumer);
-            if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
-                self.flows();
-            }
-        }
+        self.poll(history).await;
         loop {
             self.handle_rejection().await?;
             self.deliver_batches().await?;
@@ -164,9 +159,20 @@ impl<'a> PullSession<'a> {
                     self.drain_messages()?;
                 }
                 event = self.events.receiver.recv() => self.on_event(event, history)?,
-                _ = tick.tick() => self.on_tick().await?,
+                _ = tick.tick() => self.on_tick(history).await?,
                 () = tokio::time::sleep_until(not_before), if is_delayed => {}
             }
+        }
+    }
+
+    /// Reads the consumer's state. A persistent failure is also detected as silence.
+    async fn poll(&mut self, history: &SessionHistory) {
+        let Ok(Some(consumer)) = self.durable.info().await else { return };
+        self.observe(&consumer);
+        // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
+        // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
+        if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
+            self.flows();
         }
     }
 
@@ -407,7 +413,7 @@ impl<'a> PullSession<'a> {
         Ok(())
     }
 
-    async fn on_tick(&mut self) -> StepResult {
+    async fn on_tick(&mut self, history: &SessionHistory) -> StepResult {
         let now = Instant::now();
         self.send_progress_acks(now).await?;
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
@@ -416,10 +422,7 @@ impl<'a> PullSession<'a> {
             self.check_consumer(silent).await?;
         } else if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
-            // A persistent failure is also detected as silence.
-            if let Ok(Some(consumer)) = self.durable.info().await {
-                self.observe(&consumer);
-            }
+            self.poll(history).await;
         }
         self.confirmations.retain(|(_, until)| now <= *until);
         Ok(())
