@@ -36,8 +36,11 @@ pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> De
 }
 
 pub(super) fn missed(messages: u64) -> Description {
-    let fix = "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events; a \
-               copy needs a resync instead";
+    let fix = format!(
+        "raise the stream's limits (max_age, max_msgs, max_bytes), and have the producers replay the events; after a \
+         power failure at the NATS server, run `{}` at each producer; a copy needs a resync instead",
+        suggest!(Verify, "--repair").render(&Target::default())
+    );
     Description::new(format!("the stream dropped {} before delivery to the inbox", count(messages, "message")), fix)
 }
 
