@@ -126,7 +126,8 @@ fn slow_start_extends_the_start_timeout() {
     machine.configure(&config(&fixture.url).replace(&format!("path = \"{DATABASE}\""), &long_timeout));
     machine.write("run/systemd/system/outboxd.service.d/limit.conf", "[Service]\nTimeoutStartSec=3\n");
     machine.run(&["systemctl", "daemon-reload"]);
-    let holder = format!("(echo 'BEGIN EXCLUSIVE;'; sleep 8) | sqlite3 {DATABASE}");
+    // `await_locked` takes the lock for a moment, so the holder needs a busy timeout.
+    let holder = format!("(echo 'BEGIN EXCLUSIVE;'; sleep 8) | sqlite3 -cmd '.timeout 10000' {DATABASE}");
     machine.run(&["systemd-run", "--unit=holder", "sh", "-c", &holder]);
     machine.await_locked(DATABASE);
     machine.run(&["systemctl", "start", "outboxd.service"]);
