@@ -298,17 +298,24 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
     let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
     let started = Instant::now();
     let mut removed = DeleteResult::default();
+    let mut newest_record = None;
     for id in ids {
         if removed.processed > 0 && started.elapsed() >= TIME_BUDGET {
             break;
         }
         removed.processed += 1;
+        if class == RetentionClass::Processed {
+            newest_record = newest_record.max(own_records::time_of(tx, *id)?);
+        }
         match statement.execute([id]) {
             Ok(n) => removed.deleted += n,
             // Another table references the row, or an application trigger protects it.
             Err(rusqlite::Error::SqliteFailure(error, _)) if error.code == ErrorCode::ConstraintViolation => {}
             Err(error) => return Err(StoreError::classify("delete expired rows", error)),
         }
+    }
+    if let Some(at) = newest_record.filter(|_| removed.deleted > 0) {
+        own_records::record_pruned(tx, at)?;
     }
     if class == RetentionClass::Published && removed.deleted > 0 {
         outcomes::prune(tx, ids[0], ids[removed.processed - 1])?;

@@ -11,7 +11,9 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::schema;
+use crate::event::Millis;
+use crate::outbox::rows::timestamp;
+use crate::schema::{self, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -34,6 +36,19 @@ pub(super) static SCAN: LazyLock<String> = LazyLock::new(|| {
 /// Deletes row `?1`, unless a row of the application has got that rowid since the scan.
 pub(super) static DELETE: LazyLock<String> =
     LazyLock::new(|| format!("DELETE FROM processed_events WHERE _rowid_ = ?1 AND {IS_OWN}"));
+
+/// Returns the time of a row, if it is a record of the inbox.
+pub(super) fn time_of(conn: &Connection, rowid: i64) -> Result<Option<Millis>> {
+    static SQL: LazyLock<String> =
+        LazyLock::new(|| format!("SELECT processed_at FROM processed_events WHERE _rowid_ = ?1 AND {IS_OWN}"));
+    conn.fetch_optional(&SQL, [rowid], |row| timestamp(row, 0)).map(Option::flatten).step(STEP)
+}
+
+/// Notes that a record with this time was deleted.
+pub(super) fn record_pruned(conn: &Connection, at: Millis) -> Result<()> {
+    let earlier = meta::INBOX_PRUNED_UNTIL.get(conn)?;
+    meta::INBOX_PRUNED_UNTIL.set(conn, earlier.map_or(at, |earlier| earlier.max(at)))
+}
 
 /// Returns whether an inbox has ever run on this file.
 pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {

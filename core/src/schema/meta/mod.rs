@@ -186,6 +186,10 @@ keys! {
     /// By durable consumer: what it has passed in earlier streams. Without the record, no event counts as passed, so
     /// none is lost.
     pub(crate) INBOX_PASSED: Family<Cache> = "inbox_passed:";
+    /// By durable consumer: the name of its inbox, if that is not its own name.
+    pub(crate) INBOX_NAME: Family<Text> = "inbox_name:";
+    /// The time of the newest dedupe record that retention has deleted.
+    pub(crate) INBOX_PRUNED_UNTIL: Key<Integer> = "inbox_pruned_until_ms";
     /// By durable consumer: the number of this database's own events that it has skipped.
     pub(crate) INBOX_SKIPPED_OWN: Family<Integer> = "inbox_skipped_own:";
     /// By durable consumer: the number of events without a handler that it has skipped.
