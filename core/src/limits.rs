@@ -94,6 +94,9 @@ pub(crate) const INBOX_HEADERS: usize = 64 * 1_024;
 /// Number of aggregates in each of the two generations of the cache that detects version jumps.
 pub(crate) const INBOX_VERSIONS: usize = 32_768;
 
+/// Maximum number of event types without a handler that an inbox logs. Any publisher can invent more.
+pub const INBOX_UNMATCHED_TYPES: usize = 100;
+
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
 pub(crate) const INBOX_PASSED_RANGES: usize = 16;
 /// Maximum number of gaps, and of messages next to a pause, that a durable consumer remembers of one stream.

@@ -14,6 +14,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::operate::{self, RowState};
 use crate::control::protocol::{Request, to_json};
+use crate::telemetry::humanize::count;
 pub(super) use args::InboxCommand;
 use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState};
 use outboxd_core::inbox::messages::{self, MessageDetails, MessageSummary};
@@ -53,7 +54,15 @@ pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit,
 }
 
 fn retry(context: &Context, which: MessageSelector, flags: ChangeFlags) -> Result<RowsReport, CliError> {
-    let (selection, notes) = select(context, which)?;
+    let (selection, mut notes) = select(context, which)?;
+    if let Selection::Dead(ids) = &selection {
+        let conn = open(context.database())?;
+        let mut overtaken = 0;
+        for id in ids {
+            overtaken += usize::from(messages::may_be_overtaken(&conn, *id)?);
+        }
+        notes.extend(overtaken_note(overtaken));
+    }
     let report = match selection {
         selection if flags.dry_run => preview(context, &selection, RowState::Done),
         Selection::Dead(ids) => BulkChange::for_rows(context, "retry", ids.len(), flags.json.json)
@@ -61,6 +70,17 @@ fn retry(context: &Context, which: MessageSelector, flags: ChangeFlags) -> Resul
         Selection::Waiting(ids) => waiting::retry(context, ids),
     };
     Ok(report?.with_preface(notes))
+}
+
+/// Returns the warning about dead letters that do not hold their aggregates, if there are any.
+fn overtaken_note(dead_letters: usize) -> Option<String> {
+    (dead_letters > 0).then(|| {
+        format!(
+            "later events may have passed {}, so a retry can bring back an older state; see \
+             docs/consuming/failures.md#order-after-a-dead-letter",
+            count(dead_letters as u64, "dead letter")
+        )
+    })
 }
 
 fn discard(
@@ -94,11 +114,19 @@ struct MessageList {
 impl Report for MessageList {
     /// The table has the columns that fit a terminal.
     fn text(&self, out: &mut Output) {
-        let rows = self.rows.iter().map(|row| cells![row.id, row.received_at, row.subject, row.event_id, row.reason]);
+        let rows = self.rows.iter().map(|row| {
+            let mark = if row.may_be_overtaken { " (later events may have passed it)" } else { "" };
+            let reason = row.reason.as_ref().map(|reason| format!("{reason}{mark}"));
+            cells![row.id, row.received_at, row.subject, row.event_id, reason]
+        });
         let listing = Listing::of(["id", "received_at", "subject", "event_id", "reason"], rows);
-        let Some(groups) = self.waiting.as_ref().filter(|groups| groups.events > 0) else { return out.table(&listing) };
-        if !listing.is_empty() {
+        let groups = self.waiting.as_ref().filter(|groups| groups.events > 0);
+        if groups.is_none() || !listing.is_empty() {
             out.table(&listing);
+        }
+        out.notes(overtaken_note(self.rows.iter().filter(|row| row.may_be_overtaken).count()));
+        let Some(groups) = groups else { return };
+        if !listing.is_empty() {
             out.line("");
         }
         waiting::describe_groups(groups, out);
@@ -227,6 +255,7 @@ mod tests {
             received_at: "2026-10-07 01:20:00.000".into(),
             done_at: None,
             durable: "hub".into(),
+            may_be_overtaken: false,
         }
     }
 

@@ -19,7 +19,7 @@ use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
 use crate::daemon::{StartError, exclusions, fail, store_failure, stream_backfill};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
-use crate::database::{ActorSlot, DatabaseContext};
+use crate::database::{ActorSlot, DatabaseContext, LeaderStatus};
 use crate::exit::Exit;
 use crate::limits;
 use crate::ports::{Broker, ConnectionState, WebhookEndpoints};
@@ -86,9 +86,9 @@ impl Database {
         let relay = ActorSlot::default();
         let has_relay = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.
-        let is_leader = watch::Sender::new(!has_relay);
-        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &is_leader);
-        let leadership = is_leader.subscribe();
+        let election = watch::Sender::new(if has_relay { LeaderStatus::TakingOver } else { LeaderStatus::Leader });
+        let (inboxes, consumers) = RunningInboxes::new(&config, &source, inboxes, &context, &election);
+        let leadership = election.subscribe();
         let gate = broker.restore_gate(&context, &config).await;
         if let (Some(gate), Some(_)) = (&gate, paused) {
             gate.set_paused(true);
@@ -106,7 +106,7 @@ impl Database {
                 partitioning: publisher_counts(&config),
                 paused: paused.is_some(),
                 reload,
-                is_leader,
+                leadership: election,
             }),
             relay_slot: relay.clone(),
             consumers,

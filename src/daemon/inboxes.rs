@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::daemon::supervisor::{ActorTree, SettingsUpdate};
 use crate::database::pool::Store;
-use crate::database::{ActorSlot, DatabaseContext};
+use crate::database::{ActorSlot, DatabaseContext, LeaderStatus};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use crate::telemetry::shared_status::ConsumerStatus;
@@ -27,14 +27,12 @@ pub(super) struct RunningInboxes {
 
 impl RunningInboxes {
     /// Prepares the enabled inboxes and returns the arguments with which the supervisor starts their consumers.
-    ///
-    /// `is_leader` reports whether this daemon is the leader.
     pub(super) fn new(
         config: &Config,
         source: &str,
         inboxes: Inboxes,
         context: &DatabaseContext,
-        is_leader: &watch::Sender<bool>,
+        leadership: &watch::Sender<LeaderStatus>,
     ) -> (Self, Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>) {
         let mut sources = Vec::new();
         let mut consumers = Vec::new();
@@ -46,8 +44,8 @@ impl RunningInboxes {
             if let Some(inbox) = inboxes.get(&inbox.durable).cloned() {
                 let context = context.clone();
                 let source = message_source.clone();
-                let is_leader = is_leader.subscribe();
-                consumers.push((ConsumerArgs { context, source, inbox, is_leader }, ActorSlot::default()));
+                let leadership = leadership.subscribe();
+                consumers.push((ConsumerArgs { context, source, inbox, leadership }, ActorSlot::default()));
             }
             sources.push((inbox.durable.clone(), message_source));
         }

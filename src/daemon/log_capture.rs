@@ -16,9 +16,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::{Config, LoadOptions, Watch};
 use crate::daemon::database::resolve_source;
 use crate::daemon::{StartError, fail, store_failure};
-use crate::database::DatabaseContext;
 use crate::database::pool::Store;
 use crate::database::writer::JobKind;
+use crate::database::{DatabaseContext, LeaderStatus};
 use crate::exit::Exit;
 use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher, thread_cpu_time};
@@ -131,7 +131,7 @@ impl LogCapture {
     pub(super) async fn start(
         context: &DatabaseContext,
         config: &Config,
-        is_leader: watch::Receiver<bool>,
+        leadership: watch::Receiver<LeaderStatus>,
     ) -> Result<Option<Self>, StoreError> {
         let Some(settings) = settings(config, context.store.path()) else {
             if let Captures::External(report) = context.store.read(Captures::read).await? {
@@ -168,7 +168,7 @@ impl LogCapture {
             context: context.clone(),
             runtime: Handle::current(),
             settings: settings.subscribe(),
-            is_leader: is_leader.clone(),
+            leadership: leadership.clone(),
             started,
             stop: stop.clone(),
             notifier,
@@ -187,7 +187,7 @@ impl LogCapture {
             .name("outboxd-capture".into())
             .spawn(move || target.enter(|| worker.run()))
             .map_err(|error| StoreError::Crashed(format!("cannot start the capture thread: {error}")))?;
-        wait_for_start(is_leader, is_started.clone()).await;
+        wait_for_start(leadership, is_started.clone()).await;
         Ok(Some(Self { settings, is_started, stop: Some(stop.drop_guard()) }))
     }
 
@@ -217,10 +217,10 @@ impl LogCapture {
 ///
 /// The time of the election is not counted against the capture. The reader runs only after the election, and needs the
 /// whole timeout to notice that it is late.
-async fn wait_for_start(mut is_leader: watch::Receiver<bool>, mut is_started: watch::Receiver<bool>) {
+async fn wait_for_start(mut leadership: watch::Receiver<LeaderStatus>, mut is_started: watch::Receiver<bool>) {
     tokio::select! {
         _ = is_started.wait_for(|is_started| *is_started) => return,
-        _ = is_leader.wait_for(|is_leader| *is_leader) => {}
+        _ = leadership.wait_for(|status| status.is_leader()) => {}
         () = tokio::time::sleep(START_TIMEOUT) => return,
     }
     let _ = tokio::time::timeout(START_TIMEOUT, is_started.wait_for(|is_started| *is_started)).await;
@@ -230,7 +230,7 @@ struct Worker {
     context: DatabaseContext,
     runtime: Handle,
     settings: watch::Receiver<ReaderSettings>,
-    is_leader: watch::Receiver<bool>,
+    leadership: watch::Receiver<LeaderStatus>,
     stop: CancellationToken,
     notifier: Option<FileNotifier>,
     opens: Option<OpenWatcher>,
@@ -257,7 +257,7 @@ impl Worker {
         let mut is_written = false;
         while !self.stop.is_cancelled() {
             self.heartbeat.expect_within(STEP_TIMEOUT);
-            if !*self.is_leader.borrow_and_update() {
+            if !self.leadership.borrow_and_update().is_leader() {
                 if let Some(reader) = &mut self.reader {
                     reader.close();
                 }
@@ -266,7 +266,7 @@ impl Worker {
                 let is_standby = self.context.shared_status.update(|status| status.relay_role == RelayRole::Standby);
                 self.started.send_modify(|is_started| *is_started |= is_standby);
                 let changed =
-                    self.runtime.block_on(async { tokio::time::timeout(MAX_WAIT, self.is_leader.changed()).await });
+                    self.runtime.block_on(async { tokio::time::timeout(MAX_WAIT, self.leadership.changed()).await });
                 if matches!(changed, Ok(Err(_))) {
                     break;
                 }

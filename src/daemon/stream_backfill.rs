@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use tokio::sync::watch;
 
-use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use crate::database::{DatabaseContext, LeaderStatus};
 use crate::limits;
 use crate::ports::ConnectionState;
 use outboxd_core::capture;
@@ -20,10 +20,10 @@ use outboxd_core::suggest;
 /// Resyncs the tables that have a gap, once this daemon can publish.
 pub(super) async fn run(
     context: DatabaseContext,
-    mut is_leader: watch::Receiver<bool>,
+    mut leadership: watch::Receiver<LeaderStatus>,
     mut connection: watch::Receiver<ConnectionState>,
 ) {
-    if is_leader.wait_for(|is_leader| *is_leader).await.is_err() {
+    if leadership.wait_for(|status| status.is_leader()).await.is_err() {
         return;
     }
     if connection.wait_for(|state| state.capabilities().is_some()).await.is_err() {

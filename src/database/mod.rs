@@ -40,6 +40,22 @@ pub struct DatabaseContext {
     pub metrics: Metrics,
 }
 
+/// Whether this daemon leads the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaderStatus {
+    Leader,
+    /// The election is in progress. A leader passes through this state after every change of the schema.
+    TakingOver,
+    /// Another daemon is the leader.
+    Standby,
+}
+
+impl LeaderStatus {
+    pub(crate) fn is_leader(self) -> bool {
+        self == Self::Leader
+    }
+}
+
 /// A handle to an actor that stays valid when the actor is restarted. Cheap to clone.
 pub struct ActorSlot<M>(Arc<Mutex<Option<ActorRef<M>>>>);
 

@@ -7,6 +7,7 @@
 //! Only the leader consumes, and a standby subscribes when it takes over. If two daemons briefly overlap, the position
 //! fences them: a batch changes nothing unless it continues from the recorded position.
 
+mod commit_log;
 mod copy_notices;
 mod http_delivery;
 
@@ -20,24 +21,21 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::database::writer::JobKind;
-use crate::database::{ActorResult, DatabaseContext, forward_changes};
+use crate::database::{ActorResult, DatabaseContext, LeaderStatus, forward_changes};
 use crate::limits;
 use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::ConsumerStatus;
+use commit_log::CommitLog;
 pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
-use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::inbox::apply::{ApplyResult, InboundBatch};
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
 use outboxd_core::inbox::inboxes::Inbox;
-use outboxd_core::inbox::position;
 use outboxd_core::inbox::start::Progress;
-use outboxd_core::inbox::types::Disposition;
-use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::inbox::waiting::WaitingSummary;
+use outboxd_core::inbox::{earlier_durables, position};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
-use outboxd_core::suggest;
 
 /// Describes the effect of too many waiting events, for the log and the status.
 const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until half of the waiting events are processed";
@@ -46,7 +44,7 @@ const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until hal
 #[derive(Debug)]
 pub enum ConsumerMsg {
     /// This daemon has become, or is no longer, the leader.
-    Leadership(bool),
+    Leadership(LeaderStatus),
     /// A batch from the source.
     Inbound(Box<Delivery>),
     /// The writer's result for the current job.
@@ -63,7 +61,7 @@ pub enum ConsumerMsg {
     ReadPosition(RpcReplyPort<Result<Option<Progress>, String>>),
     /// Overwrites the recorded position.
     ResetPosition(Progress, RpcReplyPort<Result<(), String>>),
-    /// The stream no longer has the message after the recorded position.
+    /// See [`DeliverySink::report_loss`].
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
     Reconfigure(Arc<Inbox>),
@@ -77,8 +75,7 @@ pub struct ConsumerArgs {
     pub context: DatabaseContext,
     pub source: Arc<dyn MessageSource>,
     pub inbox: Arc<Inbox>,
-    /// Whether this daemon is the leader.
-    pub is_leader: watch::Receiver<bool>,
+    pub leadership: watch::Receiver<LeaderStatus>,
 }
 
 /// The actor that consumes one inbox.
@@ -97,7 +94,7 @@ pub struct ConsumerState {
     http: HttpDeliveries,
     /// The waiting events as of the last commit.
     waiting: WaitingSummary,
-    versions: VersionTracker,
+    commits: CommitLog,
 }
 
 impl Actor for Consumer {
@@ -113,8 +110,8 @@ impl Actor for Consumer {
             .loops()
             .register(&format!("consumer {}", args.inbox.settings.durable), limits::STALL);
         heartbeat.set_idle();
-        tokio::spawn(forward_changes(args.is_leader.clone(), myself.clone(), |is_leader| {
-            ConsumerMsg::Leadership(*is_leader)
+        tokio::spawn(forward_changes(args.leadership.clone(), myself.clone(), |status| {
+            ConsumerMsg::Leadership(*status)
         }));
         Ok(ConsumerState {
             args,
@@ -126,14 +123,14 @@ impl Actor for Consumer {
             timer: None,
             http: HttpDeliveries::default(),
             waiting: WaitingSummary::default(),
-            versions: VersionTracker::default(),
+            commits: CommitLog::default(),
         })
     }
 
     async fn handle(&self, _: ActorRef<ConsumerMsg>, message: ConsumerMsg, state: &mut ConsumerState) -> ActorResult {
         state.heartbeat.beat();
         match message {
-            ConsumerMsg::Leadership(is_leader) => state.set_leader(is_leader),
+            ConsumerMsg::Leadership(status) => state.set_leadership(status),
             ConsumerMsg::Inbound(delivery) => state.on_inbound(*delivery),
             ConsumerMsg::Written(result) => state.step(ConsumerInput::Written(result)),
             ConsumerMsg::Wake => state.step(ConsumerInput::Tick),
@@ -197,16 +194,16 @@ impl ConsumerState {
         self.step(ConsumerInput::Batch(batch, receipt));
     }
 
-    fn set_leader(&mut self, is_leader: bool) {
-        if !is_leader {
+    fn set_leadership(&mut self, leadership: LeaderStatus) {
+        // A takeover leaves the requests in flight. The application would finish an aborted one after its successors.
+        if leadership == LeaderStatus::Standby {
+            self.http.reset();
+        }
+        if !leadership.is_leader() {
             self.subscription = None;
             self.step(ConsumerInput::StandBy);
-            self.http.reset();
-            return self
-                .args
-                .context
-                .shared_status
-                .update_inbox(&self.args.inbox.settings.durable, ConsumerStatus::stand_by);
+            let durable = &self.args.inbox.settings.durable;
+            return self.args.context.shared_status.update_inbox(durable, ConsumerStatus::stand_by);
         }
         if self.subscription.is_none() {
             self.subscription = Some(self.args.source.subscribe(Arc::new(ConsumerSink(self.myself.clone()))));
@@ -229,9 +226,23 @@ impl ConsumerState {
         let writer = self.args.context.writer.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::write_progress(tx, &inbox, &progress);
+            let durable = inbox.settings.durable.clone();
+            let job = move |tx: &rusqlite::Transaction<'_>| {
+                let predecessor = earlier_durables::unnamed_predecessor(tx, &inbox.settings)?;
+                position::write_progress(tx, &inbox, &progress)?;
+                Ok(predecessor)
+            };
             let written = writer.write(JobKind::Apply, job).await;
-            let _ = reply.send(written.map_err(|error| chain(&error)));
+            if let Ok(Some(previous)) = &written {
+                tracing::warn!(
+                    durable,
+                    previous,
+                    "inbox: this new durable takes over the deduplication records of the previous one, and skips the \
+                     events that were applied; set inbox.name to the previous durable, so that the inbox keeps its \
+                     records and dead letters beside other inboxes too"
+                );
+            }
+            let _ = reply.send(written.map(drop).map_err(|error| chain(&error)));
         });
     }
 
@@ -268,59 +279,8 @@ impl ConsumerState {
 
     /// Updates the metrics, the log and the status after a commit.
     fn report(&mut self, result: ApplyResult, became_full: bool) {
-        let mut applied = 0u64;
-        let mut duplicates = 0u64;
-        let mut stale = 0u64;
-        let mut dead: Vec<&DeadLetterCause> = Vec::new();
-        for disposition in &result.dispositions {
-            match disposition {
-                Disposition::Applied | Disposition::Stored => applied += 1,
-                Disposition::Duplicate => duplicates += 1,
-                Disposition::Stale | Disposition::Unchanged => stale += 1,
-                Disposition::Skipped | Disposition::Waiting(_) | Disposition::Restored => {}
-                Disposition::Dead(cause) => {
-                    self.args.context.metrics.inbox_dead(cause.label());
-                    dead.push(cause);
-                }
-            }
-        }
-        let metrics = &self.args.context.metrics;
         let durable = &self.args.inbox.settings.durable;
-        metrics.inbox_applied(applied);
-        metrics.inbox_duplicates(duplicates);
-        metrics.inbox_unmatched(result.unmatched);
-        metrics.inbox_stale(stale);
-        metrics.inbox_missed(result.missed);
-        metrics.inbox_emptied(result.emptied);
-        // Log once per batch, because any publisher can produce an unlimited number of dead letters.
-        if let Some(cause) = dead.first() {
-            let events = dead.len();
-            tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `{list}`", list = suggest!(InboxList));
-        }
-        if result.emptied > 0 {
-            let events = result.emptied;
-            tracing::error!(
-                durable,
-                events,
-                "inbox: too many dead letters; the content of the new dead letters was not stored"
-            );
-        }
-        if stale > 0 {
-            let events = stale;
-            tracing::warn!(
-                durable,
-                events,
-                "inbox: events changed nothing; a newer version may already have been applied"
-            );
-        }
-        for notice in &result.copy_notices {
-            copy_notices::log(durable, notice);
-        }
-        report_version_jumps(&mut self.versions, &self.args, &result.versions);
-        if result.missed > 0 {
-            let events = result.missed;
-            tracing::error!(durable, events, "inbox: the stream has dropped messages before they were delivered");
-        }
+        self.commits.record(durable, &self.args.context.metrics, &result);
         if result.waiting.awaiting_delivery > 0 {
             self.http.expect_more();
         }
@@ -403,27 +363,6 @@ impl ConsumerState {
             let _ = reply.send(());
         });
     }
-}
-
-/// Counts the version jumps of a batch and logs the first one.
-fn report_version_jumps(versions: &mut VersionTracker, args: &ConsumerArgs, applied: &[(String, i64)]) {
-    let mut jumps = applied.iter().filter_map(|(name, to)| Some((name, versions.record(name, *to)?, *to)));
-    let Some((name, from, to)) = jumps.next() else { return };
-    let events = 1 + jumps.count() as u64;
-    args.context.metrics.inbox_version_jumps(events);
-    let (source, aggregate) = name.split_once('\n').unwrap_or_default();
-    let durable = &args.inbox.settings.durable;
-    let aggregate = aggregate.replace('\n', "/");
-    tracing::warn!(
-        durable,
-        events,
-        source,
-        aggregate,
-        from,
-        to,
-        "inbox: the version of an aggregate has jumped; receivers that compare versions ignore later events that have \
-         lower versions"
-    );
 }
 
 /// The source's handle to the consumer. It holds only the actor reference, because the source runs on its own thread,

@@ -12,6 +12,7 @@ use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::endpoint::DeliveryResult;
+use outboxd_core::inbox::fingerprint::Fingerprint;
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::webhook::request::FORWARDED;
@@ -43,7 +44,7 @@ impl DeliveryClient {
                 Err(Failure::Closed(reason)) => return DeliveryResult::Ambiguous(reason),
             };
         let with_origin = |reason: String| format!("{}: {reason}", client.origin());
-        match DeliveryResult::from_status(status, retry_after, &detail) {
+        match DeliveryResult::from_status(Fingerprint::of_aggregate(event), status, retry_after, &detail) {
             DeliveryResult::Unavailable { reason, pause } => {
                 DeliveryResult::Unavailable { reason: with_origin(reason), pause }
             }
@@ -194,8 +195,9 @@ mod tests {
         fixture.receiver.always(Response::status(200).stalled_body());
         assert_eq!(fixture.post(&message()).await, DeliveryResult::Accepted);
         fixture.receiver.always(Response::status(500).body("oops"));
-        let rejected = DeliveryResult::Rejected("the application responded with 500: oops".into());
-        assert_eq!(fixture.post(&message()).await, rejected);
+        let reason = "the application responded with 500: oops".into();
+        let aggregate = Fingerprint::of_aggregate(&identify(&message()).unwrap());
+        assert_eq!(fixture.post(&message()).await, DeliveryResult::ServerError { reason, aggregate });
         fixture.receiver.always(Response::close());
         assert!(matches!(fixture.post(&message()).await, DeliveryResult::Ambiguous(_)));
         let busy = Response::status(503).header("date", "Wed, 21 Oct 2026 07:28:00 GMT");

@@ -14,7 +14,7 @@ use ractor::{Actor, ActorRef, RpcReplyPort, SupervisionEvent};
 use tokio::sync::watch;
 
 use crate::database::writer::JobKind;
-use crate::database::{ActorResult, DatabaseContext};
+use crate::database::{ActorResult, DatabaseContext, LeaderStatus};
 use crate::limits;
 use crate::ports::{Broker, RandomFn, WebhookEndpoints};
 use crate::relay::publisher::{LastAck, Publisher, PublisherArgs, PublisherMsg};
@@ -60,7 +60,7 @@ pub struct RelayArgs {
     /// Called by a standby before it takes over.
     pub reload: ReloadFn,
     /// Publishes whether this daemon is the leader, for components that only run on the leader.
-    pub is_leader: watch::Sender<bool>,
+    pub leadership: watch::Sender<LeaderStatus>,
 }
 
 /// The actor that runs the leader election and supervises the publishers.
@@ -75,7 +75,7 @@ pub(crate) struct SupervisorState {
     /// Indexed by partition, with `None` for a publisher that crashed. Empty unless this daemon is the leader.
     publishers: Vec<Option<ActorRef<PublisherMsg>>>,
     webhooks: WebhookActors,
-    is_leader: bool,
+    leadership: LeaderStatus,
     last_ack: Arc<LastAck>,
 }
 
@@ -95,7 +95,7 @@ impl Actor for RelaySupervisor {
             lock: None,
             publishers: Vec::new(),
             webhooks: WebhookActors::default(),
-            is_leader: false,
+            leadership: LeaderStatus::TakingOver,
             last_ack: Arc::default(),
         })
     }
@@ -157,8 +157,8 @@ impl SupervisorState {
         for effect in self.election.step(input, Instant::now()) {
             self.perform(effect).await?;
         }
-        let is_leader = self.is_leader;
-        self.args.is_leader.send_if_modified(|current| std::mem::replace(current, is_leader) != is_leader);
+        let leadership = self.leadership;
+        self.args.leadership.send_if_modified(|current| std::mem::replace(current, leadership) != leadership);
         Ok(())
     }
 
@@ -203,6 +203,7 @@ impl SupervisorState {
             }
             LeaderEffect::BecomeStandby { lost_epoch } => {
                 self.lock = None;
+                self.leadership = LeaderStatus::Standby;
                 self.webhooks.stop(&self.args.context);
                 status.update(|status| status.relay_role = RelayRole::Standby);
                 match lost_epoch {
@@ -214,7 +215,7 @@ impl SupervisorState {
             }
             LeaderEffect::BecomeLeader { epoch, claim } => {
                 status.update(|status| status.relay_role = RelayRole::Active);
-                self.is_leader = true;
+                self.leadership = LeaderStatus::Leader;
                 let publishers = self.args.broker.as_ref().map(|_| self.args.partitioning.publishers);
                 routine!(tenant, %epoch, publishers, "this daemon is the leader");
                 match claim {
@@ -264,7 +265,7 @@ impl SupervisorState {
             }
             LeaderEffect::Webhooks(command) => self.webhooks.perform(command, &self.args, &self.myself).await?,
             LeaderEffect::StopPublishers => {
-                self.is_leader = false;
+                self.leadership = LeaderStatus::TakingOver;
                 self.webhooks.suspend();
                 for publisher in self.publishers.drain(..).flatten() {
                     publisher.stop(Some("dismissed".into()));

@@ -8,13 +8,16 @@
 //! - Messages are processed in stream order. A batch changes nothing if it belongs to another stream, does not
 //!   continue from the recorded position, or shows that the stream has reused a processed sequence.
 //! - An event waits as long as an earlier event of its aggregate is waiting.
+//! - A waiting event is not skipped for lack of a handler, and an event that blocks its aggregate keeps its content.
 //! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
 
 mod continuity;
+mod dead_letters;
 mod dedupe_records;
 mod progress;
+mod route;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,27 +25,26 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::event::{Millis, time};
-use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
-use crate::inbox::copier::{self, CopyNotice, CopyTransaction, Gap};
+use crate::inbound::identity::{InboundEvent, identify};
+use crate::inbox::copier::{CopyNotice, CopyTransaction, Gap};
 use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
+use crate::inbox::earlier_durables::{EarlierDurables, Verdict};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::given_up::{self, Fingerprint};
-use crate::inbox::handlers::{self, Handler, HandlerContext, HandlerError, HttpHandler};
+use crate::inbox::fingerprint::Fingerprint;
+use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, HttpHandler};
 use crate::inbox::inboxes::Inbox;
-use crate::inbox::messages::{self, RetainedContent};
-use crate::inbox::position;
 use crate::inbox::skipped::{self, SkippedCounts};
-use crate::inbox::types::{
-    Backlog, Disposition, HandlerAction, MessageMarker, OwnEventsPolicy, RECHECK_INTERVAL, TableTarget, UnmatchedPolicy,
-};
+use crate::inbox::types::{Backlog, Disposition, MessageMarker, RECHECK_INTERVAL};
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
-use crate::jetstream::first_stored;
+use crate::inbox::{dedupe_table, messages, position};
 use crate::jetstream::inbound::InboundMessage;
+use crate::outbox::{generation, repeats};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::{limits, text};
+use crate::{limits, suggest, text};
 use dedupe_records::DedupeRecords;
 use progress::BatchProgress;
+use route::Route;
 
 /// Messages from a stream, in delivery order.
 #[derive(Clone, Debug, Default)]
@@ -66,6 +68,13 @@ pub struct ApplyResult {
     pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
+    /// The types of those messages, up to [`limits::INBOX_UNMATCHED_TYPES`].
+    pub unmatched_types: BTreeSet<String>,
+    /// The first event that changed nothing.
+    pub first_stale: Option<StaleEvent>,
+    /// The number of messages that were skipped because an [earlier durable](crate::inbox::earlier_durables) may have
+    /// applied them.
+    pub expired: u64,
     pub skipped: SkippedCounts,
     /// The number of messages that the stream dropped before they were delivered.
     pub missed: u64,
@@ -78,6 +87,13 @@ pub struct ApplyResult {
     pub copy_notices: Vec<CopyNotice>,
     /// A resync has rows left to check, which [`retry_waiting`] does.
     pub is_sweeping: bool,
+}
+
+/// An event whose handler has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StaleEvent {
+    pub event_type: String,
+    pub event_id: String,
 }
 
 /// Applies the messages in `range`.
@@ -100,7 +116,8 @@ pub fn apply(
     let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
     continuity::check(&settings.durable, &recorded, batch, range.clone())?;
     let mut acked = recorded.acked_seq;
-    let expired = position::expired_range(tx, settings, &batch.stream_created, now)?;
+    let last_seq = batch.messages[range.clone()].iter().map(|message| message.stream_seq).max().unwrap_or(0);
+    let earlier = EarlierDurables::read(tx, settings, &recorded, last_seq, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable, &recorded)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     let mut dispositions = Vec::with_capacity(range.len());
@@ -116,15 +133,24 @@ pub fn apply(
         if batch.is_unfiltered && seq - acked > 1 && !is_passed {
             job.count_missed(seq - acked - 1)?;
         }
-        let is_expired =
-            seq <= expired.stream_seq && message.stored_at < expired.stored_at && !inbox.was_emptied(tx, seq)?;
-        let is_repeat = is_passed || is_expired || dead.contains(message) || progress.has_passed_place(message)?;
+        let verdict = earlier.judge(message);
+        job.result.expired += u64::from(verdict == Verdict::Expired);
+        let is_repeat = is_passed || matches!(verdict, Verdict::Expired | Verdict::StillWaiting);
+        let is_repeat = is_repeat || dead.contains(message) || progress.has_passed_place(message)?;
         let is_repeat = is_repeat || (progress.has_returned(marker)? && job.is_original_given_up(message)?);
-        dispositions.push(if is_repeat {
-            Disposition::Duplicate
-        } else {
-            job.process(message, None, forced_failure.map(Err))?
-        });
+        let is_undone = progress.is_undone(marker)?;
+        let outbox_end = is_undone.then(|| generation::highest_seq(tx)).transpose()?;
+        let disposition =
+            if is_repeat { Disposition::Duplicate } else { job.process(message, None, forced_failure.map(Err))? };
+        if let Some(outbox_end) = outbox_end {
+            repeats::mark_emitted_again(tx, outbox_end, now)?;
+        }
+        if let Verdict::Replace(dead_letter) = verdict
+            && !matches!(disposition, Disposition::Skipped | Disposition::Duplicate)
+        {
+            messages::close(tx, dead_letter, now)?;
+        }
+        dispositions.push(disposition);
         progress.advance(acked, marker)?;
         acked = seq;
         if job.is_over_budget() {
@@ -140,6 +166,8 @@ pub fn apply(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletedDelivery {
     pub id: i64,
+    /// The event that the row had. After a restore, its id may name another event.
+    pub event: Option<Fingerprint>,
     /// Success, or the reason for the failure. `None` if the event no longer has an HTTP handler, in which case it is
     /// retried with its current handler.
     pub result: Option<std::result::Result<(), String>>,
@@ -177,9 +205,12 @@ pub fn retry_waiting(
     if !hold || is_idle()? {
         waiting::unblock_resolved(tx, inbox.name(), hold)?;
     }
-    for CompletedDelivery { id, result: outcome } in completed.iter().take(limit) {
-        // Another daemon may have processed the row.
+    for CompletedDelivery { id, event, result: outcome } in completed.iter().take(limit) {
+        // Another daemon may have processed the row, or a restore may have replaced it or put it behind another one.
         let Some(row) = waiting::get(tx, *id)? else { continue };
+        if !row.awaits_delivery || Fingerprint::of_message(&row.message) != *event {
+            continue;
+        }
         job.stream = row.stream.into();
         let outcome = outcome.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
         dispositions.push(job.process(
@@ -242,7 +273,8 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
-    /// The result of [`given_up::listed`], which is read for the first event that was published again.
+    /// The events that are [listed](crate::inbox::given_up::listed) as given up. They are read for the first event that
+    /// was published again.
     listed: Option<HashSet<Fingerprint>>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
@@ -364,18 +396,28 @@ impl<'a> ApplyJob<'a> {
         let result = match &event {
             Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
-            Ok(event) if known != Some(Ok(())) && self.was_given_up(message, event)? => Ok(Disposition::Duplicate),
-            Ok(event) => match self.route(event, message)? {
-                Err(disposition) => Ok(disposition),
-                Ok(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
+            // The application has the event, whatever has become of its handler since.
+            Ok(event) if known == Some(Ok(())) => self.attempt(message, event, &HttpHandler { is_delivered: true })?,
+            Ok(event) if self.was_given_up(message, event)? => Ok(Disposition::Duplicate),
+            Ok(event) => match self.route(event, message, row.is_some())? {
+                Route::Done(disposition) => Ok(disposition),
+                Route::AwaitHandler => Err(HandlerError::Blocked(format!(
+                    "no handler for type {:?} any more, so new events of this type are skipped; restore the handler, \
+                     or discard the event",
+                    event.event_type
+                ))),
+                Route::Run(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
+                    // The record may have expired by the time that the event has its turn.
+                    if self.dedupe.contains(&self.inbox.dedupe_key(event, dedupe_key))? {
+                        return Ok(Disposition::Duplicate);
+                    }
                     let reason = waiting::BEHIND.to_owned();
                     let wait = WaitState { retry_at: None, failures: 0, reason, dead_letter: None };
                     return self.defer(message, None, aggregate.as_deref(), wait);
                 }
-                Ok(handler) => match known {
+                Route::Run(handler) => match known {
                     Some(Err(reason)) => Err(HandlerError::failed(reason)),
-                    Some(Ok(())) => self.attempt(message, event, &HttpHandler { is_delivered: true })?,
-                    None => self.attempt(message, event, &*handler)?.inspect(|disposition| {
+                    _ => self.attempt(message, event, &*handler)?.inspect(|disposition| {
                         // A table handler skips the echo of a change that this database has passed on.
                         self.result.skipped.own += u64::from(*disposition == Disposition::Skipped);
                     }),
@@ -415,17 +457,19 @@ impl<'a> ApplyJob<'a> {
             Err(wait) => return self.defer(message, id, aggregate.as_deref(), wait),
         };
         if let Disposition::Dead(cause) = &disposition {
-            let blocks_aggregate = self.inbox.settings.block_on_dead && aggregate.is_some();
-            let dead_letter_id = self.store_dead_letter(message, event.as_ref().ok(), cause, blocks_aggregate)?;
-            if blocks_aggregate {
-                let wait =
-                    WaitState { retry_at: None, failures, reason: cause.to_string(), dead_letter: dead_letter_id };
-                self.defer(message, id, aggregate.as_deref(), wait)?;
-                return Ok(disposition);
+            if let (true, Ok(event), Some(aggregate)) = (self.inbox.settings.block_on_dead, &event, &aggregate) {
+                return self.hold(message, event, aggregate, (id, failures), cause);
             }
+            self.store_dead_letter(message, event.as_ref().ok(), cause)?;
         }
         if let Some(id) = id {
             waiting::remove(self.tx, id)?;
+        }
+        if let (Disposition::Stale | Disposition::Unchanged, Ok(event)) = (&disposition, &event) {
+            self.result.first_stale.get_or_insert_with(|| StaleEvent {
+                event_type: event.event_type.to_string(),
+                event_id: event.event_id.to_string(),
+            });
         }
         let version = event.ok().and_then(|event| event.aggregate_version);
         let has_run = matches!(
@@ -436,77 +480,6 @@ impl<'a> ApplyJob<'a> {
             self.result.versions.push((aggregate, version));
         }
         Ok(disposition)
-    }
-
-    /// Returns whether the sender has published the event again because a stream had lost it, and this consumer has
-    /// given the event up. A replay is not recognized, because an operator has asked for it.
-    fn was_given_up(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<bool> {
-        Ok(message.headers.contains(first_stored::HEADER) && self.is_given_up(event)?)
-    }
-
-    /// Returns whether this consumer has given up the refill of a message that has now returned itself.
-    fn is_original_given_up(&mut self, message: &InboundMessage) -> Result<bool> {
-        identify(message).map_or(Ok(false), |event| self.is_given_up(&event))
-    }
-
-    fn is_given_up(&mut self, event: &InboundEvent<'_>) -> Result<bool> {
-        let settings = &self.inbox.settings;
-        if self.listed.is_none() {
-            let began = Instant::now();
-            self.listed = Some(given_up::listed(self.tx, settings)?);
-            // A long list must not use up the budget of every transaction.
-            self.started += began.elapsed();
-        }
-        let event = Fingerprint::of(event);
-        let is_listed = self.listed.as_ref().is_some_and(|listed| listed.contains(&event));
-        Ok(is_listed || given_up::is_recorded(self.tx, &settings.durable, event)?)
-    }
-
-    /// Returns the handler for an event, or its disposition if no handler should run.
-    fn route(
-        &mut self,
-        event: &InboundEvent<'_>,
-        message: &InboundMessage,
-    ) -> Result<std::result::Result<Arc<dyn Handler>, Disposition>> {
-        let inbox = self.inbox;
-        let settings = &self.inbox.settings;
-        let table_target = |event_type: &str| self.is_copy.then(|| inbox.table_target(event_type)).flatten();
-        let target = table_target(&event.event_type);
-        if settings.own_events == OwnEventsPolicy::Skip
-            && !settings.own_source.is_empty()
-            && event.source == settings.own_source
-        {
-            if let Some(target) = target {
-                self.copies.note_own_event(self.tx, event, message, target)?;
-            }
-            self.result.skipped.own += 1;
-            return Ok(Err(Disposition::Skipped));
-        }
-        // The markers of a resync are meant for the table handler of its rows, and for no other handler.
-        if let Some(rows) = copier::announced_type(event) {
-            let handler = |target: &TableTarget| inbox.copier.marker_handler(target);
-            return Ok(table_target(&rows).map(handler).ok_or(Disposition::Skipped));
-        }
-        let handler = inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.tx, event));
-        if self.is_copy && (handler.is_none() || target.is_none()) {
-            self.copies.note_other_event(self.tx, event)?;
-        }
-        if let Some(handler) = handler {
-            return Ok(Ok(Arc::clone(handler)));
-        }
-        self.result.unmatched += 1;
-        Ok(match settings.unmatched {
-            UnmatchedPolicy::Skip => {
-                // The position does not cover the original of a refilled event, which may still return.
-                if message.headers.contains(first_stored::HEADER) {
-                    given_up::record(self.tx, &settings.durable, Fingerprint::of(event))?;
-                }
-                self.result.skipped.unmatched += 1;
-                Err(Disposition::Skipped)
-            }
-            UnmatchedPolicy::Store => Ok(handlers::for_action("*", &HandlerAction::Store, inbox.copier)),
-            UnmatchedPolicy::Dead => Err(Disposition::Dead(DeadLetterCause::Unmatched(event.event_type.to_string()))),
-        })
     }
 
     fn must_wait(&self, aggregate: Option<&str>) -> Result<bool> {
@@ -538,26 +511,39 @@ impl<'a> ApplyJob<'a> {
     ) -> Result<HandlerResult> {
         self.enforcement.set(handler.enforcement())?;
         let key = self.inbox.dedupe_key(event, dedupe_key);
-        let run_once = || {
-            let is_new = self.insert_dedupe_record(&key, event)?;
-            if is_new { self.run_handler(message, event, handler) } else { Ok(Ok(Disposition::Duplicate)) }
+        let needs_savepoint = !handler.is_single_statement() || self.has_triggers;
+        if needs_savepoint {
+            self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        }
+        let recorded = self.insert_dedupe_record(&key, event);
+        let has_record = recorded.is_ok();
+        let result = match recorded {
+            Ok(true) => self.run_handler(message, event, handler)?,
+            Ok(false) => Ok(Disposition::Duplicate),
+            Err(error) => Err(self.blame_dedupe_table(error)?),
         };
-        if handler.is_single_statement() && !self.has_triggers {
-            // A failed statement rolls itself back, so only the dedupe record has to be removed.
-            let result = run_once()?;
+        if needs_savepoint {
             if result.is_err() {
-                const DELETE: &str = "DELETE FROM processed_events WHERE event_id = ?1";
-                self.tx.execute_cached(DELETE, [&key]).step("delete a dedupe record")?;
+                self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
             }
-            return Ok(result);
+            self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
+        } else if result.is_err() && has_record {
+            // A failed statement rolls itself back, so only the dedupe record has to be removed.
+            const DELETE: &str = "DELETE FROM processed_events WHERE event_id = ?1";
+            self.tx.execute_cached(DELETE, [&key]).step("delete a dedupe record")?;
         }
-        self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
-        let result = run_once()?;
-        if result.is_err() {
-            self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
-        }
-        self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
         Ok(result)
+    }
+
+    /// Lets an event wait if its record was refused by a table that takes no record at all. Returns any other error.
+    fn blame_dedupe_table(&self, error: StoreError) -> Result<HandlerError> {
+        let is_refused = matches!(error, StoreError::Constraint(_) | StoreError::Sqlite(_)) && !self.tx.is_autocommit();
+        let problem = if is_refused { dedupe_table::find_problem(self.tx)? } else { None };
+        let Some(problem) = problem else { return Err(error) };
+        let doctor = suggest!(Doctor);
+        Ok(HandlerError::Blocked(format!(
+            "processed_events cannot take the inbox's records: {problem}; run `{doctor}`"
+        )))
     }
 
     fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
@@ -618,41 +604,6 @@ impl<'a> ApplyJob<'a> {
         let is_older = needs_escaping(&event.source) && exists(&self.inbox.dedupe_key(event, unescaped_dedupe_key))?
             || self.inbox.settings.has_unprefixed_keys && !event.source.is_empty() && exists(&event.event_id)?;
         Ok(!is_older)
-    }
-
-    /// Stores as much of a dead letter as the quota allows, and returns its id. One that blocks its aggregate always
-    /// gets a row.
-    fn store_dead_letter(
-        &mut self,
-        message: &InboundMessage,
-        event: Option<&InboundEvent<'_>>,
-        cause: &DeadLetterCause,
-        blocks_aggregate: bool,
-    ) -> Result<Option<i64>> {
-        let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
-        let is_emptied = retained != RetainedContent::Full;
-        self.result.emptied += u64::from(is_emptied);
-        if let Some(event) = event.map(Fingerprint::of) {
-            if is_emptied {
-                given_up::record(self.tx, &self.inbox.settings.durable, event)?;
-            } else if let Some(listed) = &mut self.listed {
-                listed.insert(event);
-            }
-        }
-        if is_emptied
-            && self.is_copy
-            && let Some(event) = event
-        {
-            let gap = Gap::Discarded { source: Some(&event.source), aggregate_type: event.aggregate_type.as_deref() };
-            self.copies.note_gap(self.tx, gap)?;
-        }
-        if retained == RetainedContent::Nothing && !blocks_aggregate {
-            return Ok(None);
-        }
-        let reason = text::sanitize_reason(&cause.to_string());
-        // The application may have a trigger for dead letters.
-        self.enforcement.set(Enforcement::FULL)?;
-        messages::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
     }
 }
 

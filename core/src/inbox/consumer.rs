@@ -41,7 +41,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 pub enum ConsumerInput<R> {
     /// This daemon has become the leader, and has subscribed to the stream.
     Start,
-    /// This daemon is no longer the leader. A batch that has been begun is finished, and the others are dropped.
+    /// This daemon is no longer the leader, or has to take over again after a schema change. A batch that has been
+    /// begun is finished, and the others are dropped. The results of HTTP deliveries are kept for the next start.
     StandBy,
     /// A batch from the stream.
     Batch(InboundBatch, R),
@@ -148,7 +149,6 @@ impl<R> ConsumerStateMachine<R> {
             ConsumerInput::StandBy => {
                 self.is_active = self.is_draining;
                 self.queue.clear();
-                self.completed.clear();
             }
             ConsumerInput::Batch(batch, receipt) => self.queue.push_back((batch, receipt)),
             ConsumerInput::Written(result) => self.on_written(result, environment),
@@ -227,8 +227,7 @@ impl<R> ConsumerStateMachine<R> {
             (Activity::Applying(batch), Ok(result)) => self.on_batch_committed(batch, result, environment),
             (Activity::Applying(batch), Err(error)) => self.on_batch_failed(batch, error, environment),
             (Activity::Retrying { deliveries }, Ok(result)) => {
-                // The buffer is shorter if leadership was lost in the meantime.
-                self.completed.drain(..deliveries.min(self.completed.len()));
+                self.completed.drain(..deliveries);
                 self.retries.on_committed(&result, environment);
                 self.report(result);
             }

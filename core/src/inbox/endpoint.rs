@@ -12,6 +12,10 @@
 //! Some failures, such as a closed connection, can be caused by either the application or the event. The event is then
 //! isolated: only one such event is sent at a time, so that it cannot make another one fail. Its failure counts only if
 //! the application has responded to other events since the previous failure.
+//!
+//! The status 500 counts if the application has accepted another event since the event's previous failure. It also
+//! counts if nothing can show an outage: no other aggregate has got it since the latest acceptance, or is about to be
+//! tried.
 
 mod queue;
 #[cfg(test)]
@@ -21,6 +25,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::backoff::doubled;
+use crate::inbox::fingerprint::Fingerprint;
 use crate::limits;
 use queue::{DeliveryQueue, Group, Suspicion};
 
@@ -46,6 +51,8 @@ pub enum DeliveryResult {
     Accepted,
     /// The application rejected this event, for the given reason.
     Rejected(String),
+    /// The status 500, with which frameworks respond to a bug and to an outage of the application's database alike.
+    ServerError { reason: String, aggregate: Fingerprint },
     /// The application is unreachable or has asked for a pause.
     Unavailable {
         reason: String,
@@ -61,8 +68,9 @@ pub enum DeliveryResult {
 }
 
 impl DeliveryResult {
-    /// Classifies an HTTP response. `pause` is the delay in `Retry-After`, and `text` is the start of the body.
-    pub fn from_status(status: u16, pause: Option<Duration>, text: &str) -> Self {
+    /// Classifies the HTTP response to an event of `aggregate`. `pause` is the delay in `Retry-After`, and `text` is
+    /// the start of the body.
+    pub fn from_status(aggregate: Fingerprint, status: u16, pause: Option<Duration>, text: &str) -> Self {
         let reason = match text.trim() {
             "" => format!("the application responded with {status}"),
             text => format!("the application responded with {status}: {text}"),
@@ -73,6 +81,7 @@ impl DeliveryResult {
             429 | 503 => DeliveryResult::Busy(reason),
             // These may mean a wrong secret, a wrong path, or a proxy whose upstream is down.
             401 | 404 | 502 | 504 => DeliveryResult::Ambiguous(reason),
+            500 => DeliveryResult::ServerError { reason, aggregate },
             _ => DeliveryResult::Rejected(reason),
         }
     }
@@ -87,7 +96,10 @@ pub struct EndpointState {
     outage: Option<EndpointOutage>,
     /// The number of responses so far that accepted or rejected an event.
     responses: u64,
-    /// The number of other results since the last of those responses.
+    /// Its value after the latest acceptance.
+    last_acceptance: u64,
+    server_errors: ServerErrors,
+    /// The number of results since the last response.
     failures_in_a_row: u32,
     /// How many of those were first tries.
     untried_failures: u32,
@@ -98,6 +110,22 @@ pub struct EndpointState {
     /// The number of deliveries so far, and its value when each [`Group`] last had its turn.
     started: u64,
     last_turns: [u64; Group::ALL.len()],
+}
+
+/// The aggregates that have got the status 500 since the latest acceptance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum ServerErrors {
+    #[default]
+    None,
+    One(Fingerprint),
+    Several,
+}
+
+impl ServerErrors {
+    fn with(self, aggregate: Fingerprint) -> Self {
+        let only_this = Self::One(aggregate);
+        if self == Self::None || self == only_this { only_this } else { Self::Several }
+    }
 }
 
 #[derive(Debug)]
@@ -213,13 +241,21 @@ impl EndpointState {
         let (reason, suspicion, counts) = match result {
             DeliveryResult::Accepted => {
                 self.on_response();
+                self.last_acceptance = self.responses;
+                self.server_errors = ServerErrors::None;
                 self.queue.forget(event);
                 return Some(Ok(()));
             }
-            DeliveryResult::Rejected(reason) => {
-                self.on_response();
-                self.queue.record_failure(event, None, self.responses);
-                return Some(Err(reason));
+            DeliveryResult::Rejected(reason) => return Some(Err(self.reject(event, reason))),
+            DeliveryResult::ServerError { reason, aggregate } => {
+                self.server_errors = self.server_errors.with(aggregate);
+                let has_others_to_try = !self.in_flight.is_empty() || self.queue.has_untried_events();
+                let is_alone = self.server_errors != ServerErrors::Several && !has_others_to_try;
+                if is_alone || self.queue.last_failed_before(event, self.last_acceptance) {
+                    return Some(Err(self.reject(event, reason)));
+                }
+                self.on_failure(group, PROBE_PACE, now);
+                (reason, None, false)
             }
             // The application has not seen the event, so it keeps its place among the isolated ones.
             DeliveryResult::Unavailable { reason, pause: None } if group == Group::Isolated => {
@@ -253,6 +289,13 @@ impl EndpointState {
             self.queue.retry_later(event, now);
         }
         counts.then_some(Err(reason))
+    }
+
+    /// Handles a response that is the fault of the event, and returns its reason.
+    fn reject(&mut self, event: i64, reason: String) -> String {
+        self.on_response();
+        self.queue.record_failure(event, None, self.responses);
+        reason
     }
 
     fn track_refusals(&mut self, group: Group, result: &DeliveryResult) {

@@ -9,38 +9,23 @@
 use std::collections::HashSet;
 
 use rusqlite::{Connection, Transaction};
-use twox_hash::XxHash64;
 
-use crate::inbound::identity::InboundEvent;
+use crate::inbox::fingerprint::Fingerprint;
 use crate::inbox::types::InboxSettings;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 const READ: &str = "look up an inbound event that was given up";
 
-/// The hash of an event's source and id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Fingerprint(u64);
-
-impl Fingerprint {
-    pub(crate) fn new(source: &str, event_id: &str) -> Self {
-        Self(XxHash64::oneshot(0, [source, "\n", event_id].concat().as_bytes()))
-    }
-
-    pub(crate) fn of(event: &InboundEvent<'_>) -> Self {
-        Self::new(&event.source, &event.event_id)
-    }
-
-    fn key(self, durable: &str) -> String {
-        format!("given up\t{durable}\t{:016x}", self.0)
-    }
+fn key(durable: &str, event: Fingerprint) -> String {
+    format!("given up\t{durable}\t{event}")
 }
 
 /// Records an event that leaves no row behind.
 pub(crate) fn record(tx: &Transaction<'_>, durable: &str, event: Fingerprint) -> Result<()> {
     const SQL: &str = "INSERT INTO processed_events (event_id, processed_at)
         VALUES (?1, strftime('%Y-%m-%d %H:%M:%fZ', 'now')) ON CONFLICT (event_id) DO NOTHING";
-    tx.execute_cached(SQL, [event.key(durable)]).map(drop).step("record an inbound event that was given up")
+    tx.execute_cached(SQL, [key(durable, event)]).map(drop).step("record an inbound event that was given up")
 }
 
 /// Records a row of `inbox_events` before it is removed, if it is the dead letter of an identified event.
@@ -53,7 +38,7 @@ pub(crate) fn record_dead_letter(tx: &Transaction<'_>, id: i64) -> Result<()> {
 }
 
 pub(super) fn is_recorded(conn: &Connection, durable: &str, event: Fingerprint) -> Result<bool> {
-    conn.exists("SELECT 1 FROM processed_events WHERE event_id = ?1", [event.key(durable)]).step(READ)
+    conn.exists("SELECT 1 FROM processed_events WHERE event_id = ?1", [key(durable, event)]).step(READ)
 }
 
 /// Returns the dead letters of a durable consumer, and the discarded events that the audit log still has. The audit log

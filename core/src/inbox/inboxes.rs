@@ -1,19 +1,17 @@
 //! The inboxes of a database, each with its settings and handlers.
 
-use std::collections::HashSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use rusqlite::Connection;
 
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::copier::Copier;
 use crate::inbox::handlers::{self, Handler, Handlers};
-use crate::inbox::messages::{self, DeadLetterQuota};
 use crate::inbox::position;
+use crate::inbox::quota::DeadLetterQuota;
 use crate::inbox::routes::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, TableTarget, UnmatchedPolicy};
 use crate::sqlite::error::Result;
-use crate::sqlite::values::sql_seq;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {
@@ -23,8 +21,6 @@ pub struct Inbox {
     pub(super) copier: &'static dyn Copier,
     pub(super) restorer: Arc<dyn Handler>,
     pub(super) quota: DeadLetterQuota,
-    /// The stream sequences of the previous durable consumer's emptied dead letters, loaded on first use.
-    emptied: OnceLock<HashSet<i64>>,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -43,15 +39,7 @@ impl Inbox {
             .map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action, copier)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        Self {
-            settings,
-            routes,
-            handlers,
-            copier,
-            restorer: copier.restorer(),
-            quota: DeadLetterQuota::default(),
-            emptied: OnceLock::new(),
-        }
+        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota: DeadLetterQuota::default() }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -62,14 +50,6 @@ impl Inbox {
     /// Whether any handler posts events to the application.
     pub fn has_http_handler(&self) -> bool {
         self.settings.handlers.iter().any(|(_, action)| matches!(action, HandlerAction::Http(_)))
-    }
-
-    /// Returns whether the message became an emptied dead letter. Such a message was never applied, however old it is.
-    pub(super) fn was_emptied(&self, conn: &Connection, seq: u64) -> Result<bool> {
-        if self.emptied.get().is_none() {
-            let _ = self.emptied.set(messages::emptied_seqs(conn, &self.settings.name)?);
-        }
-        Ok(self.emptied.get().is_some_and(|emptied| emptied.contains(&sql_seq(seq))))
     }
 
     /// Returns the endpoint for this event type, or `None` if it has no HTTP handler.

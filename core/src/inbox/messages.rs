@@ -3,12 +3,9 @@
 //! | State | Meaning |
 //! |---|---|
 //! | `stored` | Waiting for the application to process it |
-//! | `done` | Processed by the application, or a dead letter that was retried successfully |
+//! | `done` | Processed by the application, or a dead letter that was retried successfully or read again |
 //! | `dead` | A dead letter, with its reason |
 
-use std::collections::HashSet;
-
-use parking_lot::Mutex;
 use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -28,20 +25,11 @@ use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
-use crate::{limits, suggest, text};
+use crate::{suggest, text};
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.
 pub(crate) const EMPTIED: &str = "{}";
-
-/// Returns the stream sequences of a durable consumer's emptied dead letters.
-pub(crate) fn emptied_seqs(conn: &Connection, durable: &str) -> Result<HashSet<i64>> {
-    const SQL: &str = "SELECT stream_seq FROM inbox_events
-        WHERE state = 'dead' AND headers_json = ?1 AND durable = ?2 AND stream_seq IS NOT NULL";
-    let found =
-        conn.fetch_all(SQL, [EMPTIED, durable], |row| row.get(0)).step("read which dead letters were emptied")?;
-    Ok(found.into_iter().collect())
-}
 
 /// Stores a message for the application, or as a dead letter if `reason` is set. Returns the row id.
 ///
@@ -82,74 +70,6 @@ pub(crate) fn insert(
     ];
     tx.execute_cached(SQL, row).step("store an inbound message")?;
     Ok(tx.last_insert_rowid())
-}
-
-/// How much of a dead letter is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetainedContent {
-    Full,
-    /// Only the subject, sequence and reason.
-    MetadataOnly,
-    Nothing,
-}
-
-/// Enforces the limits on the number and size of dead letters.
-///
-/// Usage is counted on first use and then cached for a minute. It has to be recounted because operators discard dead
-/// letters and other inboxes add them.
-#[derive(Debug, Default)]
-pub(crate) struct DeadLetterQuota(Mutex<Option<QuotaUsage>>);
-
-#[derive(Clone, Copy, Debug)]
-struct QuotaUsage {
-    letters: u64,
-    bytes: u64,
-    counted_at: Millis,
-}
-
-/// How long the cached usage stays valid.
-const RECOUNT_INTERVAL_MS: u64 = 60_000;
-
-impl DeadLetterQuota {
-    /// Discards the cached count.
-    pub(crate) fn invalidate(&self) {
-        *self.0.lock() = None;
-    }
-
-    /// Reserves space for a dead letter and returns how much of it may be stored.
-    pub(crate) fn reserve(&self, conn: &Connection, message: &InboundMessage, now: Millis) -> Result<RetainedContent> {
-        let mut cached = self.0.lock();
-        let mut used = match *cached {
-            Some(used) if now.abs_diff(used.counted_at) < RECOUNT_INTERVAL_MS => used,
-            _ => QuotaUsage::count(conn, now)?,
-        };
-        let bytes = used.bytes.saturating_add(message.approx_size() as u64);
-        let retained = if used.letters >= limits::DEAD_LETTERS {
-            RetainedContent::Nothing
-        } else if bytes > limits::DEAD_LETTER_BYTES {
-            RetainedContent::MetadataOnly
-        } else {
-            RetainedContent::Full
-        };
-        used.letters += u64::from(retained != RetainedContent::Nothing);
-        if retained == RetainedContent::Full {
-            used.bytes = bytes;
-        }
-        *cached = Some(used);
-        Ok(retained)
-    }
-}
-
-impl QuotaUsage {
-    fn count(conn: &Connection, now: Millis) -> Result<Self> {
-        // `length` and `octet_length` do not read the content of a large value.
-        const SQL: &str = "SELECT count(*), coalesce(sum(length(payload) + coalesce(octet_length(headers_json), 0)), 0)
-            FROM inbox_events WHERE state = 'dead'";
-        let number = |row: &rusqlite::Row<'_>, index| row.get::<_, i64>(index).map(i64::unsigned_abs);
-        let read =
-            |row: &rusqlite::Row<'_>| Ok(Self { letters: number(row, 0)?, bytes: number(row, 1)?, counted_at: now });
-        conn.fetch_one(SQL, [], read).step("count the dead letters")
-    }
 }
 
 /// Serializes headers as a JSON object of strings, with an array for a repeated name. Returns `None` if there are none.
@@ -194,7 +114,7 @@ pub(crate) fn read_message(row: &rusqlite::Row<'_>) -> rusqlite::Result<InboundM
     })
 }
 
-/// A row of `inbox_events` without headers and payload. The fields are named after the columns. Times are UTC.
+/// A row of `inbox_events` without headers and payload. Most fields are named after the columns. Times are UTC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[schemars(rename = "Letter")]
 pub struct MessageSummary {
@@ -213,6 +133,8 @@ pub struct MessageSummary {
     pub received_at: String,
     pub done_at: Option<String>,
     pub durable: String,
+    /// True for a dead letter that does not hold its aggregate, so that later events may have been applied before it.
+    pub may_be_overtaken: bool,
 }
 
 /// A complete row of `inbox_events`.
@@ -226,8 +148,31 @@ pub struct MessageDetails {
     pub payload_bytes: usize,
 }
 
-const COLUMNS: &str = "id, source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, subject,
-    stream, stream_seq, state, reason, received_at, done_at, durable";
+/// The condition for a dead letter that has an aggregate and does not hold it. Nothing has passed a dead letter that is
+/// the last message which its stream's durable consumers have read.
+macro_rules! may_be_overtaken {
+    () => {
+        "(state = 'dead' AND aggregate_type IS NOT NULL AND coalesce(aggregate_id, '') <> ''
+            AND NOT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE letter = inbox_events.id)
+            AND EXISTS (SELECT 1 FROM outboxd_inbox_position AS position
+                WHERE position.stream = inbox_events.stream AND settled_seq IS NOT inbox_events.stream_seq))"
+    };
+}
+
+const COLUMNS: &str = concat!(
+    "id, source, event_id, event_type, aggregate_type, aggregate_id, aggregate_version, subject, stream, stream_seq,
+    state, reason, received_at, done_at, durable, ",
+    may_be_overtaken!()
+);
+
+/// What a retry says about a dead letter that [may be overtaken](MessageSummary::may_be_overtaken).
+pub const OVERTAKEN: &str = "later events of its aggregate may have passed it";
+
+/// Returns [`MessageSummary::may_be_overtaken`], or `false` if there is no such row.
+pub fn may_be_overtaken(conn: &Connection, id: i64) -> Result<bool> {
+    const SQL: &str = concat!("SELECT 1 FROM inbox_events WHERE id = ?1 AND ", may_be_overtaken!());
+    conn.exists(SQL, [id]).step("read a dead letter")
+}
 
 fn read_summary(row: &rusqlite::Row<'_>) -> rusqlite::Result<MessageSummary> {
     Ok(MessageSummary {
@@ -246,6 +191,7 @@ fn read_summary(row: &rusqlite::Row<'_>) -> rusqlite::Result<MessageSummary> {
         received_at: row.get(12)?,
         done_at: row.get(13)?,
         durable: row.get(14)?,
+        may_be_overtaken: row.get(15)?,
     })
 }
 
@@ -263,10 +209,10 @@ pub fn list(conn: &Connection, state: &str, after: i64, limit: usize) -> Result<
 pub fn show(conn: &Connection, id: i64) -> Result<MessageDetails> {
     let sql = format!("SELECT {COLUMNS}, headers_json, payload FROM inbox_events WHERE id = ?1");
     let read = |r: &rusqlite::Row<'_>| {
-        let payload = read_bytes(r, 16)?;
+        let payload = read_bytes(r, 17)?;
         Ok(MessageDetails {
             row: read_summary(r)?,
-            headers_json: r.get(15)?,
+            headers_json: r.get(16)?,
             payload: String::from_utf8_lossy(&payload).into_owned(),
             payload_bytes: payload.len(),
         })
@@ -327,11 +273,10 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
             format!("its content was not stored, so it cannot be retried; it was message {seq} of stream {stream}");
         return Ok(DeadLetterRetry { id, state: RetryState::Dead, detail });
     }
-    match reapply(tx, inbox, id, (&stream, &message), now)? {
+    let is_overtaken = may_be_overtaken(tx, id)?;
+    match reapply(tx, inbox, id, (&stream, &message), is_overtaken, now)? {
         Ok(detail) => {
-            const DONE: &str = "UPDATE inbox_events SET state = 'done', done_at = ?2 WHERE id = ?1";
-            tx.execute(DONE, (id, time::format_stored(now))).step("update a dead letter")?;
-            waiting::unblock(tx, id)?;
+            close(tx, id, now)?;
             Ok(DeadLetterRetry { id, state: RetryState::Done, detail })
         }
         Err(reason) => {
@@ -343,12 +288,20 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     }
 }
 
+/// Marks a dead letter as done, and unblocks its aggregate.
+pub(super) fn close(tx: &Transaction<'_>, id: i64, now: Millis) -> Result<()> {
+    const SQL: &str = "UPDATE inbox_events SET state = 'done', done_at = ?2 WHERE id = ?1";
+    tx.execute_cached(SQL, (id, time::format_stored(now))).step("update a dead letter")?;
+    waiting::unblock(tx, id)
+}
+
 /// Applies the message of a dead letter. The inner result is the detail on success, or the reason it stays dead.
 fn reapply(
     tx: &Transaction<'_>,
     inbox: &Inbox,
     dead_letter: i64,
     (stream, message): (&str, &InboundMessage),
+    is_overtaken: bool,
     now: Millis,
 ) -> Result<std::result::Result<String, String>> {
     const STEP: &str = "retry a dead letter";
@@ -368,12 +321,15 @@ fn reapply(
     if let Ok(disposition @ (Disposition::Applied | Disposition::Stored | Disposition::Unchanged)) = &attempt {
         position::update_counters(tx, &inbox.settings.durable, std::slice::from_ref(disposition), 0)?;
     }
+    let is_table = inbox.table_target(&event.event_type).is_some();
+    // A table handler applies no event that a later one has made obsolete.
+    let took_effect = |what: &str| if is_overtaken && !is_table { format!("{what}; {OVERTAKEN}") } else { what.into() };
     let result = match attempt {
-        Ok(Disposition::Applied) => Ok("applied".to_owned()),
-        Ok(Disposition::Stored) => Ok("stored".to_owned()),
+        Ok(Disposition::Applied) => Ok(took_effect("applied")),
+        Ok(Disposition::Stored) => Ok(took_effect("stored")),
         Ok(Disposition::Unchanged) => Ok("applied; there was nothing to change".to_owned()),
         // The table handler knows that the event is obsolete, which another handler only presumes.
-        Ok(Disposition::Stale) if inbox.table_target(&event.event_type).is_some() => {
+        Ok(Disposition::Stale) if is_table => {
             Ok("skipped, because a later event of its row has been applied".to_owned())
         }
         Ok(Disposition::Skipped) | Err(HandlerError::LeftOut) => Ok("skipped".to_owned()),
@@ -383,7 +339,7 @@ fn reapply(
         Err(HandlerError::Failed(reason) | HandlerError::Blocked(reason)) => Err(reason),
         Err(HandlerError::NeedsHttpDelivery) => {
             requeue_for_delivery(tx, inbox, dead_letter, (stream, message), &event, now)?;
-            Ok("it will be posted to the application again".to_owned())
+            Ok(took_effect("it will be posted to the application again"))
         }
     };
     if result.is_err() {

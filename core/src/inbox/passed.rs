@@ -22,7 +22,7 @@ use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::Result;
 pub(super) use trail::{Trail, is_pause};
 
-const NANOS_PER_MILLI: i64 = 1_000_000;
+pub(super) const NANOS_PER_MILLI: i64 = 1_000_000;
 
 /// How far the time of an ack may be from the time at which its message was stored.
 const ACK_SLACK: Millis = 2_000;
@@ -39,6 +39,19 @@ pub struct Passed {
     /// The trail up to the current position. The position itself is no range, because its stream may have reused
     /// sequences unnoticed, and a repair brings messages that were deleted before they were read.
     pub(super) trail: Trail,
+    /// Set if the consumer was meant to read every message, but has begun where that of a lost database had stopped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unread: Option<StreamPrefix>,
+    /// Set if the database was restored: the messages that it may have processed before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    undone: Option<StreamPrefix>,
+}
+
+/// The messages of a stream up to a sequence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct StreamPrefix {
+    stream_created: String,
+    last_seq: u64,
 }
 
 /// Where and when a consumer with `deliver = "new"` began.
@@ -102,6 +115,39 @@ impl Passed {
     pub(super) fn write(&self, tx: &Transaction<'_>, durable: &str) -> Result<()> {
         let key = PASSED.of(durable);
         if *self == Self::default() { key.delete(tx) } else { key.set(tx, self) }
+    }
+
+    /// Records that the messages up to `last_seq` went to a database that this one has replaced.
+    pub fn set_unread(&mut self, stream_created: &str, last_seq: u64) {
+        self.unread = Some(StreamPrefix { stream_created: stream_created.to_owned(), last_seq });
+    }
+
+    /// Returns the sequence that [`Self::set_unread`] has recorded.
+    pub fn unread_until(&self) -> Option<u64> {
+        self.unread.as_ref().map(|unread| unread.last_seq)
+    }
+
+    /// Records that a restore has taken the position back from `last_seq`.
+    pub fn set_undone(&mut self, stream_created: &str, last_seq: u64) {
+        if !self.is_undone(stream_created, last_seq) {
+            self.undone = Some(StreamPrefix { stream_created: stream_created.to_owned(), last_seq });
+        }
+    }
+
+    /// Returns whether a handler may have run for this message before the database was restored.
+    pub(super) fn is_undone(&self, stream_created: &str, seq: u64) -> bool {
+        self.undone.as_ref().is_some_and(|undone| undone.stream_created == stream_created && seq <= undone.last_seq)
+    }
+
+    /// Returns the sequence up to which the consumer is known to have read nothing of a stream, or 0.
+    pub(super) fn began_after(&self, stream_created: &str) -> u64 {
+        if let Some(unread) = self.unread.as_ref().filter(|unread| unread.stream_created == stream_created) {
+            return unread.last_seq;
+        }
+        let (Some(beginning), Some(first)) = (&self.beginning, self.ranges.first()) else { return 0 };
+        // There is no such range if the stream was empty, or if later ranges have displaced it.
+        let ends_at_beginning = first.last == stored_by(first.last.stream_seq, beginning.at);
+        if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
     /// Records that the consumer has passed a stream up to `last`, along the current trail.

@@ -5,14 +5,13 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
 use crate::inbox::copier::Gap;
 use crate::inbox::inboxes::Inbox;
 use crate::inbox::passed::Passed;
 use crate::inbox::start::Progress;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
 use crate::jetstream::inbound::InboundMessage;
-use crate::schema;
+use crate::schema::{self, meta};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
@@ -70,6 +69,9 @@ pub fn reset(tx: &Transaction<'_>, inbox: &Inbox, position: &InboxPosition) -> R
         inbox.copier.record_gap(tx, Gap::NewPosition)?;
     }
     let durable = &settings.durable;
+    if settings.name != *durable {
+        meta::INBOX_NAME.of(durable).set(tx, &settings.name)?;
+    }
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
     let settled = sql_seq(*acked_seq);
     let seen_seq = sql_seq(last_seen.stream_seq);
@@ -77,8 +79,8 @@ pub fn reset(tx: &Transaction<'_>, inbox: &Inbox, position: &InboxPosition) -> R
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
 }
 
-/// Records in a table copy that the stream no longer has the message after its position. Any other inbox only counts
-/// missed messages, when the next one arrives.
+/// Records in a table copy that it will never get some messages. Any other inbox only counts missed messages, when the
+/// next one arrives.
 pub fn record_loss(tx: &Transaction<'_>, inbox: &Inbox) -> Result<()> {
     if inbox.settings.is_copy() { inbox.copier.record_gap(tx, Gap::Dropped) } else { Ok(()) }
 }
@@ -109,24 +111,6 @@ pub(crate) fn read_in_stream(tx: &Transaction<'_>, durable: &str, stream_created
             "the position of the durable consumer {durable} is not recorded in the database"
         ))),
     }
-}
-
-/// Returns the range of messages that the previous durable consumer processed and whose dedupe records may have
-/// expired. It ends at the returned sequence and includes only messages stored before the returned time.
-pub(crate) fn expired_range(
-    tx: &Transaction<'_>,
-    settings: &InboxSettings,
-    stream_created: &str,
-    now: Millis,
-) -> Result<MessageMarker> {
-    if settings.name == settings.durable || settings.dedupe_retention.is_zero() {
-        return Ok(MessageMarker::default());
-    }
-    let retention = Millis::try_from(settings.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
-    let stored_at = now.saturating_sub(retention).saturating_mul(1_000_000);
-    let previous = read(tx, &settings.name)?.filter(|position| position.stream_created == stream_created);
-    Ok(previous
-        .map_or_else(MessageMarker::default, |position| MessageMarker { stream_seq: position.acked_seq, stored_at }))
 }
 
 /// Advances the acknowledged sequence and the last seen message.

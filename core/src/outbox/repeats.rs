@@ -3,7 +3,10 @@
 //! Such an event keeps its id. It is not published if the reconciliation has [found it](super::stored_ids) in the stream.
 //! Otherwise it may get another version, which the stream would refuse under the message id of the first, so it is
 //! published as a replay. Consumers recognize it by its `ce-id`.
+//!
+//! The same goes for the events that an inbox's handler emits a second time after a restore.
 
+use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, ToSql, Transaction};
 
 use super::stored_ids::StoredId;
@@ -83,6 +86,16 @@ impl Repeats {
         }
         mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), SKIP_LOOKUP)
     }
+}
+
+/// Gives the events after `after` message ids of their own. A handler has emitted them for a message that it had
+/// applied before a restore, so the stream may have the same ids with other times and versions.
+pub(crate) fn mark_emitted_again(tx: &Transaction<'_>, after: Seq, now: Millis) -> Result<()> {
+    const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq > ?1";
+    // The counter of replays was restored too, but no earlier restore had the same time.
+    let number = (now / 1_000).max(1);
+    let emitted: Vec<SqlValue> = tx.fetch_all(SQL, [after], |row| row.get(0)).step(STEP)?;
+    emitted.iter().try_for_each(|event_id| mark_in_doubt(tx, event_id, number, SKIP_LOOKUP))
 }
 
 /// Returns the custom events that were read before the reconciliation has found them in the stream.

@@ -3,6 +3,7 @@
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
+use super::outcome::RowId;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
 use outboxd_core::capture;
@@ -60,7 +61,15 @@ fn for_each(tx: &Transaction<'_>, ids: &[i64], change: impl Fn(i64) -> Result<Ro
 /// # Errors
 /// Fails if the database cannot be read.
 pub(crate) fn dry_run(conn: &Connection, ids: &[i64], state: RowState) -> Result<Vec<RowOutcome>> {
-    Ok(RowOutcome::list(operations::select_dead_letters(conn, ids)?, state, true))
+    let mut rows = RowOutcome::list(operations::select_dead_letters(conn, ids)?, state, true);
+    for row in rows.iter_mut().filter(|row| row.state == RowState::Done) {
+        if let RowId::Number(id) = row.id
+            && messages::may_be_overtaken(conn, id)?
+        {
+            row.detail = format!("{}; {}", row.detail, messages::OVERTAKEN);
+        }
+    }
+    Ok(rows)
 }
 
 /// Records the retry of an inbound message, and returns its row. Its error is left out, because that may quote the

@@ -18,6 +18,7 @@ use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::apply::{self, CompletedDelivery};
 use outboxd_core::inbox::consumer::ConsumerInput;
 use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
+use outboxd_core::inbox::fingerprint::Fingerprint;
 use outboxd_core::inbox::inboxes::Inbox;
 use outboxd_core::sqlite::error::{Result, chain};
 
@@ -27,9 +28,10 @@ const MAX_UNRECORDED: usize = 64;
 /// The outcome of trying to deliver one row.
 #[derive(Debug)]
 pub enum DeliveryAttempt {
-    Sent(DeliveryResult),
-    /// The event no longer has an HTTP handler.
-    NoHttpHandler,
+    /// The row's event, unless it could not be read, and the result.
+    Sent(Option<Fingerprint>, DeliveryResult),
+    /// The row's event no longer has an HTTP handler.
+    NoHttpHandler(Option<Fingerprint>),
     /// The row is gone, or is no longer eligible for delivery.
     NotPending,
 }
@@ -57,7 +59,7 @@ impl HttpDeliveries {
         self.has_more = true;
     }
 
-    /// Aborts all deliveries, after this daemon has lost leadership.
+    /// Aborts all deliveries, after another daemon has become the leader.
     pub(super) fn reset(&mut self) {
         (self.tasks, self.endpoint) = Default::default();
         self.has_more = true;
@@ -167,23 +169,23 @@ impl ConsumerState {
             // The delivery started before this daemon lost leadership.
             return;
         }
-        let result = match attempt {
+        let (event, result) = match attempt {
             DeliveryAttempt::NotPending => return self.http.endpoint.cancel(id),
-            DeliveryAttempt::NoHttpHandler => {
+            DeliveryAttempt::NoHttpHandler(event) => {
                 self.http.endpoint.cancel(id);
-                None
+                (event, None)
             }
-            DeliveryAttempt::Sent(response) => {
+            DeliveryAttempt::Sent(event, response) => {
                 let was_unavailable = self.http.endpoint.outage_reason().is_some();
                 let result = self.http.endpoint.record_result(id, response, Instant::now().into_std());
                 self.report_endpoint_state(was_unavailable);
                 if result.is_none() {
                     return;
                 }
-                result
+                (event, result)
             }
         };
-        self.step(ConsumerInput::Delivered(CompletedDelivery { id, result }));
+        self.step(ConsumerInput::Delivered(CompletedDelivery { id, event, result }));
     }
 
     fn report_endpoint_state(&mut self, was_unavailable: bool) {
@@ -209,11 +211,14 @@ async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64,
     let message = match store.read(move |conn| apply::message_to_deliver(conn, id)).await {
         Ok(Some(message)) => message,
         Ok(None) => return DeliveryAttempt::NotPending,
-        Err(error) => return DeliveryAttempt::Sent(DeliveryResult::Unavailable { reason: chain(&error), pause: None }),
+        Err(error) => {
+            return DeliveryAttempt::Sent(None, DeliveryResult::Unavailable { reason: chain(&error), pause: None });
+        }
     };
-    let Ok(event) = identify(&message) else { return DeliveryAttempt::NoHttpHandler };
+    let Ok(event) = identify(&message) else { return DeliveryAttempt::NoHttpHandler(None) };
+    let fingerprint = Some(Fingerprint::of(&event));
     match inbox.http_target(&event.event_type) {
-        Some(target) => DeliveryAttempt::Sent(client.post(target, &message, &event, now).await),
-        None => DeliveryAttempt::NoHttpHandler,
+        Some(target) => DeliveryAttempt::Sent(fingerprint, client.post(target, &message, &event, now).await),
+        None => DeliveryAttempt::NoHttpHandler(fingerprint),
     }
 }

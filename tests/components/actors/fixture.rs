@@ -318,7 +318,7 @@ impl Fixture {
                 partitioning: Partitioning { publishers: options.publishers, batches_per_fetch: options.batches },
                 paused: false,
                 reload: Arc::new(|| Box::pin(async {})),
-                is_leader: watch::Sender::new(false),
+                leadership: watch::Sender::new(outboxd::database::LeaderStatus::TakingOver),
             }),
             relay_slot: relay.clone(),
             consumers: Vec::new(),

@@ -182,7 +182,7 @@ impl Hub {
             },
             source: wrap(source.clone()),
             inbox: Arc::new(Inbox::new(config.inbox.settings("hub"), &Handlers::new(), &TableCopier)),
-            is_leader: watch::channel(true).1,
+            leadership: watch::channel(outboxd::database::LeaderStatus::Leader).1,
         };
         let (consumer, consumer_task) = Actor::spawn(None, Consumer, args).await.unwrap();
         Self { status: shared_status, metrics, consumer, source, writer, tasks: vec![consumer_task, writer_task] }

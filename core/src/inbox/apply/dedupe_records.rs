@@ -4,6 +4,7 @@ use std::cell::RefCell;
 
 use rusqlite::{CachedStatement, Connection};
 
+use crate::inbox::dedupe_table;
 use crate::sqlite::error::{Result, Step};
 
 /// The statements that run for every event. They are kept for a transaction, because a lookup in the statement cache
@@ -21,10 +22,16 @@ impl<'a> DedupeRecords<'a> {
 
     /// Writes a record. Returns `false` if the key already has one.
     pub(super) fn insert(&self, key: &str, timestamp: &str) -> Result<bool> {
-        const SQL: &str = "INSERT INTO processed_events (event_id, processed_at) VALUES (?1, ?2 || 'Z')
-            ON CONFLICT (event_id) DO NOTHING";
-        let inserted = self.run(&self.insert, SQL, |statement| statement.execute((key, timestamp)));
+        let inserted = self.run(&self.insert, dedupe_table::INSERT, |statement| statement.execute((key, timestamp)));
         Ok(inserted.step("write a dedupe record")? > 0)
+    }
+
+    /// Returns whether the key has a record. A missing table has none.
+    pub(super) fn contains(&self, key: &str) -> Result<bool> {
+        let Ok(mut statement) = self.conn.prepare_cached("SELECT 1 FROM processed_events WHERE event_id = ?1") else {
+            return Ok(false);
+        };
+        statement.exists([key]).step("look up a dedupe record")
     }
 
     /// Returns whether a classic consumer or an earlier release has written a record with this key. Current records are

@@ -45,6 +45,12 @@ impl<'a> BatchProgress<'a> {
         Ok(self.may_be_old(message) && self.passed()?.has_later_message(message))
     }
 
+    /// Returns whether a restore of the database has undone the message's effect.
+    pub(super) fn is_undone(&mut self, message: MessageMarker) -> Result<bool> {
+        let batch = self.batch;
+        Ok(self.may_be_old(message) && self.passed()?.is_undone(&batch.stream_created, message.stream_seq))
+    }
+
     /// A stream is visible while it is restored, so old messages can also arrive after the session has begun.
     fn may_be_old(&self, message: MessageMarker) -> bool {
         message.stream_seq <= self.batch.backlog.last_seq || passed::is_restored(message, self.stream_created)

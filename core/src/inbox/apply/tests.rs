@@ -1,5 +1,6 @@
 //! Tests for applying inbound messages to a real database file.
 
+mod changes;
 mod returning;
 
 use std::time::Duration;
@@ -10,9 +11,13 @@ use rusqlite::Connection;
 use super::*;
 use crate::copy::TableCopier;
 use crate::example::assets;
+use crate::inbound::identity::DeadLetterCause;
 use crate::inbox::handlers::{self, Handlers};
 use crate::inbox::inboxes::Inboxes;
-use crate::inbox::types::{HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY};
+use crate::inbox::types::{
+    HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
+    UnmatchedPolicy,
+};
 use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::{messages, position};
 use crate::maintenance;
@@ -807,7 +812,11 @@ impl Fixture {
     /// Records the application's response to an event.
     fn complete_delivery(&mut self, event_id: &str, outcome: std::result::Result<(), &str>) -> Vec<Disposition> {
         let (id, _) = self.to_post().into_iter().find(|(_, event)| event == event_id).expect(event_id);
-        let posted = [CompletedDelivery { id, result: Some(outcome.map_err(str::to_owned)) }];
+        let posted = [CompletedDelivery {
+            id,
+            event: Some(Fingerprint::new("plant", event_id)),
+            result: Some(outcome.map_err(str::to_owned)),
+        }];
         self.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap()
     }
 
@@ -923,7 +932,9 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
         &Handlers::new(),
         &TableCopier,
     );
-    let posted = [CompletedDelivery { id, result: None }, CompletedDelivery { id: 99, result: Some(Ok(())) }];
+    let event = Some(Fingerprint::new("plant", "e-a-1"));
+    let posted =
+        [CompletedDelivery { id, event, result: None }, CompletedDelivery { id: 99, event, result: Some(Ok(())) }];
     let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
     assert_eq!((dispositions, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
 }

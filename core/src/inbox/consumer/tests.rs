@@ -83,7 +83,7 @@ fn unavailable() -> Input {
 }
 
 fn delivered(id: i64) -> Input {
-    Delivered(CompletedDelivery { id, result: Some(Ok(())) })
+    Delivered(CompletedDelivery { id, event: None, result: Some(Ok(())) })
 }
 
 #[test]
@@ -157,6 +157,17 @@ fn standby_finishes_its_batch_and_begins_nothing() {
     assert_eq!(consumer.step(WaitingChanged), "");
     assert_eq!(consumer.step(Start), "retry 256 with 0");
     assert_eq!(consumer.step(committed(1, 0)), "committed", "the second batch was dropped");
+}
+
+#[test]
+fn results_of_requests_outlast_a_takeover() {
+    let mut consumer = Fixture::started();
+    assert_eq!(consumer.step(delivered(1)), "retry 256 with 1");
+    consumer.step(delivered(2));
+    consumer.step(StandBy);
+    consumer.step(delivered(3));
+    assert_eq!(consumer.step(committed(1, 0)), "committed");
+    assert_eq!(consumer.step(Start), "retry 256 with 2");
 }
 
 #[test]

@@ -85,6 +85,10 @@ impl DeliveryQueue {
         }
     }
 
+    pub(super) fn has_untried_events(&self) -> bool {
+        !self.backlog.is_empty() || !self.arrivals.is_empty()
+    }
+
     /// Returns whether a failed event waits here for its next try.
     pub(super) fn has_failed_events(&self) -> bool {
         !self.delayed.is_empty() || self.has(Group::Retry) || self.has(Group::Isolated)
@@ -111,6 +115,11 @@ impl DeliveryQueue {
     /// Returns whether the event is under suspicion, and the application has responded since its last failure.
     pub(super) fn was_singled_out(&self, event: i64, responses: u64) -> bool {
         self.history.get(&event).is_some_and(|history| history.suspicion.is_some() && history.responses < responses)
+    }
+
+    /// Returns whether the event has failed, but not since the application's response with this number.
+    pub(super) fn last_failed_before(&self, event: i64, response: u64) -> bool {
+        self.history.get(&event).is_some_and(|history| history.responses < response)
     }
 
     /// Records a failed delivery. The event's delay grows only if the application has responded in the meantime, so

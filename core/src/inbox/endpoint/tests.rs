@@ -18,7 +18,16 @@ fn timed_out() -> DeliveryResult {
 }
 
 fn status(status: u16) -> DeliveryResult {
-    DeliveryResult::from_status(status, None, "")
+    DeliveryResult::from_status(aggregate(0), status, None, "")
+}
+
+fn aggregate(number: i64) -> Fingerprint {
+    Fingerprint::new("shop", &number.to_string())
+}
+
+/// The status 500 for an event of the aggregate with this number.
+fn server_error(number: i64) -> DeliveryResult {
+    DeliveryResult::from_status(aggregate(number), 500, None, "")
 }
 
 /// An endpoint with a simulated clock.
@@ -132,13 +141,14 @@ fn refusals() -> impl Iterator<Item = DeliveryResult> {
 fn status_codes_are_classified() {
     assert!([200, 201, 202, 204].map(status).iter().all(|result| *result == DeliveryResult::Accepted));
     // Redirects are not followed.
-    let rejections = [301, 308, 400, 403, 409, 410, 413, 422, 500, 501];
+    let rejections = [301, 308, 400, 403, 409, 410, 413, 422, 501];
     assert!(rejections.map(status).iter().all(|result| matches!(result, DeliveryResult::Rejected(_))));
+    assert!(matches!(status(500), DeliveryResult::ServerError { .. }));
     assert!([429, 503].map(status).iter().all(|result| matches!(result, DeliveryResult::Busy(_))));
     assert!([401, 404, 502, 504].map(status).iter().all(|result| matches!(result, DeliveryResult::Ambiguous(_))));
-    let rejected = DeliveryResult::from_status(422, None, " no such order\n");
+    let rejected = DeliveryResult::from_status(aggregate(0), 422, None, " no such order\n");
     assert_eq!(rejected, DeliveryResult::Rejected("the application responded with 422: no such order".into()));
-    let retry_after = DeliveryResult::from_status(429, Some(7 * SECOND), "");
+    let retry_after = DeliveryResult::from_status(aggregate(0), 429, Some(7 * SECOND), "");
     assert!(matches!(retry_after, DeliveryResult::Unavailable { pause: Some(pause), .. } if pause == 7 * SECOND));
 }
 
@@ -181,7 +191,7 @@ fn retry_after_is_honored_for_all_events() {
     let mut probe = fixture.start([1])[0];
     fixture.endpoint.offer(2..10);
     let mut pause = |seconds| {
-        fixture.finish(probe, DeliveryResult::from_status(429, Some(Duration::from_secs(seconds)), ""));
+        fixture.finish(probe, DeliveryResult::from_status(aggregate(0), 429, Some(Duration::from_secs(seconds)), ""));
         let (next, pause) = fixture.await_start();
         probe = next[0];
         pause
@@ -239,7 +249,8 @@ fn timeout_counts_if_other_events_get_responses() {
 #[test]
 fn run_of_refused_events_delays_neither_the_events_behind_it_nor_later_ones() {
     for (refusal, first_batch) in refusals().flat_map(|refusal| [9, 40, 150].map(|first| (refusal.clone(), first))) {
-        let respond = |event| if event < 100 { refusal.clone() } else { DeliveryResult::Accepted };
+        let refuse = |event| if refusal == status(500) { server_error(event) } else { refusal.clone() };
+        let respond = |event| if event < 100 { refuse(event) } else { DeliveryResult::Accepted };
         let mut run = Run::new(0..first_batch);
         run.run_for(Duration::from_millis(1), respond);
         run.add(first_batch..150);
@@ -290,5 +301,43 @@ fn application_that_accepts_nothing_is_probed_slowly_and_costs_no_attempts() {
         assert!(run.fixture.endpoint.outage_reason().is_some());
         run.run_for(10 * SECOND + if failure == timed_out() { TIMEOUT } else { Duration::ZERO }, |_| status(204));
         assert_eq!((run.waiting.len(), run.counted_failures), (0, 0), "{failure:?}");
+    }
+}
+
+#[test]
+fn status_500_for_several_aggregates_is_an_outage() {
+    for aggregates in [2, 20, 1_000] {
+        let mut run = Run::new(0..aggregates);
+        run.run_for(600 * SECOND, server_error);
+        assert_eq!(run.counted_failures, 0);
+        assert!(run.requests <= 600 * 6, "{} requests", run.requests);
+        assert_eq!(run.fixture.endpoint.outage_reason(), Some("the application responded with 500"));
+        run.run_for(10 * SECOND, |_| status(204));
+        assert_eq!(run.waiting.len(), 0);
+    }
+}
+
+#[test]
+fn status_500_counts_against_the_events_of_a_lone_aggregate() {
+    let mut fixture = Fixture::new();
+    for event in [1, 1, 1, 2, 2, 3] {
+        assert!(matches!(fixture.send_alone(event, server_error(7)), Some(Err(_))));
+    }
+    fixture.send_alone(4, DeliveryResult::Accepted);
+    assert!(matches!(fixture.send_alone(5, server_error(8)), Some(Err(_))), "an acceptance came in between");
+}
+
+#[test]
+fn status_500_counts_against_several_bad_events_while_others_are_accepted() {
+    let respond = |event| if event < 3 { server_error(event) } else { DeliveryResult::Accepted };
+    let mut run = Run::new(0..3);
+    run.run_for(60 * SECOND, respond);
+    for round in 1..=5 {
+        let before = run.counted_failures;
+        run.add(10 + round..11 + round);
+        run.run_for(60 * SECOND, respond);
+        assert_eq!(run.waiting.len(), 3);
+        // The first of them may fail again while it still looks like a lone bad event.
+        assert!((3..=4).contains(&(run.counted_failures - before)), "{before} {}", run.counted_failures);
     }
 }

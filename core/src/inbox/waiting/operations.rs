@@ -7,7 +7,8 @@ use serde::Serialize;
 use crate::event::Millis;
 use crate::inbox::apply;
 use crate::inbox::copier::{Copier, Gap};
-use crate::inbox::given_up::{self, Fingerprint};
+use crate::inbox::fingerprint::Fingerprint;
+use crate::inbox::given_up;
 use crate::inbox::inboxes::Inboxes;
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::browse::{self, WaitingDetails, WaitingId};
@@ -57,7 +58,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
     let Some(inbox) = inboxes.by_stored_name(&row.inbox) else {
         return left("the inbox that received it is no longer configured".into());
     };
-    // It would be skipped and lost, although an embedding program may have a function for it.
+    // It must not become a dead letter, because an embedding program may have a function for it.
     if row.handler.is_none() {
         return left(format!("no handler for type {:?}", row.event_type));
     }

@@ -45,6 +45,7 @@ capture lock directory = true
 tombstone t/1 = {"status":"deleted","erased_at":1798715853946,"version":2,"checksums":[391688939],"is_complete":true,"columns":["id","name"]}
 tombstone t/1 = {"status":{"living":{"hash":-5}},"erased_at":9,"version":2,"checksums":[],"is_complete":false,"columns":["id","pin"],"omissions":[["pin"]]}
 inbox_passed:hub = {"beginning":{"stream_created":"x","at":9},"ranges":[{"stream_created":"x","last":{"stream_seq":3,"stored_at":9},"acked_until":9,"is_rolled_back":false,"trail":{"gaps":[{"start":1,"end":2}],"markers":[]}}],"trail":{"gaps":[],"markers":[]}}
+inbox_passed:hub = {"beginning":null,"ranges":[],"trail":{"gaps":[],"markers":[]},"unread":{"stream_created":"x","last_seq":7},"undone":{"stream_created":"x","last_seq":9}}
 copy missed = {"kind":"missed_events"}
 copy discarded shop = {"kind":"discarded_events"}
 copy sweep 1 = {"inbox":"","copy":1,"cursor":[7],"removed":2}

@@ -3,7 +3,7 @@
 use super::*;
 use crate::inbox::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
 use crate::inbox::waiting::browse::WaitingId;
-use crate::jetstream::first_stored::StoredPlace;
+use crate::jetstream::first_stored::{self, StoredPlace};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;
@@ -484,7 +484,8 @@ fn dead_letters_are_recognized_by_source_and_id() {
         assert_eq!(site.consume(), "D");
         assert_eq!(site.db.after(MAX_RETRY_DELAY), []);
         assert_eq!(site.dead_letters(), 1);
-        assert_eq!(site.operate(|tx, inboxes| messages::retry(tx, inboxes, 1, NOW)).detail, "applied");
+        let expected = if block_on_dead { "applied".into() } else { format!("applied; {}", messages::OVERTAKEN) };
+        assert_eq!(site.operate(|tx, inboxes| messages::retry(tx, inboxes, 1, NOW)).detail, expected);
         site.publish("B");
         assert_eq!(site.consume(), "B", "a replay applies a discarded event");
     }
