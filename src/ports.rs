@@ -245,7 +245,8 @@ pub trait DeliverySink: Send + Sync + 'static {
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
     fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Says that the stream no longer has the message after the position.
+    /// Says that the inbox will never get some messages: the stream no longer has the one after the position, or the
+    /// filter has new subjects.
     fn report_loss(&self) {}
 
     /// Hands over messages and returns immediately. The response arrives through the receipt.

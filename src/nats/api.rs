@@ -401,6 +401,7 @@ pub(super) struct StreamConfig {
     pub(super) allow_msg_counter: bool,
     pub(super) republish: Option<serde_json::Value>,
     pub(super) mirror: Option<serde_json::Value>,
+    pub(super) sources: Option<serde_json::Value>,
     pub(super) subject_transform: Option<serde_json::Value>,
     pub(super) metadata: HashMap<String, String>,
 }

@@ -17,14 +17,14 @@ use crate::nats::PublishSettings;
 use crate::nats::api::{Api, StreamInfo, none_if_missing};
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::durable::DurableConsumer;
-use crate::nats::consume::plan::{self, ConsumerInfo};
+use crate::nats::consume::plan::{self, ConsumerInfo, Refusal};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::permissions::PermissionError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup::{self, StreamView};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
-use outboxd_core::inbox::types::InboxPosition;
+use outboxd_core::inbox::start::{Progress, StreamReads};
 use outboxd_core::jetstream::ack_validation::is_foreign_domain;
 use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
 
@@ -69,8 +69,16 @@ pub(crate) enum TraceResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerDiagnostics {
     NoStream,
-    /// The consumer conflicts with the settings. The message names the field and both values.
-    Incompatible(String),
+    /// The consumer conflicts with the settings.
+    Incompatible(Refusal),
+    /// No filter matches any of these subjects of the stream.
+    NoMatch {
+        subjects: Vec<String>,
+    },
+    /// See [`StartPlan::unread_until`](plan::StartPlan::unread_until).
+    HistoryUnread {
+        until_seq: u64,
+    },
     /// The consumer does not exist, and the daemon will create it.
     Missing,
     /// The consumer does not exist, and the stream has reached `max_consumers`.
@@ -203,16 +211,21 @@ impl Inspector {
     pub(crate) async fn diagnose_consumer(
         &self,
         settings: PullSettings,
-        position: Option<&InboxPosition>,
+        position: Option<&Progress>,
     ) -> Result<ConsumerDiagnostics, StreamReadError> {
         let settings = Arc::new(settings);
         let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
         let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
         let consumer = durable.info().await?;
-        let plan = match plan::plan_start(&settings.inbox, settings.owner(), &stream, position, consumer.as_ref()) {
+        let inbox = &settings.inbox;
+        let reads = StreamReads::new();
+        let plan = match plan::plan_session(inbox, settings.owner(), &stream, &reads, position, consumer.as_ref()) {
             Ok(plan) => plan,
-            Err(reason) => return Ok(ConsumerDiagnostics::Incompatible(reason)),
+            Err(refusal) => return Ok(ConsumerDiagnostics::Incompatible(refusal)),
         };
+        if !inbox.filter_subjects.iter().any(|filter| stream.may_match(filter)) {
+            return Ok(ConsumerDiagnostics::NoMatch { subjects: stream.config.subjects });
+        }
         let Some(consumer) = consumer else {
             return Ok(match usize::try_from(stream.config.max_consumers) {
                 Ok(max) if max > 0 && stream.state.consumer_count >= max => {
@@ -226,6 +239,9 @@ impl Inspector {
                 until: until.into(),
                 advice: plan::resume_advice(&settings.inbox),
             });
+        }
+        if let Some(until_seq) = plan.unread_until {
+            return Ok(ConsumerDiagnostics::HistoryUnread { until_seq });
         }
         Ok(ConsumerDiagnostics::Usable {
             update: plan.fields_to_update,

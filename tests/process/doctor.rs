@@ -387,7 +387,7 @@ fn inbox_misconfiguration_and_short_retention_are_reported() {
         }
     });
     node.set("inbox.filter_subjects", vec!["events.order.>"]).write_config().expect("write config");
-    DoctorReport::run(&node).assert_finding("inbox", "fail", "inbox.filter_subjects is", "a new inbox.durable");
+    DoctorReport::run(&node).assert_finding("inbox", "fail", "inbox.filter_subjects is", "nats consumer rm EVENTS");
 }
 
 #[test]

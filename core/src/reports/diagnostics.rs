@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use crate::capture;
 use crate::event::{Millis, Seq, time};
 use crate::inbox::position;
-use crate::inbox::types::InboxPosition;
+use crate::inbox::start::Progress;
 use crate::outbox::reconcile;
 use crate::outbox::replay::{self, OutboxRecord};
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
@@ -32,7 +32,7 @@ pub struct DatabaseDiagnostics {
     /// Whether the database has no application tables, which suggests that the business data is in another file.
     pub has_only_our_tables: bool,
     /// The position of each requested durable consumer, in the order requested.
-    pub positions: Vec<Option<InboxPosition>>,
+    pub positions: Vec<Option<Progress>>,
 }
 
 /// How much of the WAL is in use.
@@ -57,7 +57,7 @@ pub fn collect(conn: &Connection, path: &Path, durables: &[&str], now: Millis) -
         growth: daily_growth(conn, now)?,
         newest: newest_of_application(conn)?,
         has_only_our_tables: has_only_our_tables(conn)?,
-        positions: durables.iter().map(|durable| position::read(conn, durable)).collect::<Result<_>>()?,
+        positions: durables.iter().map(|durable| position::read_progress(conn, durable)).collect::<Result<_>>()?,
     })
 }
 

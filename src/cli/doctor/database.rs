@@ -13,7 +13,7 @@ use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
 use outboxd_core::event::time;
-use outboxd_core::inbox::sql;
+use outboxd_core::inbox::{dedupe_table, sql};
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
@@ -90,6 +90,9 @@ fn read(context: &Context) -> Result<(Vec<Finding>, Option<DatabaseDiagnostics>)
         Err(error) => return Err(error),
     };
     findings.extend(check_handlers(context.config(), &conn));
+    if context.config().inboxes().any(|inbox| inbox.enabled) {
+        findings.extend(dedupe_table::find_problem(&conn)?.as_deref().map(unusable_dedupe_table));
+    }
     // No application writes to the outbox of an external capture.
     if capture::application_path(&conn)?.is_none() {
         findings.extend(application_settings(&conn)?);
@@ -124,6 +127,16 @@ fn check_handlers(config: &Config, conn: &Connection) -> Vec<Finding> {
         }
     }
     findings
+}
+
+fn unusable_dedupe_table(problem: &str) -> Finding {
+    let detail = format!("processed_events cannot take the inbox's records, so no inbound event is applied: {problem}");
+    let fix = format!(
+        "make event_id unique text and give every further column a default, or rename the application's table and run \
+         `{init}`; the waiting events are then applied",
+        init = suggest!(DbInit)
+    );
+    Finding::fail("dedupe records", detail, fix)
 }
 
 fn suggested_fix(error: &StoreError, is_tenant: bool) -> String {

@@ -9,13 +9,14 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
 use crate::config::{Config, Manage};
+use crate::control::problems;
 use crate::control::status::Status;
 use crate::nats::connect::Rejected;
 use crate::nats::consume::PullSettings;
 use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
-use outboxd_core::inbox::types::InboxPosition;
+use outboxd_core::inbox::start::Progress;
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
@@ -341,7 +342,7 @@ fn effective_source<'a>(config: &'a Config, diagnostics: &'a DatabaseDiagnostics
     if config.source.is_empty() { &diagnostics.counts.source } else { &config.source }
 }
 
-async fn check_consumer(settings: PullSettings, position: Option<&InboxPosition>, inspector: &Inspector) -> Finding {
+async fn check_consumer(settings: PullSettings, position: Option<&Progress>, inspector: &Inspector) -> Finding {
     const NAME: &str = "inbox";
     let inbox = settings.inbox.clone();
     let durable = format!("durable {} on {}", inbox.durable, inbox.stream);
@@ -352,9 +353,20 @@ async fn check_consumer(settings: PullSettings, position: Option<&InboxPosition>
             let fix = "correct inbox.stream, or let the publisher create the stream; the inbox waits until it exists";
             Finding::warn(NAME, format!("stream {} does not exist", inbox.stream), fix)
         }
-        Ok(ConsumerDiagnostics::Incompatible(reason)) => {
-            Finding::fail(NAME, reason, "restore the previous value, or use a new inbox.durable")
-        }
+        Ok(ConsumerDiagnostics::Incompatible(refusal)) => Finding::fail(NAME, refusal.problem, refusal.advice),
+        Ok(ConsumerDiagnostics::NoMatch { subjects }) => Finding::warn(
+            NAME,
+            format!(
+                "{durable} receives nothing: inbox.filter_subjects is {:?}, but the stream's subjects are {subjects:?}",
+                inbox.filter_subjects
+            ),
+            format!("set inbox.filter_subjects = {subjects:?}, or a part of those subjects, and restart the daemon"),
+        ),
+        Ok(ConsumerDiagnostics::HistoryUnread { until_seq }) => Finding::warn(
+            NAME,
+            format!("{durable}: {}", problems::unread_history(until_seq)),
+            problems::unread_history_advice(&inbox.durable),
+        ),
         Ok(ConsumerDiagnostics::Missing) => {
             Finding::ok(NAME, format!("{durable} does not exist yet; the daemon will create it"))
         }

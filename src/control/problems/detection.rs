@@ -343,6 +343,10 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
     for durable in &inbox.durables {
         let describe = |reason| inbox::waiting(durable.consumer.waiting, Some(&durable.counts.durable), reason);
         found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
+        let until = durable.consumer.unread_until_seq;
+        if until > 0 {
+            found.add(InboxHistoryMissing, move || inbox::history_missing(&durable.counts.durable, until));
+        }
     }
     // Without a running consumer, the database still shows whether events wait for their handler.
     if inbox.durables.iter().all(|durable| durable.consumer.trouble.is_empty()) {

@@ -21,6 +21,24 @@ pub(super) fn waiting(events: u64, durable: Option<&str>, reason: &str) -> Descr
     Description::with_fix(&headline, &cause, &format!("see `{}`", suggest!(InboxList)))
 }
 
+pub(super) fn history_missing(durable: &str, until_seq: u64) -> Description {
+    let cause = format!("{durable}: {}", unread_history(until_seq));
+    Description::with_fix("The inbox lacks earlier events", &cause, &unread_history_advice(durable))
+}
+
+/// Says why an inbox lacks the messages up to a sequence.
+pub(crate) fn unread_history(until_seq: u64) -> String {
+    format!("the messages up to sequence {until_seq} went to an earlier database with the same source")
+}
+
+pub(crate) fn unread_history_advice(durable: &str) -> String {
+    format!(
+        "if the tables already have them or do not need them, set inbox.deliver = \"new\" and restart; to apply them \
+         after the later ones, set inbox.name = \"{durable}\" unless it is set, choose a new inbox.durable, and \
+         restart; to apply all in order, see docs/consuming/streams.md#a-lost-database"
+    )
+}
+
 pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> Description {
     let detail = match emptied {
         0 => "These messages could not be applied.".into(),
@@ -30,7 +48,10 @@ pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> De
     };
     let list = suggest!(InboxList);
     let retry = suggest!(InboxRetry, "ID");
-    let fix = format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID"));
+    let mut fix = format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID"));
+    if emptied > 0 {
+        fix += "; only a new durable applies those without content, see docs/consuming/streams.md#rename-the-durable";
+    }
     Description::new(count(dead, "inbound dead letter"), detail)
         .in_doctor(format!("{dead} waiting to be retried or discarded"), fix)
 }

@@ -170,6 +170,11 @@ impl ConsumeContext {
         }
     }
 
+    /// Shows in the status up to which sequence the messages went to a lost database, if any did.
+    pub(super) fn report_unread(&self, until: Option<u64>) {
+        self.status.update_inbox(&self.settings.inbox.durable, |status| status.unread_until_seq = until.unwrap_or(0));
+    }
+
     /// Updates the inbox status, and logs it if it has changed.
     pub(super) fn report_state(&self, state: ConsumerState, reason: &str) {
         let connected = state == ConsumerState::Pulling;

@@ -3,10 +3,13 @@
 //! - [`start`] decides the position. A consumer at any other position is re-created just after it, so that messages
 //!   that were in flight are redelivered immediately and in order.
 //! - A consumer belongs to one database. A copy that was deleted and made again replaces that of its predecessor.
-//! - Settings that the server can update are updated. Other changes are rejected with the field and both values.
+//! - [`changes`] decides which settings of an existing consumer are changed, and which are refused.
 //! - Limits and pauses belong to the consumer's administrator, and survive updates and re-creation.
 
+mod changes;
 mod consumer_limits;
+#[cfg(test)]
+mod tests;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -16,12 +19,13 @@ use serde_json::{Value, json};
 
 use crate::config::{Deliver, Inbox};
 use crate::nats::api::{StreamInfo, nanos};
+use changes::{ExistingConsumer, FILTER_FIELD};
 use consumer_limits::{ACK_PENDING_KEY, DEFAULT_ACK_PENDING};
 pub(super) use consumer_limits::{PullLimits, lower_to_limit};
 use outboxd_core::event::time;
 use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
 use outboxd_core::inbox::types::{Backlog, InboxPosition};
-use outboxd_core::jetstream::subject::matches;
+use outboxd_core::jetstream::subject::{matches, overlap};
 
 /// The consumer metadata key that records the original `inbox.deliver`.
 const DELIVER_KEY: &str = "outboxd.deliver";
@@ -61,13 +65,18 @@ impl StreamInfo {
     /// Returns whether these filters match every message of the stream. If so, a sequence that is not delivered must
     /// have been removed from the stream.
     pub(super) fn is_covered_by(&self, filters: &[String]) -> bool {
-        // A `>` in the stream's subject stands for several tokens, but `matches` treats it as one.
-        let is_covered = |subject: &String| {
-            filters.iter().any(|filter| matches(filter, subject) && (filter.ends_with('>') || !subject.ends_with('>')))
-        };
         self.config.retention == "limits"
             && !self.config.subjects.is_empty()
-            && self.config.subjects.iter().all(is_covered)
+            && self.config.subjects.iter().all(|subject| covers(filters, subject))
+    }
+
+    /// Returns false if the stream takes no subject that the filter matches. The messages of a mirror, of a stream with
+    /// sources and of one with a transform can have any subject.
+    pub(in crate::nats) fn may_match(&self, filter: &str) -> bool {
+        let config = &self.config;
+        let has_other_subjects =
+            config.mirror.is_some() || config.sources.is_some() || config.subject_transform.is_some();
+        has_other_subjects || config.subjects.iter().any(|subject| overlap(filter, subject))
     }
 
     /// Returns whether the stream keeps each message until it is acked.
@@ -82,6 +91,12 @@ impl StreamInfo {
     }
 }
 
+/// Returns whether one of the `filters` matches every subject that `other` matches.
+fn covers(filters: &[String], other: &str) -> bool {
+    // A `>` in `other` stands for several tokens, but `matches` treats it as one.
+    filters.iter().any(|filter| matches(filter, other) && (filter.ends_with('>') || !other.ends_with('>')))
+}
+
 /// The fields of `CONSUMER.INFO` that outboxd uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -92,6 +107,7 @@ pub(in crate::nats) struct ConsumerInfo {
     pub(super) delivered: SequencePair,
     pub(super) ack_floor: SequencePair,
     pub(in crate::nats) num_ack_pending: u64,
+    pub(super) num_pending: u64,
     pub(super) num_waiting: u64,
     pub(super) paused: bool,
 }
@@ -176,6 +192,24 @@ pub(in crate::nats) struct StartPlan {
     pub(in crate::nats) fields_to_update: Vec<&'static str>,
     /// A warning for the operator.
     pub(in crate::nats) warning: Option<String>,
+    /// The inbox should have every message, but those up to this sequence went to a database that was lost.
+    pub(in crate::nats) unread_until: Option<u64>,
+}
+
+impl StartPlan {
+    /// Returns whether the existing consumer has a narrower filter than the inbox.
+    pub(super) fn widens_filter(&self) -> bool {
+        self.fields_to_update.contains(&FILTER_FIELD)
+    }
+}
+
+/// Why the inbox cannot start with its settings.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{problem}; {advice}")]
+pub(crate) struct Refusal {
+    pub problem: String,
+    /// A way out that neither skips nor repeats an event.
+    pub advice: String,
 }
 
 /// Returns the `max_ack_pending` to request, which is more than a session ever has in flight.
@@ -221,34 +255,22 @@ fn deliver_name(deliver: Deliver) -> &'static str {
     }
 }
 
-/// Like [`plan_session`], without reading any message of the stream.
-pub(in crate::nats) fn plan_start(
-    inbox: &Inbox,
-    owner: Owner<'_>,
-    stream: &StreamInfo,
-    position: Option<&InboxPosition>,
-    consumer: Option<&ConsumerInfo>,
-) -> Result<StartPlan, String> {
-    let recorded = position.cloned().map(Progress::from);
-    plan_session(inbox, owner, stream, &StreamReads::new(), recorded.as_ref(), consumer)
-}
-
-/// Decides how to start. On error, returns a message for the operator, and nothing must be changed.
-pub(super) fn plan_session(
+/// Decides how to start. After a refusal, nothing must be changed.
+pub(in crate::nats) fn plan_session(
     inbox: &Inbox,
     owner: Owner<'_>,
     stream: &StreamInfo,
     reads: &StreamReads,
     recorded: Option<&Progress>,
     consumer: Option<&ConsumerInfo>,
-) -> Result<StartPlan, String> {
+) -> Result<StartPlan, Refusal> {
     let position = recorded.map(|recorded| &recorded.position);
     if stream.is_work_queue() && inbox.deliver == Deliver::New {
-        return Err(format!(
-            "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it; set it \
-             to \"all\"",
+        let problem = format!(
+            "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it",
             inbox.stream
-        ));
+        );
+        return Err(Refusal { problem, advice: "set it to \"all\"".into() });
     }
     // A stream that drops what was acked no longer has the events that a new copy needs.
     let is_new = position.is_none() && !stream.retains_until_acked();
@@ -257,25 +279,11 @@ pub(super) fn plan_session(
             "durable {} belonged to an earlier copy that this database has replaced; reading the stream again",
             inbox.durable
         );
-        let plan = plan_start(inbox, owner, stream, None, None)?;
+        let plan = plan_session(inbox, owner, stream, &StreamReads::new(), None, None)?;
         return Ok(StartPlan { recreate: true, warning: Some(warning), ..plan });
     }
-    let mut update = consumer.map_or(Ok(Vec::new()), |consumer| fields_to_update(inbox, &consumer.config))?;
-    // Servers before 2.10 do not store metadata.
-    if let Some(consumer) = consumer.filter(|c| !c.config.metadata.is_empty()) {
-        match consumer.config.metadata.get(SOURCE_KEY) {
-            Some(source) if source == owner.source => {}
-            Some(source) if consumer.num_waiting > 0 || position.is_none() => {
-                let Inbox { durable, stream, .. } = inbox;
-                return Err(format!(
-                    "durable {durable} on stream {stream} belongs to another database ({source}), and each would \
-                     receive only some of the events; set a different inbox.durable for this database, or run `nats \
-                     consumer rm {stream} {durable}` if the other database is gone"
-                ));
-            }
-            Some(_) | None => update.push("metadata"),
-        }
-    }
+    let existing = consumer.map(|consumer| ExistingConsumer { inbox, owner, stream, recorded, consumer });
+    let update = existing.map_or(Ok(Vec::new()), |existing| existing.fields_to_update())?;
     let facts = StreamFacts {
         name: &inbox.stream,
         created: &stream.created,
@@ -288,10 +296,23 @@ pub(super) fn plan_session(
         is_only_new: inbox.deliver == Deliver::New,
         server_position: consumer.map(|consumer| consumer.ack_floor.stream_seq),
     };
-    let start = start::decide(recorded, facts, policy);
+    let mut start = start::decide(recorded, facts, policy);
     let start_after = start.progress.position.acked_seq;
-    let is_at_position =
-        |c: &ConsumerInfo| c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == start_after;
+    let wants_history = inbox.deliver == Deliver::All;
+    let replaces_lost_database = is_new && existing.is_some_and(|existing| existing.marked_source().is_some());
+    if wants_history && replaces_lost_database && start_after >= stream.state.first_seq.max(1) {
+        start.progress.passed.set_unread(&stream.created, start_after);
+    }
+    // A message is acked only after its commit, so the database has gone back.
+    let is_ahead = |consumer: &&ConsumerInfo| consumer.ack_floor.stream_seq > start_after;
+    if let Some(consumer) = consumer.filter(is_ahead).filter(|_| start.reason == StartReason::Continued) {
+        start.progress.passed.set_undone(&stream.created, consumer.delivered.stream_seq);
+    }
+    // The old filter may have moved the consumer past messages of the added subjects.
+    let has_old_filter = update.contains(&FILTER_FIELD);
+    let is_at_position = |c: &ConsumerInfo| {
+        c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == start_after && !has_old_filter
+    };
     // An inbox without a filter counts what it has missed, and other streams remove messages in their ordinary course.
     let misses_silently = !stream.is_covered_by(&inbox.filter_subjects) && !stream.retains_until_acked();
     Ok(StartPlan {
@@ -301,6 +322,7 @@ pub(super) fn plan_session(
         warning: start_warning(inbox, stream, position, &start),
         wanted_read: start.wanted_read,
         maybe_expired: start.removed_unread(stream.state.first_seq).filter(|_| misses_silently),
+        unread_until: start.progress.passed.unread_until().filter(|_| wants_history),
         new_progress: (recorded != Some(&start.progress)).then_some(start.progress),
     })
 }
@@ -341,289 +363,4 @@ fn start_warning(inbox: &Inbox, info: &StreamInfo, recorded: Option<&InboxPositi
             )
         }
     })
-}
-
-/// Returns the settings of the existing consumer that need an update, or the reason why it cannot be used.
-fn fields_to_update(inbox: &Inbox, current: &ConsumerConfig) -> Result<Vec<&'static str>, String> {
-    let durable = &inbox.durable;
-    let reject = |field: &str, old: &str, new: &str| {
-        Err(format!(
-            "durable {durable} on stream {}: {field} is {old} and cannot be changed to {new}; its position is \
-             unchanged. Restore the value, or choose another inbox.durable and set inbox.name = \"{}\" to keep the \
-             record of processed events",
-            inbox.stream,
-            inbox.name()
-        ))
-    };
-    if !current.deliver_subject.is_empty() {
-        return reject("deliver_subject", &format!("{:?} (a push consumer)", current.deliver_subject), "empty (pull)");
-    }
-    if current.ack_policy != "explicit" {
-        return reject("ack_policy", &current.ack_policy, "explicit");
-    }
-    let previous = match current.metadata.get(DELIVER_KEY) {
-        Some(previous) => Some(previous.as_str()),
-        None => Some(current.deliver_policy.as_str()).filter(|policy| matches!(*policy, "all" | "new")),
-    };
-    let requested = deliver_name(inbox.deliver);
-    if let Some(previous) = previous.filter(|previous| *previous != requested) {
-        return reject("inbox.deliver", &format!("{previous:?}"), &format!("{requested:?}"));
-    }
-    let mut old = current.filters();
-    let mut new = inbox.filter_subjects.clone();
-    old.sort();
-    new.sort();
-    if old != new {
-        return reject("inbox.filter_subjects", &format!("{old:?}"), &format!("{new:?}"));
-    }
-    let differs = [
-        ("ack_wait", current.ack_wait != nanos(inbox.ack_wait)),
-        (
-            "max_ack_pending",
-            current.ack_pending_limit().is_none() && current.max_ack_pending != max_ack_pending(inbox.batch),
-        ),
-        ("max_deliver", current.max_deliver != -1),
-        ("backoff", !current.backoff.is_empty()),
-        ("headers_only", current.headers_only),
-        ("priority_groups", !current.priority_groups.is_empty()),
-    ];
-    Ok(differs.into_iter().filter_map(|(field, differs)| differs.then_some(field)).collect())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-    use crate::config::Config;
-    use crate::nats::api::{Cluster, StreamConfig, StreamState};
-
-    use outboxd_core::inbox::types::MessageMarker;
-
-    impl StartPlan {
-        fn new_position(&self) -> Option<InboxPosition> {
-            self.new_progress.as_ref().map(|progress| progress.position.clone())
-        }
-    }
-
-    const HUB: Owner<'_> = Owner { source: "hub", copy_file: None };
-    const OTHER: Owner<'_> = Owner { source: "other", copy_file: None };
-
-    fn inbox() -> Inbox {
-        Config::default().inbox
-    }
-
-    fn stream(last_seq: u64) -> StreamInfo {
-        let subjects = vec!["events.>".into()];
-        let config = StreamConfig { retention: "limits".into(), subjects, ..StreamConfig::default() };
-        let state = StreamState { first_seq: 5, last_seq, ..StreamState::default() };
-        let (domain, ts) = Default::default();
-        StreamInfo { config, created: "t1".into(), state, domain, ts, cluster: Cluster::default() }
-    }
-
-    fn at(acked_seq: u64) -> InboxPosition {
-        InboxPosition {
-            stream: "EVENTS".into(),
-            stream_created: "t1".into(),
-            acked_seq,
-            last_seen: MessageMarker::default(),
-        }
-    }
-
-    fn consumer(delivered: u64, acked: u64, pending: u64, waiting: u64) -> ConsumerInfo {
-        let config = serde_json::from_value(consumer_config(&inbox(), HUB, &stream(0), 0)).unwrap();
-        ConsumerInfo {
-            created: "t2".into(),
-            config,
-            delivered: SequencePair { consumer_seq: delivered + 1, stream_seq: delivered },
-            ack_floor: SequencePair { consumer_seq: acked, stream_seq: acked },
-            num_ack_pending: pending,
-            num_waiting: waiting,
-            paused: false,
-        }
-    }
-
-    #[test]
-    fn new_consumer_starts_at_deliver_policy_and_records_it() {
-        let all = plan_start(&inbox(), HUB, &stream(100), None, None).unwrap();
-        assert_eq!((all.start_after, all.new_position()), (4, Some(at(4))));
-        let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let new = plan_start(&new, HUB, &stream(100), None, None).unwrap();
-        assert_eq!((new.start_after, new.new_position()), (100, Some(at(100))));
-    }
-
-    #[test]
-    fn lost_consumer_is_recreated_at_the_database_position() {
-        for deliver in [Deliver::All, Deliver::New] {
-            let inbox = Inbox { deliver, ..inbox() };
-            let p = plan_start(&inbox, HUB, &stream(100), Some(&at(42)), None).unwrap();
-            assert_eq!((p.start_after, p.new_position(), p.warning), (42, None, None));
-        }
-    }
-
-    #[test]
-    fn consumer_is_resumed_only_at_the_database_position() {
-        let start = |c: ConsumerInfo| {
-            let p = plan_start(&inbox(), HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap();
-            (p.start_after, p.recreate)
-        };
-        assert_eq!(start(consumer(42, 42, 0, 0)), (42, false));
-        assert_eq!(start(consumer(40, 40, 0, 0)), (42, true), "its acks were lost");
-        assert_eq!(start(consumer(60, 42, 18, 0)), (42, true), "messages were in flight at the crash");
-        assert_eq!(start(consumer(60, 60, 0, 0)), (42, true), "the database was restored");
-    }
-
-    #[test]
-    fn recreated_or_rolled_back_stream_is_detected() {
-        let mut recreated = stream(10);
-        recreated.created = "t2".into();
-        for deliver in [Deliver::All, Deliver::New] {
-            let inbox = Inbox { deliver, ..inbox() };
-            let p = plan_start(&inbox, HUB, &recreated, Some(&at(42)), None).unwrap();
-            assert_eq!(p.start_after, 0);
-            assert_eq!(p.new_position().map(|e| (e.stream_created, e.acked_seq)), Some(("t2".into(), 0)));
-            assert!(p.warning.is_some_and(|n| n.contains("re-created")));
-        }
-        let rolled_back = plan_start(&inbox(), HUB, &stream(30), Some(&at(42)), None).unwrap();
-        assert_eq!((rolled_back.start_after, rolled_back.new_position()), (30, Some(at(30))));
-    }
-
-    #[test]
-    fn consumer_unknown_to_the_database_keeps_its_position() {
-        let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
-        assert_eq!((p.start_after, p.recreate, p.new_position()), (60, false, Some(at(60))));
-        let moved = InboxPosition { stream: "OTHER".into(), ..at(7) };
-        assert_eq!(plan_start(&inbox(), HUB, &stream(100), Some(&moved), None).unwrap().start_after, 4);
-    }
-
-    #[test]
-    fn interest_consumer_is_kept_and_work_queue_starts_at_first_message() {
-        let mut interest = stream(100);
-        interest.config.retention = "interest".into();
-        let c = consumer(60, 50, 10, 0);
-        let p = plan_start(&inbox(), HUB, &interest, Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!((p.start_after, p.recreate, c.unacked()), (42, false, Some(51..=60)));
-
-        let mut queue = stream(100);
-        queue.config.retention = "workqueue".into();
-        let config = consumer_config(&inbox(), HUB, &queue, 42);
-        assert_eq!((&config["deliver_policy"], config.get("opt_start_seq")), (&json!("all"), None));
-        let new = Inbox { deliver: Deliver::New, ..inbox() };
-        assert!(plan_start(&new, HUB, &queue, None, None).unwrap_err().contains("work queue"));
-    }
-
-    #[test]
-    fn only_an_inbox_with_a_filter_is_warned_of_removed_sequences() {
-        let filtered = Inbox { filter_subjects: vec!["events.a.>".into()], ..inbox() };
-        let expired = |inbox: &Inbox, stream: &StreamInfo, position: Option<InboxPosition>| {
-            plan_start(inbox, HUB, stream, position.as_ref(), None).unwrap().maybe_expired
-        };
-        assert_eq!(expired(&filtered, &stream(100), Some(at(2))), Some(3..=4));
-        assert_eq!(expired(&filtered, &stream(100), Some(at(4))), None, "it had read all that has expired");
-        assert_eq!(expired(&filtered, &stream(100), None), None, "a new inbox has missed nothing");
-        assert_eq!(expired(&inbox(), &stream(100), Some(at(2))), None, "these are counted as missed");
-        let mut queue = stream(100);
-        queue.config.retention = "workqueue".into();
-        assert_eq!(expired(&filtered, &queue, Some(at(2))), None, "other consumers have taken them");
-    }
-
-    #[test]
-    fn detects_whether_filters_cover_the_stream() {
-        let is_covered = |subjects: &[&str], filters: &[&str]| {
-            let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-            let mut stream = stream(9);
-            stream.config.subjects = texts(subjects);
-            stream.is_covered_by(&texts(filters))
-        };
-        assert!(is_covered(&["events.>"], &["events.>"]) && is_covered(&["a.*", "b.c"], &["b.>", "a.*"]));
-        assert!(is_covered(&["events.*.x"], &["events.>"]));
-        for (subjects, filters) in [
-            (&["events.>"][..], &["events.a.>"][..]),
-            (&["events.>"], &["events.*"]),
-            (&["a", "b"], &["a"]),
-            (&[], &[">"]),
-        ] {
-            assert!(!is_covered(subjects, filters), "{subjects:?} {filters:?}");
-        }
-    }
-
-    #[test]
-    fn max_ack_pending_follows_the_batch_only_while_outboxd_has_set_it() {
-        let after = |asked_for_batch, max_ack_pending, batch| {
-            let mut current = consumer(42, 42, 0, 0);
-            let config = consumer_config(&Inbox { batch: asked_for_batch, ..inbox() }, HUB, &stream(0), 0);
-            current.config = ConsumerConfig { max_ack_pending, ..serde_json::from_value(config).unwrap() };
-            let inbox = Inbox { batch, ..inbox() };
-            let mut config = consumer_config(&inbox, HUB, &stream(0), 0);
-            current.config.carry_over(&mut config);
-            let update = plan_start(&inbox, HUB, &stream(100), Some(&at(42)), Some(&current)).unwrap().fields_to_update;
-            (config["max_ack_pending"].as_i64().unwrap(), !update.is_empty())
-        };
-        assert_eq!(after(2_000, 16_000, 4_000), (32_000, true));
-        assert_eq!(after(256, 50, 4_000), (50, false));
-        assert_eq!(after(4_000, 10_000, 4_000), (10_000, false));
-    }
-
-    #[test]
-    fn mutable_settings_are_updated_and_others_rejected() {
-        let c = consumer(42, 42, 0, 0);
-        let slow = Inbox { ack_wait: Duration::from_secs(9), batch: 4_000, ..inbox() };
-        let p = plan_start(&slow, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!(p.fields_to_update, ["ack_wait", "max_ack_pending"]);
-
-        let new = Inbox { deliver: Deliver::New, ..inbox() };
-        let error = plan_start(&new, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
-        assert!(error.contains("inbox.deliver is \"all\" and cannot be changed to \"new\""), "{error}");
-
-        let other = Inbox { filter_subjects: vec!["events.a.>".into(), "events.b.>".into()], ..inbox() };
-        let error = plan_start(&other, HUB, &stream(100), Some(&at(42)), Some(&c)).unwrap_err();
-        assert!(
-            error.contains("inbox.filter_subjects is [\"events.>\"] and cannot be changed to [\"events.a.>\""),
-            "{error}"
-        );
-
-        let theirs = plan_start(&inbox(), OTHER, &stream(100), None, Some(&consumer(42, 42, 0, 1))).unwrap_err();
-        assert!(theirs.contains("belongs to another database (hub)"), "{theirs}");
-        assert!(
-            plan_start(&inbox(), OTHER, &stream(100), None, Some(&c)).is_err(),
-            "it would skip the other's messages"
-        );
-        let successor = plan_start(&inbox(), OTHER, &stream(100), Some(&at(42)), Some(&c)).unwrap();
-        assert_eq!(successor.fields_to_update, ["metadata"], "an idle consumer is taken over");
-
-        let mut push = consumer(42, 42, 0, 0);
-        push.config.deliver_subject = "x".into();
-        assert!(plan_start(&inbox(), HUB, &stream(100), None, Some(&push)).is_err());
-        let mut limited = consumer(42, 42, 0, 0);
-        limited.config.max_deliver = 5;
-        assert_eq!(
-            plan_start(&inbox(), HUB, &stream(100), Some(&at(42)), Some(&limited)).unwrap().fields_to_update,
-            ["max_deliver"]
-        );
-    }
-
-    #[test]
-    fn only_a_new_copy_with_the_same_file_or_source_replaces_an_idle_consumer() {
-        let copy = |source, file| Owner { source, copy_file: Some(file) };
-        let config = consumer_config(&inbox(), copy("old", "edge:/copy.db"), &stream(0), 0);
-        let idle = ConsumerInfo { config: serde_json::from_value(config).unwrap(), ..consumer(42, 42, 0, 0) };
-        let new = copy("new", "edge:/copy.db");
-        for successor in [new, copy("old", "hub:/copy.db")] {
-            let plan = plan_start(&inbox(), successor, &stream(100), None, Some(&idle)).unwrap();
-            assert_eq!((plan.recreate, plan.start_after), (true, 4));
-        }
-
-        let busy = ConsumerInfo { num_waiting: 1, ..idle.clone() };
-        let mut interest = stream(100);
-        interest.config.retention = "interest".into();
-        for (owner, stream, consumer) in [
-            (copy("new", "hub:/copy.db"), stream(100), &idle),
-            (OTHER, stream(100), &idle),
-            (new, stream(100), &busy),
-            (new, interest, &idle),
-        ] {
-            let error = plan_start(&inbox(), owner, &stream, None, Some(consumer)).unwrap_err();
-            assert!(error.contains("`nats consumer rm EVENTS outboxd`"), "{error}");
-        }
-    }
 }

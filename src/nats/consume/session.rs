@@ -176,20 +176,18 @@ impl SessionSetup<'_> {
             self.recover().await?;
             self.history.connection_lost = false;
         }
-        let RecordedStart { stream, mut consumer, plan } = self.record_start().await?;
-        if plan.recreate {
-            self.history.replaced = consumer.as_ref().map(|consumer| consumer.config.clone());
-            match self.durable.delete().await {
-                Ok(()) => consumer = None,
-                // This user may not delete the consumer, so keep it and nak its unprocessed messages.
-                Err(fault @ (RequestError::Rejected { .. } | RequestError::Denied { .. })) => {
-                    tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
-                    self.ack_processed(consumer.as_ref(), plan.start_after).await;
-                    consumer = self.durable.info().await?;
-                }
-                Err(fault) => return Err(fault.into()),
-            }
+        let mut start = self.record_start().await?;
+        if start.plan.widens_filter() {
+            self.report_wider_filter(start.plan.start_after);
         }
+        if start.plan.recreate {
+            start.consumer = self.delete_consumer(&start).await?;
+        }
+        // A consumer that is kept does not go back to the messages that its old filter has passed over.
+        if let Some(kept) = start.consumer.as_ref().filter(|kept| start.plan.widens_filter() && !kept.paused) {
+            self.read_passed_over(&start, kept).await?;
+        }
+        let RecordedStart { stream, consumer, plan } = start;
         let next = if let Some(consumer) = &consumer {
             if !plan.fields_to_update.is_empty() {
                 self.durable.update(&stream, consumer).await.map_err(configuration_error)?;
@@ -223,6 +221,38 @@ impl SessionSetup<'_> {
         })
     }
 
+    /// Deletes the consumer, so that it can be created at the position. Returns it if this user may not delete it. Its
+    /// unprocessed messages then have to be nak'ed.
+    async fn delete_consumer(&mut self, start: &RecordedStart) -> Result<Option<ConsumerInfo>, SessionEnd> {
+        self.history.replaced = start.consumer.as_ref().map(|consumer| consumer.config.clone());
+        match self.durable.delete().await {
+            Ok(()) => Ok(None),
+            Err(fault @ (RequestError::Rejected { .. } | RequestError::Denied { .. })) => {
+                tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
+                self.ack_processed(start.consumer.as_ref(), start.plan.start_after).await;
+                Ok(self.durable.info().await?)
+            }
+            Err(fault) => Err(fault.into()),
+        }
+    }
+
+    fn report_wider_filter(&self, after_seq: u64) {
+        let inbox = &self.settings.inbox;
+        let durable = &inbox.durable;
+        let filter_subjects = inbox.filter_subjects.join(", ");
+        if after_seq == 0 {
+            return tracing::info!(durable, filter_subjects, "inbox: the filter has changed");
+        }
+        tracing::warn!(
+            durable,
+            filter_subjects,
+            after_seq,
+            "inbox: the filter was widened; continuing at the stored position, so the added subjects have no complete \
+             history"
+        );
+        self.context.sink.report_loss();
+    }
+
     /// Decides where the inbox continues, and records that position. It changes nothing on the server.
     async fn record_start(&mut self) -> Result<RecordedStart, SessionEnd> {
         let (stream, consumer, mut plan) = self.wait_for_plan().await?;
@@ -236,6 +266,7 @@ impl SessionSetup<'_> {
         if let Some(progress) = plan.new_progress.take() {
             self.context.sink.set_position(progress).await.map_err(position_error)?;
         }
+        self.context.report_unread(plan.unread_until);
         if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await {
             self.context.sink.report_loss();
         }
@@ -247,7 +278,8 @@ impl SessionSetup<'_> {
         let start = self.record_start().await?;
         // Reading the stream directly would bypass a pause.
         let is_paused = start.consumer.as_ref().is_some_and(|consumer| consumer.paused);
-        let position = if is_paused { start.plan.start_after } else { self.read_past_unparsable(&start).await? };
+        let after = start.plan.start_after;
+        let position = if is_paused { after } else { self.read_directly(&start, after.saturating_add(1)).await? };
         if start.stream.retains_until_acked() {
             self.ack_processed(start.consumer.as_ref(), position).await;
         }
@@ -311,7 +343,7 @@ impl SessionSetup<'_> {
         let mut reads = StreamReads::new();
         loop {
             let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())
-                .map_err(|reason| SessionEnd::Failed { rejected: true, reason })?;
+                .map_err(|refusal| SessionEnd::Failed { rejected: true, reason: refusal.to_string() })?;
             let Some(seq) = plan.wanted_read else { return Ok((consumer, plan)) };
             match reader.first(seq, ">").await {
                 Ok(found) => reads.insert(seq, found.map(|entry| MessageMarker::of(&entry.message))),

@@ -97,6 +97,9 @@ pub struct ConsumerStatus {
     pub to_post: u64,
     /// Why the most recent waiting event is delayed, or why the database is not writable. Empty if there is no problem.
     pub trouble: String,
+    /// The messages up to this stream sequence went to an earlier database with the same source, although
+    /// `inbox.deliver` is `all`. 0 if there are none.
+    pub unread_until_seq: u64,
 }
 
 impl ConsumerStatus {

@@ -119,6 +119,9 @@ impl Scene {
                 database.inboxes = vec![ConsumerStatus { state: ConsumerState::Failing, ..Default::default() }];
             }
             InboxWaiting => counts.waiting.reason = why(),
+            InboxHistoryMissing => {
+                database.inboxes = vec![ConsumerStatus { unread_until_seq: 7, ..Default::default() }]
+            }
             DeadLetters => counts.inbox.dead = 1,
             InboxMissed => counts.inbox.missed = 1,
             TablesUnverified => {

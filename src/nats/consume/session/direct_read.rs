@@ -2,23 +2,47 @@
 //!
 //! The client ends its connection when it is delivered a message that it cannot parse. The response to a direct read
 //! has the headers as data, so the inbox can store such a message as a dead letter and move past it.
+//!
+//! A direct read also fetches the messages that a consumer had passed over before its filter was widened in place.
 
 use tokio::sync::mpsc;
 
 use super::{LOST_BATCH, RecordedStart, SessionSetup};
 use crate::limits;
 use crate::nats::api::{RequestError, StreamInfo};
+use crate::nats::consume::plan::ConsumerInfo;
 use crate::nats::read::StreamReader;
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::{Delivery, DeliveryReceipt};
 use outboxd_core::jetstream::inbound::InboundMessage;
 
 impl SessionSetup<'_> {
-    /// Applies batches from `start` on, until one contains no unparsable message. Returns the new position.
-    pub(super) async fn read_past_unparsable(&mut self, start: &RecordedStart) -> Result<u64, SessionEnd> {
+    /// Applies the messages that a consumer may have passed over because of its old filter.
+    ///
+    /// `CONSUMER.INFO` does not show how far the server has looked ahead. It is at most up to the next message that the
+    /// old filter matches.
+    pub(super) async fn read_passed_over(
+        &mut self,
+        start: &RecordedStart,
+        kept: &ConsumerInfo,
+    ) -> Result<(), SessionEnd> {
+        let reader = StreamReader::new(self.read_context.clone(), start.stream.clone());
+        let mut until = start.stream.state.last_seq;
+        for filter in kept.config.filters() {
+            // `read_directly` deals with a stream that cannot be read.
+            if let Ok(Some(next)) = reader.first(kept.delivered.stream_seq.saturating_add(1), &filter).await {
+                until = until.min(next.message.stream_seq);
+            }
+        }
+        self.read_directly(start, until).await.map(drop)
+    }
+
+    /// Applies batches from `start` on, at least up to the sequence `until`, and until one contains no unparsable
+    /// message. Returns the new position.
+    pub(super) async fn read_directly(&mut self, start: &RecordedStart, mut until: u64) -> Result<u64, SessionEnd> {
         let reader = StreamReader::new(self.read_context.clone(), start.stream.clone());
         let mut position = start.plan.start_after;
-        loop {
+        while position < until {
             let batch = match self.read_batch(&reader, position).await {
                 Ok(batch) => batch,
                 Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
@@ -35,13 +59,16 @@ impl SessionSetup<'_> {
             let unparsable = batch.iter().rfind(|message| is_unparsable(message)).map(|message| message.stream_seq);
             self.deliver_batch(&start.stream, position, batch).await?;
             position = last;
-            let Some(seq) = unparsable else { return Ok(position) };
-            let stream = &self.settings.inbox.stream;
-            tracing::warn!(stream, seq, "inbox: read a message directly because the client cannot parse it");
-            if self.context.stop.is_cancelled() {
+            if let Some(seq) = unparsable {
+                let stream = &self.settings.inbox.stream;
+                tracing::warn!(stream, seq, "inbox: read a message directly because the client cannot parse it");
+                until = until.max(position.saturating_add(1));
+            }
+            if position < until && self.context.stop.is_cancelled() {
                 return Err(SessionEnd::Stopped);
             }
         }
+        Ok(position)
     }
 
     /// Reads up to one batch of messages with sequences above `after`.
