@@ -297,6 +297,25 @@ fn deeply_nested_payload_is_shown_verbatim() {
 }
 
 #[test]
+fn retry_of_an_overtaken_dead_letter_comes_with_a_warning() {
+    const ROWS: &str = "INSERT INTO outboxd_inbox_position (durable, stream, stream_created, settled_seq)
+           VALUES ('d', 'EVENTS', '', 9);
+         INSERT INTO inbox_events (aggregate_type, aggregate_id, subject, payload, state, reason, stream, stream_seq)
+           VALUES ('order', '7', 's', '', 'dead', 'a bug', 'EVENTS', 1),
+             (NULL, NULL, 's', '', 'dead', 'noise', 'EVENTS', 2)";
+    let fixture = Fixture::new();
+    application::open(&fixture.node.database()).expect("opened").execute_batch(ROWS).expect("inserted");
+    fixture.open_with_key();
+    fixture.browser.open(&format!("{}#/inbox", fixture.address));
+    fixture.browser.await_text("noise");
+    let marks =
+        "return document.querySelector('tbody').textContent.split('Later events may have passed it').length - 1";
+    assert_eq!(fixture.browser.run(marks), 1);
+    fixture.browser.click("Retry all…");
+    fixture.browser.await_text("in its own transaction. Later events may have passed some of them");
+}
+
+#[test]
 fn viewing_is_open_but_actions_require_a_key() {
     let fixture = Fixture::new();
     fixture.commit_poison();

@@ -124,8 +124,11 @@ export function actions(acts, noun, all, { confirm, redraw }) {
 
 export function inbox(root, { letters }, tools) {
   const tick = ticks(letters, (row) => row.id, tools.redraw);
+  const overtaken = letters.some((row) => row.may_be_overtaken)
+    ? " Later events may have passed some of them, so a retry can bring back an older state."
+    : "";
   const acts = [
-    { name: "Retry", verb: "inbox_retry", why: "Each message is applied now, in its own transaction." },
+    { name: "Retry", verb: "inbox_retry", why: `Each message is applied now, in its own transaction.${overtaken}` },
     { name: "Discard", verb: "inbox_discard" },
   ];
   const payload = (row) =>
@@ -142,7 +145,10 @@ export function inbox(root, { letters }, tools) {
         h("small", { class: "id" }, row.event_id ?? "no event id"),
       ],
     },
-    { name: "Reason", value: (row) => row.reason },
+    {
+      name: "Reason",
+      value: (row) => [row.reason, row.may_be_overtaken && h("small", {}, "Later events may have passed it.")],
+    },
     { name: "Payload", kind: "short", value: payload },
     {
       name: "Received",
@@ -150,14 +156,14 @@ export function inbox(root, { letters }, tools) {
       value: (row) => [time(row.received_at), h("small", {}, `${row.stream} ${row.stream_seq}`)],
     },
   ];
-  const lead = "Inbound messages that could not be applied. Fix the cause, then retry.";
+  const lead = `Inbound messages that could not be applied. Fix the cause, then retry.${overtaken}`;
   const why = "A message appears here if its handler fails repeatedly or it cannot be parsed.";
   const all = () => tools.matches("/v1/inbox?", (row) => row.id);
   fill(root, [
-    ["title", null, () => heading("Inbound dead letters", lead)],
+    ["title", lead, () => heading("Inbound dead letters", lead)],
     [
       "actions",
-      [ticked(), letters.length > 0],
+      [ticked(), letters.length > 0, overtaken],
       () => h("div", {}, letters.length > 0 && actions(acts, "message", all, tools)),
     ],
     [
