@@ -1,6 +1,8 @@
 //! Tests of the inbox under server restarts, daemon crashes and failover.
 
+mod changes;
 mod limits;
+mod mistakes;
 mod power_failure;
 mod tables;
 

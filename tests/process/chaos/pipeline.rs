@@ -3,12 +3,15 @@
 //! Each inbox appends one row per event, so a repeat shows. Every committed event must take effect once in each inbox,
 //! after the earlier events of its aggregate.
 //!
+//! Between the faults, an inbox's owner makes mistakes and changes.
+//!
 //! Each daemon has its own link to the server, which lets a run choose the order of reconnects. The seed also decides
 //! whether the second inbox has a filter, and whether it is behind a leaf node. The faults commit the events, so a slow
 //! machine gets fewer faults instead of a growing backlog.
 
 mod faults;
 mod oracle;
+mod owners;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -41,6 +44,9 @@ enum Role {
 struct Site {
     name: &'static str,
     role: Role,
+    /// An inbox's current settings.
+    durable: String,
+    filters: Vec<String>,
     node: Node,
     leaf: Option<NatsServer>,
     link: Proxy,
@@ -63,7 +69,7 @@ struct Pipeline {
 #[test]
 fn every_event_takes_effect_once_and_in_order_through_power_failures() {
     let duration = s(env_number("OUTBOXD_CHAOS_SECONDS").unwrap_or(20));
-    let mut faults = selected_actions(faults::ALL);
+    let mut faults = selected_actions(&[faults::ALL, owners::ALL].concat());
     let mut pipeline = Pipeline::start(seed());
     let mut remaining = vec![faults::FIRST];
     while pipeline.started.elapsed() < duration {
@@ -93,10 +99,18 @@ impl Site {
                 node.add_handler("*", "sql", HANDLER);
                 // After a reconnect, the first batch is read directly. A small one leaves messages for the consumer.
                 node.set("inbox.batch", 32);
-                node.set("relay.enabled", false).set("inbox.durable", name).set("inbox.domain", "hub");
+                node.set("inbox.durable", name).set("inbox.domain", "hub");
+                node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 2);
+                // With a relay, a schema change causes a takeover.
+                node.set("relay.enabled", name == "office");
             }
         }
-        Self { name, role, node, leaf, link }
+        Self { name, role, durable: name.into(), filters: vec!["events.>".into()], node, leaf, link }
+    }
+
+    fn set_filters(&mut self, filters: Vec<String>) {
+        self.node.set("inbox.filter_subjects", filters.clone());
+        self.filters = filters;
     }
 
     /// Waits until a sender has published what is committed now, or until an inbox pulls.
@@ -105,7 +119,7 @@ impl Site {
             let client = world.client();
             let pulls = || {
                 let stream = client.stream("EVENTS").ok()?;
-                client.block_on(stream.consumer_info(self.name)).ok().map(|info| info.num_waiting)
+                client.block_on(stream.consumer_info(&self.durable)).ok().map(|info| info.num_waiting)
             };
             await_in("a pull request", Some(1).., TIMEOUT, pulls);
             return;
@@ -126,7 +140,7 @@ impl Pipeline {
         println!("the second inbox is behind a leaf node: {is_behind_leaf}, has a filter: {has_filter}");
         let mut shop = Site::new(&world, "shop", Role::Inbox, is_behind_leaf.then_some(leaf_port));
         if has_filter {
-            shop.node.set("inbox.filter_subjects", vec!["events.asset.>"]);
+            shop.set_filters(vec!["events.asset.>".into()]);
         }
         let mut sites = vec![
             Site::new(&world, "north", Role::Sender, None),

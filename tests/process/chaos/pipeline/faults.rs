@@ -6,7 +6,7 @@ use rand::seq::{IndexedMutRandom, IndexedRandom, SliceRandom};
 use super::{Pipeline, Role, random_sleep, restart_if_killed};
 use crate::support::store::{self, SavedStore};
 
-type Fault = fn(&mut Pipeline);
+pub(super) type Fault = fn(&mut Pipeline);
 
 /// Every run begins with the case that a short run must not miss by chance.
 pub(super) const FIRST: (&str, Fault) = ("lose-end-and-reuse-it", lose_end_and_reuse_it);
@@ -28,7 +28,7 @@ enum Order {
     SendersFirst,
 }
 
-fn kill_daemon(pipeline: &mut Pipeline) {
+pub(super) fn kill_daemon(pipeline: &mut Pipeline) {
     pipeline.commit(60);
     random_sleep(&mut pipeline.rng, 50);
     kill_any_daemon(pipeline);
@@ -36,7 +36,7 @@ fn kill_daemon(pipeline: &mut Pipeline) {
     pipeline.restart_killed_daemons();
 }
 
-fn kill_server(pipeline: &mut Pipeline) {
+pub(super) fn kill_server(pipeline: &mut Pipeline) {
     pipeline.commit(60);
     random_sleep(&mut pipeline.rng, 50);
     outage(pipeline, Order::Random, |_| ());

@@ -1,0 +1,197 @@
+//! Tests of an inbox whose handler or application has a bug.
+
+use outboxd_lab::node::Node;
+use outboxd_lab::receiver::{Receiver, Response};
+
+use crate::support::webhooks::write_file;
+use crate::support::{
+    World, assert_contains, await_i64, await_log, await_published, await_status, await_string, code_block, emit_event,
+    execute, page, query_i64, run, run_json, s,
+};
+
+const PLACE: &str = "INSERT INTO invoices VALUES (:aggregate_id, :data ->> 'total', 'open')";
+const CANCEL: &str = "UPDATE invoices SET state = 'void' WHERE id = :aggregate_id";
+const STATES: &str = "SELECT coalesce(group_concat(state), '') FROM invoices";
+const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
+
+fn publish(world: &World, order: usize, version: usize, event_type: &str) {
+    let body = format!(
+        r#"{{"event_id":"{order}-{version}","event_type":"{event_type}","aggregate_type":"order",
+            "aggregate_id":"{order}","aggregate_version":{version},"data":{{"total":5}}}}"#
+    );
+    world.client().publish(&format!("events.order.{order}"), &[], body.as_bytes()).expect("publish");
+}
+
+fn billing(world: &World) -> Node {
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    let node = world.node("billing");
+    execute(&node, "CREATE TABLE invoices (id TEXT PRIMARY KEY, total NOT NULL, state)");
+    node
+}
+
+fn set_handlers(node: &mut Node, placed_type: &str, place: &str) {
+    node.set("inbox.handler", Vec::<toml::Value>::new());
+    node.add_handler(placed_type, "sql", place).add_handler("order.cancelled", "sql", CANCEL);
+    node.write_config().expect("write config");
+}
+
+#[test]
+fn commands_say_if_later_events_may_have_passed_a_dead_letter() {
+    for (on_failed, state) in [("skip", "open"), ("hold", "void")] {
+        let world = World::new();
+        let mut node = billing(&world);
+        node.set("inbox.on_failed", on_failed).set("inbox.max_deliver", 1);
+        set_handlers(&mut node, "order.placed", &PLACE.replace("total", "totl"));
+        node.start().expect("start daemon");
+        publish(&world, 7, 1, "order.placed");
+        publish(&world, 7, 2, "order.cancelled");
+        await_i64(&node, "SELECT coalesce(max(settled_seq), 0) FROM outboxd_inbox_position", 2..=2, s(20));
+        set_handlers(&mut node, "order.placed", PLACE);
+        run(&node, "reload --wait");
+
+        let is_overtaken = on_failed == "skip";
+        assert_eq!(run_json(&node, "inbox list")[0]["may_be_overtaken"], is_overtaken);
+        for command in ["inbox list", "inbox retry --all --dry-run", "inbox retry --all"] {
+            let output = node.cli(&Vec::from_iter(command.split(' '))).expect("run command");
+            assert_eq!(output.code, Some(0), "{output:?}");
+            assert_eq!(output.stdout.contains("may have passed it"), is_overtaken, "{output:?}");
+            assert_eq!(output.stderr.contains("can bring back an older state"), is_overtaken, "{output:?}");
+        }
+        await_string(&node, STATES, state, s(20));
+        if is_overtaken {
+            assert_contains(&node.log(), &["events changed nothing", "order.cancelled", "7-2"]);
+        }
+    }
+}
+
+#[test]
+fn waiting_events_outlast_a_mistyped_event_type() {
+    let world = World::new();
+    let mut node = billing(&world);
+    node.set("inbox.max_deliver", 1_000);
+    set_handlers(&mut node, "order.placed", &PLACE.replace("total", "totl"));
+    node.start().expect("start daemon");
+    publish(&world, 7, 1, "order.placed");
+    publish(&world, 7, 2, "order.cancelled");
+    await_i64(&node, WAITING, 2..=2, s(20));
+
+    set_handlers(&mut node, "orders.placed", PLACE);
+    run(&node, "reload --wait");
+    await_status(&node, "the reason", s(60), |status| {
+        status["troubles"].to_string().contains("restore the handler, or discard the event")
+    });
+    for (order, event_type) in [(8, "order.placed"), (9, "order.placed"), (10, "order.shipped")] {
+        publish(&world, order, 1, event_type);
+    }
+    await_log(&node, "order.shipped", s(20));
+    assert_eq!(node.log().matches("no handler matches events of this type").count(), 2, "{}", node.log());
+
+    set_handlers(&mut node, "order.placed", PLACE);
+    run(&node, "reload --wait");
+    await_string(&node, STATES, "void", s(20));
+}
+
+/// Starts an inbox that posts every event to the returned application.
+fn posting(world: &World) -> (Node, Receiver) {
+    let mut node = billing(world);
+    let application = Receiver::start().expect("start the application");
+    let secret = write_file(&node, "secret", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
+    let url = application.url();
+    let handler = format!("event_type = '*'\napply = 'http'\nurl = '{url}'\nsecret_file = '{secret}'");
+    node.set("inbox.enabled", true).set("inbox.max_deliver", 1_000);
+    node.set("inbox.handler", vec![toml::Value::Table(handler.parse().expect("TOML"))]);
+    node.start().expect("start daemon");
+    (node, application)
+}
+
+#[test]
+fn application_that_responds_with_500_to_everything_is_down() {
+    const ORDERS: usize = 10;
+    let world = World::new();
+    let (mut node, application) = posting(&world);
+    application.always(Response::status(500));
+    (0..ORDERS).for_each(|order| publish(&world, order, 1, "order.placed"));
+    await_status(&node, "the outage", s(60), |status| {
+        status["troubles"].to_string().contains("has not accepted events")
+    });
+    let blamed = query_i64(&node, "SELECT count(*) FROM outboxd_inbox_waiting WHERE failures > 0");
+    assert!(blamed <= 1, "only the first response could be the fault of its event, but {blamed} were blamed");
+
+    application.respond(|request| Response::status(if request.json()["aggregate_id"] == "99" { 500 } else { 204 }));
+    application.wait_for_accepted(ORDERS, s(60)).expect("every event");
+    await_i64(&node, WAITING, 0..=0, s(20));
+    node.set("inbox.max_deliver", 3).write_config().expect("write config");
+    run(&node, "reload --wait");
+    publish(&world, 99, 1, "order.placed");
+    await_status(&node, "a lone dead letter", s(60), |status| status["inbox"]["dead"] == 1);
+}
+
+#[test]
+fn request_in_flight_outlasts_a_schema_change() {
+    const EPOCH: &str = "SELECT value FROM outboxd_meta WHERE key = 'epoch'";
+    let world = World::new();
+    let (node, application) = posting(&world);
+    // The takeover is over long before the first response.
+    let mut delays = [s(4)].into_iter();
+    application.respond(move |_| Response::ok().after(delays.next().unwrap_or_default()));
+    (1..=3).for_each(|version| publish(&world, 7, version, "order.changed"));
+    application.wait_for_requests(1, s(20)).expect("the first request");
+
+    let epoch = query_i64(&node, EPOCH);
+    execute(&node, "CREATE TABLE report (line)");
+    emit_event(&node, "report-1", "1", "report.built", "{}");
+    await_i64(&node, EPOCH, epoch + 1.., s(20));
+    await_published(&node, 1, s(20));
+    await_status(&node, "every event", s(60), |status| status["inbox"]["processed"] == 3);
+    let versions = application
+        .requests()
+        .iter()
+        .map(|request| request.json()["aggregate_version"].to_string())
+        .collect::<Vec<_>>();
+    assert_eq!(versions, ["1", "2", "3"]);
+}
+
+#[test]
+fn documented_emitting_handler_repeats_no_event_after_a_restore() {
+    const ORDERS: usize = 50;
+    for by_hand in [false, true] {
+        let world = World::new();
+        let mut node = billing(&world);
+        node.add_handler("order.placed", "sql", code_block(&page("docs/consuming.md"), "sql", "charge.requested"));
+        let mut bank = world.node("bank");
+        execute(&bank, "CREATE TABLE charges (id)");
+        bank.set("inbox.durable", "bank").add_handler("charge.*", "sql", "INSERT INTO charges VALUES (:aggregate_id)");
+        bank.start().expect("start daemon");
+        node.start().expect("start daemon");
+        publish(&world, 1, 1, "order.placed");
+        await_published(&node, 1, s(20));
+        let backup = node.dir().join("copy.db").display().to_string();
+        if by_hand {
+            execute(&node, &format!("VACUUM INTO '{backup}'"));
+        } else {
+            run(&node, &format!("db backup {backup}"));
+        }
+        (2..=ORDERS).for_each(|order| publish(&world, order, 1, "order.placed"));
+        await_published(&node, ORDERS, s(20));
+
+        node.stop(s(20)).expect("stop daemon");
+        if by_hand {
+            for suffix in ["-wal", "-shm"] {
+                let _ = std::fs::remove_file(format!("{}{suffix}", node.database().display()));
+            }
+            std::fs::copy(&backup, node.database()).expect("copy the backup");
+        } else {
+            run(&node, &format!("db restore {backup}"));
+        }
+        node.start().expect("start daemon");
+        await_published(&node, ORDERS, s(60));
+        // Without its record, the first order runs again while the outbox still has its charge.
+        execute(&node, "DELETE FROM processed_events");
+        publish(&world, 1, 1, "order.placed");
+        publish(&world, ORDERS + 1, 1, "order.placed");
+        await_i64(&bank, &format!("SELECT count(*) FROM charges WHERE id = '{}'", ORDERS + 1), 1.., s(60));
+        assert_eq!(query_i64(&bank, "SELECT count(*) FROM charges"), ORDERS as i64 + 1);
+        assert_eq!(query_i64(&node, WAITING), 0);
+        run(&node, "verify");
+    }
+}
