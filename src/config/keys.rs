@@ -661,12 +661,12 @@ keys! {
         durable: String, NAME, "\"outboxd\"", Restart,
             "Name of the durable consumer. Each database needs its own durable consumer.";
         name: String, INBOX_NAME, "\"\"", Restart,
-            "Name under which the database stores this inbox's deduplication records and waiting events. It applies \
-             to the second and later inboxes. If empty, the value of durable is used. When you change durable, set \
-             this key to the previous value of durable. Otherwise the inbox applies every event again.";
+            "Name under which the database stores this inbox's deduplication records and waiting events. If empty, \
+             the value of durable is used. Before you change durable for the first time, set this key to the old value \
+             of durable. Never change it afterwards, or the inbox can apply every event again.";
         filter_subjects: Vec<String>, FILTERS, "[\"events.>\"]", Restart,
-            "Subjects to consume. The filter of a durable consumer is fixed, so if you change the subjects, you must \
-             also change durable.";
+            "Subjects to consume. If you add subjects, the inbox continues at its position, without their earlier \
+             events. To remove a subject, see docs/consuming/streams.md.";
         deliver: Deliver, Choice(names::<Deliver>), "\"all\"", Restart,
             "Where a new durable consumer starts: \"all\" reads every stored message, and \"new\" reads only the \
              messages that arrive later.";
@@ -686,8 +686,8 @@ keys! {
             "What to do with events that match no handler: \"skip\" them, \"store\" them, or turn them into dead \
              letters (\"dead\"). Events without an ID or a type always become dead letters.";
         on_failed: OnFailed, Choice(names::<OnFailed>), "\"skip\"", Hot,
-            "\"skip\" applies the later events of an aggregate that has a dead letter. \"hold\" blocks those events \
-             until the dead letter is retried or discarded.";
+            "\"skip\" applies the later events of an aggregate that has a dead letter, so a retry applies the dead \
+             letter out of order. \"hold\" blocks those events until the dead letter is retried or discarded.";
         on_gap(Obsolete): OnGap, Choice(names::<OnGap>), "\"apply\"", Hot,
             "Has no effect and is accepted for compatibility. Events are applied in stream order, regardless of \
              their versions.";
