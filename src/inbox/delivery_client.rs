@@ -11,7 +11,7 @@ use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
-use outboxd_core::inbox::endpoint::DeliveryResult;
+use outboxd_core::inbox::endpoint::{DeliveryResult, SentEvent};
 use outboxd_core::inbox::fingerprint::Fingerprint;
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
@@ -26,12 +26,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct DeliveryClient(Arc<Mutex<HashMap<HttpTarget, HttpClient>>>);
 
 impl DeliveryClient {
-    /// Posts one event, with a timeout of [`limits::POST_TIMEOUT`].
+    /// Posts one event that has failed `failures` times, with a timeout of [`limits::POST_TIMEOUT`].
     pub(super) async fn post(
         &self,
         target: &HttpTarget,
         message: &InboundMessage,
         event: &InboundEvent<'_>,
+        failures: u32,
         now: Millis,
     ) -> DeliveryResult {
         let client = self.client(target);
@@ -44,7 +45,8 @@ impl DeliveryClient {
                 Err(Failure::Closed(reason)) => return DeliveryResult::Ambiguous(reason),
             };
         let with_origin = |reason: String| format!("{}: {reason}", client.origin());
-        match DeliveryResult::from_status(Fingerprint::of_aggregate(event), status, retry_after, &detail) {
+        let sent = SentEvent { aggregate: Fingerprint::of_aggregate(event), has_failed: failures > 0 };
+        match DeliveryResult::from_status(sent, status, retry_after, &detail) {
             DeliveryResult::Unavailable { reason, pause } => {
                 DeliveryResult::Unavailable { reason: with_origin(reason), pause }
             }
@@ -130,7 +132,7 @@ mod tests {
         }
 
         async fn post(&self, message: &InboundMessage) -> DeliveryResult {
-            self.client.post(&self.target, message, &identify(message).unwrap(), 1_614_265_330_999).await
+            self.client.post(&self.target, message, &identify(message).unwrap(), 0, 1_614_265_330_999).await
         }
     }
 
@@ -197,7 +199,8 @@ mod tests {
         fixture.receiver.always(Response::status(500).body("oops"));
         let reason = "the application responded with 500: oops".into();
         let aggregate = Fingerprint::of_aggregate(&identify(&message()).unwrap());
-        assert_eq!(fixture.post(&message()).await, DeliveryResult::ServerError { reason, aggregate });
+        let sent = SentEvent { aggregate, has_failed: false };
+        assert_eq!(fixture.post(&message()).await, DeliveryResult::ServerError { reason, sent });
         fixture.receiver.always(Response::close());
         assert!(matches!(fixture.post(&message()).await, DeliveryResult::Ambiguous(_)));
         let busy = Response::status(503).header("date", "Wed, 21 Oct 2026 07:28:00 GMT");

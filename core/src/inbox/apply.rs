@@ -178,9 +178,9 @@ pub fn awaiting_delivery(conn: &Connection, inbox: &Inbox) -> Result<Vec<i64>> {
     waiting::awaiting_delivery(conn, inbox.name())
 }
 
-/// Loads a message for HTTP delivery. Returns `None` if it is no longer ready for delivery.
-pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<InboundMessage>> {
-    Ok(waiting::get(conn, id)?.filter(|due| due.awaits_delivery).map(|due| due.message))
+/// Loads a message for HTTP delivery, with the number of its failures. Returns `None` if it is no longer ready.
+pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<(InboundMessage, u32)>> {
+    Ok(waiting::get(conn, id)?.filter(|due| due.awaits_delivery).map(|due| (due.message, due.failures)))
 }
 
 /// Records the `completed` HTTP deliveries, then retries the waiting events that are due, including those that were

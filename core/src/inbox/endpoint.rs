@@ -13,9 +13,8 @@
 //! isolated: only one such event is sent at a time, so that it cannot make another one fail. Its failure counts only if
 //! the application has responded to other events since the previous failure.
 //!
-//! The status 500 counts if the application has accepted another event since the event's previous failure. It also
-//! counts if nothing can show an outage: no other aggregate has got it since the latest acceptance, or is about to be
-//! tried.
+//! The status 500 is the fault of its event, until a second aggregate gets it with no acceptance in between. It then
+//! counts only if the application has accepted another event since the event's previous failure.
 
 mod queue;
 #[cfg(test)]
@@ -52,7 +51,7 @@ pub enum DeliveryResult {
     /// The application rejected this event, for the given reason.
     Rejected(String),
     /// The status 500, with which frameworks respond to a bug and to an outage of the application's database alike.
-    ServerError { reason: String, aggregate: Fingerprint },
+    ServerError { reason: String, sent: SentEvent },
     /// The application is unreachable or has asked for a pause.
     Unavailable {
         reason: String,
@@ -67,10 +66,17 @@ pub enum DeliveryResult {
     TimedOut(String),
 }
 
+/// What is needed to decide whether an event is to blame for the status 500.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SentEvent {
+    pub aggregate: Fingerprint,
+    /// Whether the database has counted a failure of the event.
+    pub has_failed: bool,
+}
+
 impl DeliveryResult {
-    /// Classifies the HTTP response to an event of `aggregate`. `pause` is the delay in `Retry-After`, and `text` is
-    /// the start of the body.
-    pub fn from_status(aggregate: Fingerprint, status: u16, pause: Option<Duration>, text: &str) -> Self {
+    /// Classifies an HTTP response. `pause` is the delay in `Retry-After`, and `text` is the start of the body.
+    pub fn from_status(sent: SentEvent, status: u16, pause: Option<Duration>, text: &str) -> Self {
         let reason = match text.trim() {
             "" => format!("the application responded with {status}"),
             text => format!("the application responded with {status}: {text}"),
@@ -81,7 +87,7 @@ impl DeliveryResult {
             429 | 503 => DeliveryResult::Busy(reason),
             // These may mean a wrong secret, a wrong path, or a proxy whose upstream is down.
             401 | 404 | 502 | 504 => DeliveryResult::Ambiguous(reason),
-            500 => DeliveryResult::ServerError { reason, aggregate },
+            500 => DeliveryResult::ServerError { reason, sent },
             _ => DeliveryResult::Rejected(reason),
         }
     }
@@ -247,10 +253,11 @@ impl EndpointState {
                 return Some(Ok(()));
             }
             DeliveryResult::Rejected(reason) => return Some(Err(self.reject(event, reason))),
-            DeliveryResult::ServerError { reason, aggregate } => {
-                self.server_errors = self.server_errors.with(aggregate);
-                let has_others_to_try = !self.in_flight.is_empty() || self.queue.has_untried_events();
-                let is_alone = self.server_errors != ServerErrors::Several && !has_others_to_try;
+            DeliveryResult::ServerError { reason, sent } => {
+                self.server_errors = self.server_errors.with(sent.aggregate);
+                // A restart has forgotten the outage, and would otherwise cost the oldest event an attempt each time.
+                let is_first_since_restart = sent.has_failed && !self.queue.has_history(event);
+                let is_alone = self.server_errors != ServerErrors::Several && !is_first_since_restart;
                 if is_alone || self.queue.last_failed_before(event, self.last_acceptance) {
                     return Some(Err(self.reject(event, reason)));
                 }

@@ -208,8 +208,8 @@ impl ConsumerState {
 
 /// Reads a waiting event and posts it to the application.
 async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64, now: Millis) -> DeliveryAttempt {
-    let message = match store.read(move |conn| apply::message_to_deliver(conn, id)).await {
-        Ok(Some(message)) => message,
+    let (message, failures) = match store.read(move |conn| apply::message_to_deliver(conn, id)).await {
+        Ok(Some(row)) => row,
         Ok(None) => return DeliveryAttempt::NotPending,
         Err(error) => {
             return DeliveryAttempt::Sent(None, DeliveryResult::Unavailable { reason: chain(&error), pause: None });
@@ -218,7 +218,7 @@ async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64,
     let Ok(event) = identify(&message) else { return DeliveryAttempt::NoHttpHandler(None) };
     let fingerprint = Some(Fingerprint::of(&event));
     match inbox.http_target(&event.event_type) {
-        Some(target) => DeliveryAttempt::Sent(fingerprint, client.post(target, &message, &event, now).await),
+        Some(target) => DeliveryAttempt::Sent(fingerprint, client.post(target, &message, &event, failures, now).await),
         None => DeliveryAttempt::NoHttpHandler(fingerprint),
     }
 }

@@ -85,8 +85,9 @@ impl DeliveryQueue {
         }
     }
 
-    pub(super) fn has_untried_events(&self) -> bool {
-        !self.backlog.is_empty() || !self.arrivals.is_empty()
+    /// Returns whether a failure of the event has been recorded here.
+    pub(super) fn has_history(&self, event: i64) -> bool {
+        self.history.contains_key(&event)
     }
 
     /// Returns whether a failed event waits here for its next try.

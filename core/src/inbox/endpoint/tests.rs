@@ -21,8 +21,8 @@ fn status(status: u16) -> DeliveryResult {
     DeliveryResult::from_status(aggregate(0), status, None, "")
 }
 
-fn aggregate(number: i64) -> Fingerprint {
-    Fingerprint::new("shop", &number.to_string())
+fn aggregate(number: i64) -> SentEvent {
+    SentEvent { aggregate: Fingerprint::new("shop", &number.to_string()), has_failed: false }
 }
 
 /// The status 500 for an event of the aggregate with this number.
@@ -309,12 +309,25 @@ fn status_500_for_several_aggregates_is_an_outage() {
     for aggregates in [2, 20, 1_000] {
         let mut run = Run::new(0..aggregates);
         run.run_for(600 * SECOND, server_error);
-        assert_eq!(run.counted_failures, 0);
+        assert_eq!(run.counted_failures, 1, "only the first response could be the fault of its event");
         assert!(run.requests <= 600 * 6, "{} requests", run.requests);
         assert_eq!(run.fixture.endpoint.outage_reason(), Some("the application responded with 500"));
         run.run_for(10 * SECOND, |_| status(204));
         assert_eq!(run.waiting.len(), 0);
     }
+}
+
+#[test]
+fn restart_during_an_outage_costs_an_event_that_has_failed_no_further_attempt() {
+    let again =
+        |number| DeliveryResult::from_status(SentEvent { has_failed: true, ..aggregate(number) }, 500, None, "");
+    let mut run = Run::new(0..2);
+    run.run_for(60 * SECOND, again);
+    assert_eq!(run.counted_failures, 0);
+
+    let mut lone = Fixture::new();
+    assert_eq!(lone.send_alone(1, again(1)), None);
+    assert!(matches!(lone.send_alone(1, again(1)), Some(Err(_))));
 }
 
 #[test]
