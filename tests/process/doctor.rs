@@ -650,6 +650,7 @@ fn every_check_has_a_failing_case() {
         include_str!("webhooks/lifecycle.rs"),
         include_str!("../system/doctor.rs"),
         include_str!("waiting.rs"),
+        include_str!("consuming/changes.rs"),
         include_str!("capture/external/commands.rs"),
         include_str!("capture/external/custom_events.rs"),
         include_str!("capture/external/faults.rs"),

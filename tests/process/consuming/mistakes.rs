@@ -192,6 +192,7 @@ fn documented_emitting_handler_repeats_no_event_after_a_restore() {
         await_i64(&bank, &format!("SELECT count(*) FROM charges WHERE id = '{}'", ORDERS + 1), 1.., s(60));
         assert_eq!(query_i64(&bank, "SELECT count(*) FROM charges"), ORDERS as i64 + 1);
         assert_eq!(query_i64(&node, WAITING), 0);
+        await_published(&node, ORDERS + 1, s(20));
         run(&node, "verify");
     }
 }
