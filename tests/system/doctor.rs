@@ -106,7 +106,8 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
     assert!(message.contains("/root belongs to root:root with mode 0700"), "{message}");
 
     // Debian's sqlite3, which has the WAL-reset bug, stands in for a long-running application.
-    let holder = format!("(echo 'SELECT count(*) FROM outbox_events;'; sleep 60) | sqlite3 {DATABASE}");
+    let holder =
+        format!("(echo 'SELECT count(*) FROM outbox_events;'; sleep 60) | sqlite3 -cmd '.timeout 10000' {DATABASE}");
     machine.run(&["systemd-run", "--unit=holder", "sh", "-c", &holder]);
     let detail = "this SQLite version can lose commits when two processes checkpoint";
     eventually("sqlite3 is reported", s(30), || run_doctor(machine).check_finding("other programs", "warn", detail));
