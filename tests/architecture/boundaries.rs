@@ -10,6 +10,7 @@ const PURE: &[&str] = &[
     "core/src/backoff.rs",
     "core/src/capture/external/store/comparison.rs",
     "core/src/event",
+    "core/src/inbox/admission.rs",
     "core/src/inbox/consumer",
     "core/src/inbox/consumer.rs",
     "core/src/inbox/endpoint.rs",

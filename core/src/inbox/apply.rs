@@ -13,7 +13,6 @@
 
 mod continuity;
 mod dead_letters;
-mod dedupe_records;
 mod progress;
 mod route;
 
@@ -26,8 +25,10 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::{Millis, time};
 use crate::inbound::identity::{InboundEvent, identify};
+use crate::inbox::admission::{self, Admission, Arrival, LiveFacts, SkipReason};
 use crate::inbox::copier::{CopyNotice, CopyTransaction, Gap};
-use crate::inbox::dedupe::{dedupe_key, needs_escaping, unescaped_dedupe_key};
+use crate::inbox::dedupe::dedupe_key;
+use crate::inbox::dedupe_records::DedupeRecords;
 use crate::inbox::earlier_durables::{EarlierDurables, Verdict};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::fingerprint::Fingerprint;
@@ -42,7 +43,6 @@ use crate::outbox::{generation, repeats};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::{limits, suggest, text};
-use dedupe_records::DedupeRecords;
 use progress::BatchProgress;
 use route::Route;
 
@@ -129,23 +129,29 @@ pub fn apply(
             continue;
         }
         let marker = MessageMarker::of(message);
-        let is_passed = progress.has_passed_message(marker)?;
-        if batch.is_unfiltered && seq - acked > 1 && !is_passed {
+        let facts = LiveFacts {
+            earlier_durables: earlier.judge(message),
+            has_passed_message: progress.has_passed_message(marker)?,
+            has_passed_place: progress.has_passed_place(message)?,
+            is_dead_before_upgrade: dead.contains(message),
+            has_returned_given_up: progress.has_returned(message)? && job.is_message_given_up(message)?,
+        };
+        if batch.is_unfiltered && seq - acked > 1 && !facts.has_passed_message {
             job.count_missed(seq - acked - 1)?;
         }
-        let verdict = earlier.judge(message);
-        job.result.expired += u64::from(verdict == Verdict::Expired);
-        let is_repeat = is_passed || matches!(verdict, Verdict::Expired | Verdict::StillWaiting);
-        let is_repeat = is_repeat || dead.contains(message) || progress.has_passed_place(message)?;
-        let is_repeat = is_repeat || (progress.has_returned(marker)? && job.is_original_given_up(message)?);
         let is_undone = progress.is_undone(marker)?;
         let outbox_end = is_undone.then(|| generation::highest_seq(tx)).transpose()?;
-        let disposition =
-            if is_repeat { Disposition::Duplicate } else { job.process(message, None, forced_failure.map(Err))? };
+        let disposition = match admission::decide(Arrival::Live(facts)) {
+            Admission::Process | Admission::ProcessAgain => job.process(message, None, forced_failure.map(Err))?,
+            Admission::Skip(reason) => {
+                job.result.expired += u64::from(reason == SkipReason::Expired);
+                Disposition::Duplicate
+            }
+        };
         if let Some(outbox_end) = outbox_end {
             repeats::mark_emitted_again(tx, outbox_end, now)?;
         }
-        if let Verdict::Replace(dead_letter) = verdict
+        if let Verdict::Replace(dead_letter) = facts.earlier_durables
             && !matches!(disposition, Disposition::Skipped | Disposition::Duplicate)
         {
             messages::close(tx, dead_letter, now)?;
@@ -398,7 +404,8 @@ impl<'a> ApplyJob<'a> {
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
             // The application has the event, whatever has become of its handler since.
             Ok(event) if known == Some(Ok(())) => self.attempt(message, event, &HttpHandler { is_delivered: true })?,
-            Ok(event) if self.was_given_up(message, event)? => Ok(Disposition::Duplicate),
+            // The original of a refilled event may have been given up while the refill was waiting behind it.
+            Ok(event) if row.is_some() && self.is_refill_given_up(message, event)? => Ok(Disposition::Duplicate),
             Ok(event) => match self.route(event, message, row.is_some())? {
                 Route::Done(disposition) => Ok(disposition),
                 Route::AwaitHandler => Err(HandlerError::Blocked(format!(
@@ -529,8 +536,7 @@ impl<'a> ApplyJob<'a> {
             self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
         } else if result.is_err() && has_record {
             // A failed statement rolls itself back, so only the dedupe record has to be removed.
-            const DELETE: &str = "DELETE FROM processed_events WHERE event_id = ?1";
-            self.tx.execute_cached(DELETE, [&key]).step("delete a dedupe record")?;
+            self.dedupe.delete(&key)?;
         }
         Ok(result)
     }
@@ -592,18 +598,9 @@ impl<'a> ApplyJob<'a> {
     }
 
     /// Writes the dedupe record. Returns `false` if the event is a duplicate.
-    ///
-    /// Two older key formats also count as duplicates: the bare id that a classic consumer wrote, and the key with an
-    /// unescaped source. A current record of a different event can have the same key.
     fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
-        if !self.dedupe.insert(key, &self.timestamp)? {
-            return Ok(false);
-        }
-        let exists = |key: &str| self.dedupe.has_older(key);
         // The new record is kept even if an older one exists, because the two are equivalent.
-        let is_older = needs_escaping(&event.source) && exists(&self.inbox.dedupe_key(event, unescaped_dedupe_key))?
-            || self.inbox.settings.has_unprefixed_keys && !event.source.is_empty() && exists(&event.event_id)?;
-        Ok(!is_older)
+        Ok(self.dedupe.insert(key, &self.timestamp)? && !self.dedupe.has_older_format(self.inbox, event)?)
     }
 }
 

@@ -4,10 +4,12 @@
 //! writes the dedupe record and advances the consumer's [`position`]. An event that cannot be applied yet is stored in
 //! the [`waiting`] table, and one that can never be applied becomes a dead letter.
 
+mod admission;
 pub mod apply;
 pub mod consumer;
 pub mod copier;
 pub(crate) mod dedupe;
+mod dedupe_records;
 pub mod dedupe_table;
 pub mod deliveries;
 pub mod earlier_durables;

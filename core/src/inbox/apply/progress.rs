@@ -40,9 +40,11 @@ impl<'a> BatchProgress<'a> {
         Ok(self.may_be_old(message) && self.passed()?.has_message(&batch.stream_created, message))
     }
 
-    /// Returns whether the message has returned from before a loss, so that the consumer may have seen its refill.
-    pub(super) fn has_returned(&mut self, message: MessageMarker) -> Result<bool> {
-        Ok(self.may_be_old(message) && self.passed()?.has_later_message(message))
+    /// Returns whether the message is a refill, or an original from before a loss. The consumer may have seen the other.
+    pub(super) fn has_returned(&mut self, message: &InboundMessage) -> Result<bool> {
+        let marker = MessageMarker::of(message);
+        let is_refill = message.headers.contains(first_stored::HEADER);
+        Ok(is_refill || self.may_be_old(marker) && self.passed()?.has_later_message(marker))
     }
 
     /// Returns whether a restore of the database has undone the message's effect.

@@ -88,13 +88,12 @@ impl ApplyJob<'_> {
     }
 
     /// Returns whether the sender has published the event again because a stream had lost it, and this consumer has
-    /// given the event up. A replay is not recognized, because an operator has asked for it.
-    pub(super) fn was_given_up(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<bool> {
+    /// given the event up. The sender's replay is not recognized, because an operator has asked for it.
+    pub(super) fn is_refill_given_up(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<bool> {
         Ok(message.headers.contains(first_stored::HEADER) && self.is_given_up(event)?)
     }
 
-    /// Returns whether this consumer has given up the refill of a message that has now returned itself.
-    pub(super) fn is_original_given_up(&mut self, message: &InboundMessage) -> Result<bool> {
+    pub(super) fn is_message_given_up(&mut self, message: &InboundMessage) -> Result<bool> {
         identify(message).map_or(Ok(false), |event| self.is_given_up(&event))
     }
 
