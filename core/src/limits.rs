@@ -97,6 +97,10 @@ pub(crate) const INBOX_VERSIONS: usize = 32_768;
 /// Maximum number of event types without a handler that an inbox logs. Any publisher can invent more.
 pub const INBOX_UNMATCHED_TYPES: usize = 100;
 
+/// Maximum number of events that the preview of a replay remembers. Beyond it, an event that is in the stream twice may
+/// be counted twice.
+pub(crate) const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
+
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
 pub(crate) const INBOX_PASSED_RANGES: usize = 16;
 /// Maximum number of gaps, and of messages next to a pause, that a durable consumer remembers of one stream.

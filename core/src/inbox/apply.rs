@@ -10,10 +10,12 @@
 //! - An event waits as long as an earlier event of its aggregate is waiting.
 //! - A waiting event is not skipped for lack of a handler, and an event that blocks its aggregate keeps its content.
 //! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
+//! - During a [replay], the position does not move.
 
 mod continuity;
 mod dead_letters;
 mod progress;
+mod replayed;
 mod route;
 
 use std::collections::{BTreeSet, HashSet};
@@ -24,7 +26,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 
 use crate::event::{Millis, time};
-use crate::inbound::identity::{InboundEvent, identify};
+use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::admission::{self, Admission, Arrival, LiveFacts, SkipReason};
 use crate::inbox::copier::{CopyNotice, CopyTransaction, Gap};
 use crate::inbox::dedupe::dedupe_key;
@@ -34,6 +36,7 @@ use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::fingerprint::Fingerprint;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, HttpHandler};
 use crate::inbox::inboxes::Inbox;
+use crate::inbox::replay::{self, Replay};
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker, RECHECK_INTERVAL};
 use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
@@ -64,7 +67,7 @@ pub struct InboundBatch {
 /// The result of a transaction. It is only valid once the transaction has committed.
 #[derive(Debug, Default)]
 pub struct ApplyResult {
-    /// One per message, in order. There are fewer if the transaction ran out of its time budget.
+    /// One per message, in order. There are fewer if the transaction ran out of its time budget, or ended a replay.
     pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
@@ -87,6 +90,8 @@ pub struct ApplyResult {
     pub copy_notices: Vec<CopyNotice>,
     /// A resync has rows left to check, which [`retry_waiting`] does.
     pub is_sweeping: bool,
+    /// The replay that this transaction has completed or interrupted.
+    pub ended_replay: Option<Box<Replay>>,
 }
 
 /// An event whose handler has changed nothing.
@@ -114,12 +119,16 @@ pub fn apply(
 ) -> Result<ApplyResult> {
     let settings = &inbox.settings;
     let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
+    let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
+    match job.replay.take().filter(|replay| replay.conflict_with(&settings.durable, &recorded).is_none()) {
+        Some(replay) => return job.apply_replayed(replay, batch, range, forced_failure),
+        None => inbox.given_up.clear(),
+    }
     continuity::check(&settings.durable, &recorded, batch, range.clone())?;
     let mut acked = recorded.acked_seq;
     let last_seq = batch.messages[range.clone()].iter().map(|message| message.stream_seq).max().unwrap_or(0);
     let earlier = EarlierDurables::read(tx, settings, &recorded, last_seq, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable, &recorded)?;
-    let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     let mut dispositions = Vec::with_capacity(range.len());
     let mut progress = BatchProgress::new(tx, &settings.durable, batch, recorded.last_seen);
     for message in &batch.messages[range] {
@@ -266,6 +275,9 @@ pub(crate) struct ApplyJob<'a> {
     stream: Arc<str>,
     now: Millis,
     timestamp: String,
+    replay: Option<Replay>,
+    /// The time of new dedupe records during a replay.
+    replay_timestamp: Option<String>,
     started: Instant,
     /// Whether any event is waiting. If not, the check per aggregate is skipped.
     has_waiting: bool,
@@ -305,6 +317,7 @@ impl<'a> ApplyJob<'a> {
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
         let has_waiting = waiting::exists(tx, inbox.name(), None)?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
+        let replay = replay::read_running(tx, inbox)?;
         let copies = inbox.copier.begin(tx, &inbox.settings)?;
         Ok(Self {
             tx,
@@ -312,6 +325,8 @@ impl<'a> ApplyJob<'a> {
             stream,
             now,
             timestamp: time::format_stored(now),
+            replay_timestamp: replay.as_ref().map(|replay| time::format_stored(replay.record_time(now))),
+            replay,
             started: Instant::now(),
             has_waiting,
             has_triggers,
@@ -323,6 +338,10 @@ impl<'a> ApplyJob<'a> {
             listed: None,
             result: ApplyResult::default(),
         })
+    }
+
+    fn record_timestamp(&self) -> &str {
+        self.replay_timestamp.as_ref().unwrap_or(&self.timestamp)
     }
 
     fn is_over_budget(&self) -> bool {
@@ -360,7 +379,13 @@ impl<'a> ApplyJob<'a> {
         if event.is_displaced {
             return self.restore(event.id, &event.message, forced_failure);
         }
-        self.process(&event.message, Some((event.id, event.failures)), forced_failure.map(Err))
+        let outbox_end = generation::highest_seq(self.tx)?;
+        let disposition = self.process(&event.message, Some((event.id, event.failures)), forced_failure.map(Err))?;
+        let has_emitted = generation::highest_seq(self.tx)? > outbox_end;
+        if has_emitted && self.was_replayed(&event.message)? {
+            repeats::mark_emitted_again(self.tx, outbox_end, self.now)?;
+        }
+        Ok(disposition)
     }
 
     /// Tries to write a displaced row back to its table. It never becomes a dead letter, where the row's next event
@@ -397,9 +422,19 @@ impl<'a> ApplyJob<'a> {
         row: Option<(i64, u32)>,
         known: Option<std::result::Result<(), &str>>,
     ) -> Result<Disposition> {
-        let event = identify(message);
-        let aggregate = event.as_ref().ok().and_then(waiting::aggregate_key);
-        let result = match &event {
+        self.process_event(message, identify(message).as_ref(), row, known)
+    }
+
+    /// Like [`Self::process`], for a message that has been identified.
+    fn process_event(
+        &mut self,
+        message: &InboundMessage,
+        event: std::result::Result<&InboundEvent<'_>, &DeadLetterCause>,
+        row: Option<(i64, u32)>,
+        known: Option<std::result::Result<(), &str>>,
+    ) -> Result<Disposition> {
+        let aggregate = event.ok().and_then(waiting::aggregate_key);
+        let result = match event {
             Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
             // The application has the event, whatever has become of its handler since.
@@ -464,15 +499,15 @@ impl<'a> ApplyJob<'a> {
             Err(wait) => return self.defer(message, id, aggregate.as_deref(), wait),
         };
         if let Disposition::Dead(cause) = &disposition {
-            if let (true, Ok(event), Some(aggregate)) = (self.inbox.settings.block_on_dead, &event, &aggregate) {
+            if let (true, Ok(event), Some(aggregate)) = (self.inbox.settings.block_on_dead, event, &aggregate) {
                 return self.hold(message, event, aggregate, (id, failures), cause);
             }
-            self.store_dead_letter(message, event.as_ref().ok(), cause)?;
+            self.store_dead_letter(message, event.ok(), cause)?;
         }
         if let Some(id) = id {
             waiting::remove(self.tx, id)?;
         }
-        if let (Disposition::Stale | Disposition::Unchanged, Ok(event)) = (&disposition, &event) {
+        if let (Disposition::Stale | Disposition::Unchanged, Ok(event)) = (&disposition, event) {
             self.result.first_stale.get_or_insert_with(|| StaleEvent {
                 event_type: event.event_type.to_string(),
                 event_id: event.event_id.to_string(),
@@ -600,7 +635,7 @@ impl<'a> ApplyJob<'a> {
     /// Writes the dedupe record. Returns `false` if the event is a duplicate.
     fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
         // The new record is kept even if an older one exists, because the two are equivalent.
-        Ok(self.dedupe.insert(key, &self.timestamp)? && !self.dedupe.has_older_format(self.inbox, event)?)
+        Ok(self.dedupe.insert(key, self.record_timestamp())? && !self.dedupe.has_older_format(self.inbox, event)?)
     }
 }
 

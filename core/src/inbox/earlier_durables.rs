@@ -29,6 +29,15 @@ use crate::sqlite::values::sql_seq;
 
 const STEP: &str = "read what the earlier durable consumers of the inbox have done";
 
+/// The condition for a position of the inbox with the name `?1`. `?2` says whether its keys are unprefixed, and `?3` is
+/// the prefix of [`meta::INBOX_NAME`].
+macro_rules! is_of_inbox {
+    () => {
+        "(durable = ?1 OR ?2 AND NOT own_ids
+            OR EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?3 || durable AND value = ?1))"
+    };
+}
+
 /// What the earlier durables say about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
@@ -68,12 +77,14 @@ impl EarlierDurables {
         last_seq: u64,
         now: Millis,
     ) -> Result<Self> {
-        const AHEAD: &str = "SELECT durable, settled_seq FROM outboxd_inbox_position
-            WHERE settled_seq > ?1 AND stream_created = ?2 AND (durable = ?3 OR ?4 AND NOT own_ids
-                OR EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?5 || durable AND value = ?3))";
+        const AHEAD: &str = concat!(
+            "SELECT durable, settled_seq FROM outboxd_inbox_position WHERE ",
+            is_of_inbox!(),
+            " AND settled_seq > ?4 AND stream_created = ?5"
+        );
         let after = sql_seq(at.acked_seq);
         let values =
-            (after, &at.stream_created, &settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix());
+            (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix(), after, &at.stream_created);
         let ahead: Vec<(String, i64)> = conn.fetch_all(AHEAD, values, |row| row.try_into()).step(STEP)?;
         if ahead.is_empty() {
             return Ok(Self::default());
@@ -162,4 +173,14 @@ pub fn unnamed_predecessor(conn: &Connection, settings: &InboxSettings) -> Resul
         return Ok(None);
     }
     conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)
+}
+
+/// Returns the current and the earlier durables of an inbox. The first inbox also has the empty name, under which early
+/// schemas stored their dead letters.
+pub(super) fn all_of(conn: &Connection, settings: &InboxSettings) -> Result<Vec<String>> {
+    const SQL: &str = concat!("SELECT durable FROM outboxd_inbox_position WHERE ", is_of_inbox!());
+    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix());
+    let mut durables: Vec<String> = conn.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
+    durables.extend(settings.has_unprefixed_keys.then(String::new));
+    Ok(durables)
 }

@@ -166,6 +166,11 @@ pub trait Handler: Send + Sync {
     fn enforcement(&self) -> Enforcement {
         Enforcement::FULL
     }
+
+    /// Called before a replay applies an event again. Forgets what the handler knows about rows that are gone.
+    fn prepare_repeat(&self, _: &Transaction<'_>, _: &InboundEvent<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// Adapts a closure to [`Handler`].
@@ -341,6 +346,21 @@ impl Handler for AssetsHandler {
             written = write();
         }
         Ok(if written.step("apply an event to assets")? { Disposition::Applied } else { Disposition::Stale })
+    }
+
+    fn prepare_repeat(&self, tx: &Transaction<'_>, event: &InboundEvent<'_>) -> Result<(), StoreError> {
+        const SQL: &str = "DELETE FROM outboxd_asset_versions WHERE asset_id = ?1";
+        const EXISTS: &str = "SELECT 1 FROM assets WHERE asset_id = ?1";
+        let id = event.aggregate_id.as_deref();
+        // A table that is missing has no row to keep, and no version to forget.
+        let or_missing = |result: rusqlite::Result<bool>| match result {
+            Err(cause) if missing_object(&cause).is_some() => Ok(false),
+            result => result.step("forget the versions of a deleted asset"),
+        };
+        if !or_missing(tx.exists(EXISTS, [id]))? {
+            or_missing(tx.execute_cached(SQL, [id]).map(|deleted| deleted > 0))?;
+        }
+        Ok(())
     }
 
     fn is_single_statement(&self) -> bool {

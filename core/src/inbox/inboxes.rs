@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
+use twox_hash::XxHash64;
 
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::copier::Copier;
 use crate::inbox::handlers::{self, Handler, Handlers};
 use crate::inbox::position;
 use crate::inbox::quota::DeadLetterQuota;
+use crate::inbox::replay::GivenUpCache;
 use crate::inbox::routes::HandlerRoutes;
-use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, TableTarget, UnmatchedPolicy};
+use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
 use crate::sqlite::error::Result;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
@@ -21,6 +23,7 @@ pub struct Inbox {
     pub(super) copier: &'static dyn Copier,
     pub(super) restorer: Arc<dyn Handler>,
     pub(super) quota: DeadLetterQuota,
+    pub(super) given_up: GivenUpCache,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -39,7 +42,8 @@ impl Inbox {
             .map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action, copier)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota: DeadLetterQuota::default() }
+        let (quota, given_up) = Default::default();
+        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota, given_up }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -72,6 +76,29 @@ impl Inbox {
     /// Returns the handler for an event type.
     pub(crate) fn handler(&self, event_type: &str) -> Option<&Arc<dyn Handler>> {
         self.routes.find(event_type).and_then(|index| self.handlers.get(index))
+    }
+
+    /// Returns the place of that handler. The configured handlers come first, in their order.
+    pub(super) fn handler_index(&self, event_type: &str) -> Option<usize> {
+        self.routes.find(event_type)
+    }
+
+    /// Returns whether the event is skipped because this database has published it.
+    pub(super) fn skips_as_own(&self, event: &InboundEvent<'_>) -> bool {
+        let InboxSettings { own_events, own_source, .. } = &self.settings;
+        *own_events == OwnEventsPolicy::Skip && !own_source.is_empty() && event.source == *own_source
+    }
+
+    /// Returns a hash of the configured handlers, which shows a command whether the daemon has loaded the same ones.
+    pub(super) fn handler_digest(&self) -> u64 {
+        let mut parts = vec![if self.settings.own_events == OwnEventsPolicy::Skip { "skip" } else { "apply" }];
+        for (pattern, action) in &self.settings.handlers {
+            parts.extend([pattern, action.name()]);
+            if let HandlerAction::Sql { statements, .. } = action {
+                parts.push(statements);
+            }
+        }
+        XxHash64::oneshot(0, parts.join("\0").as_bytes())
     }
 
     /// Describes what processes events of this type, such as `sql (order.*)`. Returns `None` if nothing does.

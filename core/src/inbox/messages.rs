@@ -18,6 +18,7 @@ use crate::inbox::given_up;
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::inboxes::{Inbox, Inboxes};
 use crate::inbox::position;
+use crate::inbox::replay::{self, Replay};
 use crate::inbox::types::Disposition;
 use crate::inbox::waiting::operations::RetryState;
 use crate::inbox::waiting::{self, WaitState};
@@ -245,8 +246,8 @@ pub struct DeadLetterRetry {
 /// handler fails again, the row stays dead with the new reason.
 ///
 /// # Errors
-/// Returns [`StoreError::NotFound`] if there is no such row, [`StoreError::Refused`] if it is not dead, or a database
-/// error.
+/// Returns [`StoreError::NotFound`] if there is no such row, [`StoreError::Refused`] if it is not dead or a replay has
+/// yet to reach it, or a database error.
 pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> Result<DeadLetterRetry> {
     const SQL: &str =
         "SELECT stream_seq, subject, headers_json, payload, state, stream, durable FROM inbox_events WHERE id = ?1";
@@ -267,6 +268,12 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
             "inbound message {id} was received by the durable consumer {durable:?}, which is no longer configured"
         ))
     })?;
+    let is_ahead = |replay: Replay| (replay.cursor + 1..=replay.end).contains(&message.stream_seq);
+    if replay::read_running(tx, inbox)?.is_some_and(is_ahead) {
+        return Err(StoreError::Refused(format!(
+            "a replay has yet to reach inbound message {id}; retry it if it is still listed after the replay"
+        )));
+    }
     if is_emptied {
         let seq = message.stream_seq;
         let detail =
@@ -383,9 +390,14 @@ pub fn discard(tx: &Transaction<'_>, copier: &dyn Copier, id: i64) -> Result<Mes
         )));
     }
     given_up::record_dead_letter(tx, id)?;
-    tx.execute("DELETE FROM inbox_events WHERE id = ?1", [id]).step("discard a dead letter")?;
+    delete(tx, id)?;
     let source = details.row.source.as_deref();
     copier.record_gap(tx, Gap::Discarded { source, aggregate_type: details.row.aggregate_type.as_deref() })?;
-    waiting::unblock(tx, id)?;
     Ok(details)
+}
+
+/// Deletes a dead letter, and unblocks its aggregate.
+pub(super) fn delete(tx: &Transaction<'_>, id: i64) -> Result<()> {
+    tx.execute_cached("DELETE FROM inbox_events WHERE id = ?1", [id]).step("delete a dead letter")?;
+    waiting::unblock(tx, id)
 }

@@ -24,6 +24,7 @@ pub mod passed;
 pub mod position;
 mod quota;
 pub mod raw_headers;
+pub mod replay;
 pub(crate) mod routes;
 pub(crate) mod skipped;
 pub mod sql;

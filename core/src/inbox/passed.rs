@@ -73,6 +73,28 @@ pub(super) struct PassedRange {
     pub trail: Trail,
 }
 
+/// The events from before an inbox began, which it was told to leave out or has left to an earlier consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Prehistory {
+    /// The messages up to this sequence of the current stream.
+    Sequences(u64),
+    /// The inbox began in another stream, after the events up to this time.
+    Until(Millis),
+    /// An earlier release has not recorded where the inbox began.
+    Unknown,
+}
+
+impl Prehistory {
+    /// Returns whether the event at this sequence and with this time may be one of them.
+    pub(super) fn contains(self, seq: u64, at: Millis) -> bool {
+        match self {
+            Self::Sequences(last) => seq <= last,
+            Self::Until(until) => at <= until,
+            Self::Unknown => true,
+        }
+    }
+}
+
 impl PassedRange {
     fn has_place(&self, place: &StoredPlace) -> bool {
         place.stream_created == self.stream_created
@@ -148,6 +170,26 @@ impl Passed {
         // There is no such range if the stream was empty, or if later ranges have displaced it.
         let ends_at_beginning = first.last == stored_by(first.last.stream_seq, beginning.at);
         if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
+    }
+
+    /// Returns the events from before the consumer began. `is_only_new` says whether `inbox.deliver` is `new`.
+    pub(super) fn prehistory(&self, stream_created: &str, is_only_new: bool) -> Prehistory {
+        // A consumer that is told where to begin has not seen the last message of its first range.
+        let is_skipped = |range: &&PassedRange| range.last == stored_by(range.last.stream_seq, millis(range.last));
+        match (self.ranges.first().filter(is_skipped), &self.beginning) {
+            (Some(range), _) if range.stream_created == stream_created && !range.is_rolled_back => {
+                Prehistory::Sequences(range.last.stream_seq)
+            }
+            (Some(range), _) => Prehistory::Until(millis(range.last)),
+            (None, Some(beginning)) if beginning.stream_created != stream_created => Prehistory::Until(beginning.at),
+            (None, None) if is_only_new => Prehistory::Unknown,
+            (None, _) => Prehistory::Sequences(0),
+        }
+    }
+
+    /// Returns whether the consumer has read another stream before this one, or an end that this one has lost.
+    pub(super) fn has_seen_loss(&self, stream_created: &str) -> bool {
+        self.ranges.iter().any(|range| range.stream_created != stream_created || range.is_rolled_back)
     }
 
     /// Records that the consumer has passed a stream up to `last`, along the current trail.

@@ -58,6 +58,18 @@ impl DeadLetterQuota {
         }
         Ok(retained)
     }
+
+    /// Frees the space of a dead letter that is about to be closed or replaced.
+    pub(crate) fn release(&self, conn: &Connection, id: i64) -> Result<()> {
+        const SQL: &str =
+            "SELECT length(payload) + coalesce(octet_length(headers_json), 0) FROM inbox_events WHERE id = ?1";
+        let bytes: i64 = conn.fetch_one(SQL, [id], |row| row.get(0)).step("measure a dead letter")?;
+        if let Some(used) = &mut *self.0.lock() {
+            used.letters = used.letters.saturating_sub(1);
+            used.bytes = used.bytes.saturating_sub(bytes.unsigned_abs());
+        }
+        Ok(())
+    }
 }
 
 impl QuotaUsage {

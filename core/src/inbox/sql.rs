@@ -133,6 +133,31 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
     unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
 }
 
+/// Returns whether the statements insert into the outbox, by themselves or through a trigger of the application.
+///
+/// This installs a temporary authorizer, as [`check`] does.
+pub(super) fn emits(conn: &Connection, sql: &str) -> bool {
+    let (sender, inserts) = std::sync::mpsc::channel();
+    let hook = move |context: AuthContext<'_>| {
+        // The triggers of a capture are suppressed while a handler runs.
+        let is_ours = context.accessor.is_some_and(|trigger| trigger.starts_with("outboxd_"));
+        if matches!(context.action, AuthAction::Insert { table_name } if is_outbox(table_name) && !is_ours) {
+            // The receiver outlives the hook.
+            let _ = sender.send(());
+        }
+        Authorization::Allow
+    };
+    // A statement that cannot be prepared has still shown its target.
+    let _ = conn.authorizer(Some(hook));
+    split(sql).iter().for_each(|statement| drop(conn.prepare(&statement.sql)));
+    let _ = conn.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
+    inserts.try_recv().is_ok()
+}
+
+fn is_outbox(table: &str) -> bool {
+    ["outbox_events", "outboxd_emit"].iter().any(|name| table.eq_ignore_ascii_case(name))
+}
+
 const ONLY_DML: &str = "only SELECT, INSERT, UPDATE and DELETE are allowed";
 
 /// Returns whether the statement is a SELECT, INSERT, UPDATE or DELETE.
@@ -153,11 +178,7 @@ fn denial_reason(context: &AuthContext<'_>, is_dml: bool) -> Option<String> {
     let writes = |table: &str| format!("it writes {table}, which belongs to outboxd");
     match context.action {
         AuthAction::Select | AuthAction::Read { .. } | AuthAction::Recursive => None,
-        AuthAction::Insert { table_name }
-            if ["outbox_events", "outboxd_emit"].iter().any(|name| table_name.eq_ignore_ascii_case(name)) =>
-        {
-            None
-        }
+        AuthAction::Insert { table_name } if is_outbox(table_name) => None,
         AuthAction::Insert { table_name }
         | AuthAction::Delete { table_name }
         | AuthAction::Update { table_name, .. } => is_outboxd_table(table_name).then(|| writes(table_name)),

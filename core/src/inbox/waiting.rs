@@ -111,12 +111,12 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummar
 }
 
 /// Returns whether the aggregate has a waiting event, or whether any event is waiting if `aggregate` is `None`.
-pub(crate) fn exists(tx: &Transaction<'_>, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
+pub(crate) fn exists(conn: &Connection, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
     const ANY: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
     const OF_AGGREGATE: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
     let found = match aggregate {
-        None => tx.fetch_one(ANY, [inbox], |row| row.get(0)),
-        Some(aggregate) => tx.fetch_one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
+        None => conn.fetch_one(ANY, [inbox], |row| row.get(0)),
+        Some(aggregate) => conn.fetch_one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
     };
     found.step("check for waiting inbound events")
 }

@@ -9,7 +9,8 @@
 //!   [`SUMMARY_MARKER`](webhooks::SUMMARY_MARKER) shows.
 //! - An event is kept until every webhook is done with it, including webhooks that are no longer configured.
 //! - A row that another table references is kept.
-//! - A row of `processed_events` is deleted only if an inbox has written it. See `own_records`.
+//! - A row of `processed_events` is deleted only if an inbox has written it, and not during a replay.
+//!   See `own_records`.
 
 pub mod clock;
 pub(super) mod own_records;
@@ -110,7 +111,8 @@ impl RetentionClass {
 
     /// Prepares [`RetentionQueries::scan`], unless the table cannot be pruned.
     fn prepare_scan(self, conn: &Connection) -> Result<Option<CachedStatement<'_>>> {
-        if self == RetentionClass::Processed && !own_records::has_inbox_run(conn)? {
+        if self == RetentionClass::Processed && (!own_records::has_inbox_run(conn)? || own_records::is_replaying(conn)?)
+        {
             return Ok(None);
         }
         match conn.prepare_cached(self.queries_for(conn)?.scan) {
@@ -295,6 +297,9 @@ impl DeleteResult {
 /// Deletes the first of these rows if they are still eligible. Stops after [`TIME_BUDGET`], because a row can be
 /// megabytes in size.
 pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Result<DeleteResult> {
+    if class == RetentionClass::Processed && own_records::is_replaying(tx)? {
+        return Ok(DeleteResult { deleted: 0, processed: ids.len() });
+    }
     let mut statement = tx.prepare_cached(class.queries_for(tx)?.delete).step("delete expired rows")?;
     let started = Instant::now();
     let mut removed = DeleteResult::default();

@@ -4,7 +4,7 @@
 //! Otherwise it may get another version, which the stream would refuse under the message id of the first, so it is
 //! published as a replay. Consumers recognize it by its `ce-id`.
 //!
-//! The same goes for the events that an inbox's handler emits a second time after a restore.
+//! The same goes for the events that an inbox's handler emits a second time, after a restore or in a replay.
 
 use rusqlite::types::Value as SqlValue;
 use rusqlite::{Connection, ToSql, Transaction};
@@ -88,8 +88,8 @@ impl Repeats {
     }
 }
 
-/// Gives the events after `after` message ids of their own. A handler has emitted them for a message that it had
-/// applied before a restore, so the stream may have the same ids with other times and versions.
+/// Gives the events after `after` message ids of their own. A handler has emitted them for a message that it may
+/// have applied before, so the stream may have the same ids with other times and versions.
 pub(crate) fn mark_emitted_again(tx: &Transaction<'_>, after: Seq, now: Millis) -> Result<()> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq > ?1";
     // The counter of replays was restored too, but no earlier restore had the same time.

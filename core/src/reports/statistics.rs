@@ -21,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::copy::handler::status::CopyStatus;
 use crate::event::Millis;
 use crate::inbox::messages;
+use crate::inbox::replay::{self, ReplayStatus};
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
 use crate::outbox::commit_times::age_columns;
@@ -137,6 +138,9 @@ pub struct DurableCounts {
     pub settled_seq: u64,
     #[serde(flatten)]
     pub inbox: InboxCounts,
+    /// Its replay, if one is in progress or was interrupted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replay: Option<ReplayStatus>,
 }
 
 impl DatabaseStats {
@@ -191,8 +195,10 @@ fn read_counts(tx: &Connection, now: Millis) -> Result<Counts> {
     const STORED: &str = "SELECT count(*) FROM inbox_events WHERE state = 'stored'";
     let letters = dead_letters(tx).step(COUNT)?;
     let mut durables = durables(tx, &letters).step(COUNT)?;
+    let replays = replay::list(tx)?;
     for durable in &mut durables {
         durable.inbox.skipped = skipped::read(tx, &durable.durable)?;
+        durable.replay = replays.iter().find(|replay| replay.durable == durable.durable).map(ReplayStatus::from);
     }
     let sum = |field: fn(&InboxCounts) -> u64| durables.iter().map(|durable| field(&durable.inbox)).sum();
     let webhooks = WebhookCounts::read_all(tx, now)?;
@@ -278,6 +284,7 @@ fn durables(conn: &Connection, letters: &HashMap<String, InboxCounts>) -> rusqli
                 ..letters.get(&durable).copied().unwrap_or_default()
             },
             durable,
+            replay: None,
         })
     };
     conn.fetch_all(SQL, [], read)

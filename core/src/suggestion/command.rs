@@ -80,6 +80,7 @@ commands! {
     Explain = "explain", Nothing;
     InboxDiscard = "inbox discard", OneFile;
     InboxList = "inbox list", OneFile;
+    InboxReplay = "inbox replay", OneFile;
     InboxRetry = "inbox retry", OneFile;
     InboxShow = "inbox show", OneFile;
     Maintenance = "maintenance", AnyFiles;

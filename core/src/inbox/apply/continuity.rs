@@ -12,6 +12,7 @@
 use std::ops::Range;
 
 use super::InboundBatch;
+use crate::inbox::replay::Replay;
 use crate::inbox::types::{InboxPosition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, StoreError};
@@ -19,8 +20,7 @@ use crate::sqlite::error::{Result, StoreError};
 /// Returns [`StoreError::Conflict`] unless the messages in `range` can be applied at the `recorded` position.
 pub(super) fn check(durable: &str, recorded: &InboxPosition, batch: &InboundBatch, range: Range<usize>) -> Result<()> {
     let acked = recorded.acked_seq;
-    let committed = &batch.messages[..range.start];
-    let previous = committed.iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max);
+    let previous = previous_seq(batch, range.start);
     if previous > acked {
         return Err(StoreError::Conflict(format!(
             "the durable consumer {durable} is at sequence {acked} in the database, but this batch of messages \
@@ -34,6 +34,22 @@ pub(super) fn check(durable: &str, recorded: &InboxPosition, batch: &InboundBatc
         )));
     }
     Ok(())
+}
+
+/// Returns [`StoreError::Conflict`] unless the messages from index `start` on continue from the cursor of a replay.
+pub(super) fn check_cursor(replay: &Replay, batch: &InboundBatch, start: usize) -> Result<()> {
+    let Replay { durable, cursor, .. } = replay;
+    if previous_seq(batch, start) > *cursor {
+        return Err(StoreError::Conflict(format!(
+            "the durable consumer {durable} has a replay, which continues after sequence {cursor}"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the highest sequence that was delivered before the message at index `start`.
+fn previous_seq(batch: &InboundBatch, start: usize) -> u64 {
+    batch.messages[..start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max)
 }
 
 /// Returns the first processed sequence whose message was stored after the last message that the consumer has seen.

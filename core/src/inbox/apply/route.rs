@@ -7,7 +7,7 @@ use super::ApplyJob;
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::fingerprint::Fingerprint;
 use crate::inbox::handlers::{self, Handler};
-use crate::inbox::types::{Disposition, HandlerAction, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
+use crate::inbox::types::{Disposition, HandlerAction, TableTarget, UnmatchedPolicy};
 use crate::inbox::{copier, given_up};
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
@@ -35,10 +35,7 @@ impl ApplyJob<'_> {
         let settings = &self.inbox.settings;
         let table_target = |event_type: &str| self.is_copy.then(|| inbox.table_target(event_type)).flatten();
         let target = table_target(&event.event_type);
-        if settings.own_events == OwnEventsPolicy::Skip
-            && !settings.own_source.is_empty()
-            && event.source == settings.own_source
-        {
+        if inbox.skips_as_own(event) {
             if let Some(target) = target {
                 self.copies.note_own_event(self.tx, event, message, target)?;
             }

@@ -50,6 +50,11 @@ pub(super) fn record_pruned(conn: &Connection, at: Millis) -> Result<()> {
     meta::INBOX_PRUNED_UNTIL.set(conn, earlier.map_or(at, |earlier| earlier.max(at)))
 }
 
+/// Returns whether an inbox has a replay in progress, which depends on the records staying as they are.
+pub(super) fn is_replaying(conn: &Connection) -> Result<bool> {
+    Ok(!meta::INBOX_REPLAY.is_empty(conn)?)
+}
+
 /// Returns whether an inbox has ever run on this file.
 pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {
     let has_table = schema::stored_sql(conn, "outboxd_inbox_position")?.is_some();

@@ -6,6 +6,7 @@ use crate::capture::declared::Survey;
 use crate::capture::exclusion::EXCLUSIONS;
 use crate::capture::external::restore::returned::{self, tombstone::TOMBSTONES};
 use crate::capture::external::store::{CapturedFile, Cursor};
+use crate::inbox::replay::{INTERRUPTED, REPLAYS};
 use crate::outbox::destinations;
 use crate::sqlite::error::{Result, StoreError, UnreadableRecord};
 use crate::webhook;
@@ -19,6 +20,9 @@ pub(super) fn find(conn: &Connection) -> Result<Vec<UnreadableRecord>> {
         destinations::read(conn).err(),
     ];
     errors.extend(EXCLUSIONS.list(conn)?.iter().map(|aggregate_type| EXCLUSIONS.of(aggregate_type).get(conn).err()));
+    for replays in [REPLAYS, INTERRUPTED] {
+        errors.extend(replays.list(conn)?.iter().map(|inbox| replays.of(inbox).get(conn).err()));
+    }
     errors.extend(returned::list(conn)?.iter().map(|row| TOMBSTONES.of(row).get(conn).err()));
     errors.extend(webhook::store::list(conn)?.into_iter().map(|webhook| webhook.event_types.err().map(Into::into)));
     let record = |error| match error {

@@ -188,7 +188,11 @@ keys! {
     pub(crate) INBOX_PASSED: Family<Cache> = "inbox_passed:";
     /// By durable consumer: the name of its inbox, if that is not its own name.
     pub(crate) INBOX_NAME: Family<Text> = "inbox_name:";
-    /// The time of the newest dedupe record that retention has deleted.
+    /// By the stored name of an inbox: its replay in progress.
+    pub(crate) INBOX_REPLAY: Family<Json> = "inbox_replay:";
+    /// By the same: its latest interrupted replay, until that is repeated or cancelled.
+    pub(crate) INBOX_INTERRUPTED_REPLAY: Family<Json> = "inbox_interrupted_replay:";
+    /// The time of the newest dedupe record that retention has deleted, or 0 if it is known to have deleted none.
     pub(crate) INBOX_PRUNED_UNTIL: Key<Integer> = "inbox_pruned_until_ms";
     /// By durable consumer: the number of this database's own events that it has skipped.
     pub(crate) INBOX_SKIPPED_OWN: Family<Integer> = "inbox_skipped_own:";

@@ -46,6 +46,8 @@ tombstone t/1 = {"status":"deleted","erased_at":1798715853946,"version":2,"check
 tombstone t/1 = {"status":{"living":{"hash":-5}},"erased_at":9,"version":2,"checksums":[],"is_complete":false,"columns":["id","pin"],"omissions":[["pin"]]}
 inbox_passed:hub = {"beginning":{"stream_created":"x","at":9},"ranges":[{"stream_created":"x","last":{"stream_seq":3,"stored_at":9},"acked_until":9,"is_rolled_back":false,"trail":{"gaps":[{"start":1,"end":2}],"markers":[]}}],"trail":{"gaps":[],"markers":[]}}
 inbox_passed:hub = {"beginning":null,"ranges":[],"trail":{"gaps":[],"markers":[]},"unread":{"stream_created":"x","last_seq":7},"undone":{"stream_created":"x","last_seq":9}}
+inbox_replay:audit = {"durable":"audit","selection":{"event_types":["order.*"],"aggregate":["order","7"],"from":9,"is_again":true},"started_at":9,"began_after":1,"cursor":2,"end":3,"stream_created":"x","last_seen":{"stream_seq":3,"stored_at":9},"stored_until":9,"old_until":9,"expected":{"until_seq":3,"messages":1,"handlers":["*"]},"counts":{"events":1,"unchanged":0,"deferred":0,"skipped":{"applied":0,"no_handler":0,"discarded":0,"classic":0,"expired":0}},"interruption":null}
+inbox_interrupted_replay:audit = {"durable":"audit","selection":{"event_types":["order.*"],"aggregate":["order","7"],"from":9,"is_again":true},"started_at":9,"began_after":1,"cursor":2,"end":3,"stream_created":"x","last_seen":{"stream_seq":3,"stored_at":9},"stored_until":9,"old_until":9,"expected":{"until_seq":3,"messages":1,"handlers":["*"]},"counts":{"events":1,"unchanged":0,"deferred":0,"skipped":{"applied":0,"no_handler":0,"discarded":0,"classic":0,"expired":0}},"interruption":"stream_changed"}
 copy missed = {"kind":"missed_events"}
 copy discarded shop = {"kind":"discarded_events"}
 copy sweep 1 = {"inbox":"","copy":1,"cursor":[7],"removed":2}
@@ -97,6 +99,8 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "capture lock directory" => json(super::CAPTURE_LOCK_DIRECTORY.typed::<bool>().get(conn)),
         "tombstone t/1" => json(TOMBSTONES.of("t/1").get(conn)),
         "inbox_passed:hub" => json(inbox::passed::PASSED.of("hub").get(conn)),
+        "inbox_replay:audit" => json(inbox::replay::REPLAYS.of("audit").get(conn)),
+        "inbox_interrupted_replay:audit" => json(inbox::replay::INTERRUPTED.of("audit").get(conn)),
         "copy missed" => json(super::COPY_MISSED.typed::<Divergence>().get(conn)),
         "copy discarded shop" => json(super::COPY_DISCARDED.typed::<Divergence>().of("shop").get(conn)),
         "copy sweep 1" => json(SWEEPS.of(1).get(conn)),

@@ -10,17 +10,17 @@ const APPLIED: &str = "SELECT coalesce(group_concat(id, ' ' ORDER BY rowid), '')
 const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
 
 impl Fixture {
-    fn change(&mut self, change: impl FnOnce(&mut InboxSettings)) {
+    pub(super) fn change(&mut self, change: impl FnOnce(&mut InboxSettings)) {
         let mut settings = self.inbox.settings.clone();
         change(&mut settings);
         self.inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
     }
 
-    fn set_handler(&mut self, pattern: &str, statements: &str) {
+    pub(super) fn set_handler(&mut self, pattern: &str, statements: &str) {
         self.change(|settings| settings.handlers = vec![(pattern.into(), sql(statements))]);
     }
 
-    fn retry_dead_letter(&mut self, id: i64) -> String {
+    pub(super) fn retry_dead_letter(&mut self, id: i64) -> String {
         let inbox = Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier);
         let tx = self.conn.transaction().unwrap();
         let retried = messages::retry(&tx, &Inboxes(vec![Arc::new(inbox)]), id, NOW).unwrap();

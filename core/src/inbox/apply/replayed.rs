@@ -1,0 +1,167 @@
+//! Applies the batches of a [replay](crate::inbox::replay). They move its cursor instead of the position.
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::time::Instant;
+
+use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
+use crate::inbound::identity::{InboundEvent, identify};
+use crate::inbox::admission::{self, Admission, Arrival};
+use crate::inbox::dedupe::dedupe_key;
+use crate::inbox::fingerprint::Fingerprint;
+use crate::inbox::messages;
+use crate::inbox::replay::{Evidence, Findings, Interruption, REPLAYS, Replay, deferral_key};
+use crate::inbox::types::Disposition;
+use crate::jetstream::first_stored;
+use crate::jetstream::inbound::InboundMessage;
+use crate::outbox::{generation, repeats};
+use crate::schema::meta;
+use crate::sqlite::error::Result;
+use crate::text;
+
+impl ApplyJob<'_> {
+    /// Applies the messages in `range` up to the end of the replay. The caller submits any later ones again. An empty
+    /// batch says that the stream has no further message.
+    pub(super) fn apply_replayed(
+        mut self,
+        mut replay: Replay,
+        batch: &InboundBatch,
+        range: Range<usize>,
+        forced_failure: Option<&str>,
+    ) -> Result<ApplyResult> {
+        continuity::check_cursor(&replay, batch, range.start)?;
+        let (tx, inbox) = (self.tx, self.inbox);
+        let began = Instant::now();
+        let pruned_until = meta::INBOX_PRUNED_UNTIL.get(tx)?;
+        let evidence = Evidence::read(tx, inbox, replay.selection.is_again, replay.old_until, pruned_until)?;
+        // A long list of dead letters must not use up the budget.
+        self.started += began.elapsed();
+        let outbox_end = generation::highest_seq(tx)?;
+        let mut dispositions = Vec::with_capacity(range.len());
+        if batch.messages.is_empty() {
+            replay.cursor = replay.end;
+        }
+        for message in &batch.messages[range] {
+            if message.stream_seq > replay.end {
+                replay.cursor = replay.end;
+                break;
+            }
+            let Some(disposition) = self.replay_message(&mut replay, &evidence, message, forced_failure)? else {
+                break;
+            };
+            dispositions.push(disposition);
+            replay.cursor = replay.cursor.max(message.stream_seq);
+            if self.is_over_budget() {
+                break;
+            }
+        }
+        drop(evidence);
+        if replay.selection.is_again {
+            repeats::mark_emitted_again(tx, outbox_end, self.now)?;
+            self.result.first_stale = None;
+        }
+        // Messages that are missing between others have been erased, which a replay must respect.
+        let has_lost_oldest = replay.expected.messages > 0 && batch.backlog.first_seq > replay.began_after + 1;
+        if replay.cursor == replay.end && has_lost_oldest {
+            replay.interruption = Some(Interruption::MessagesRemoved);
+        }
+        let is_complete = replay.cursor == replay.end && replay.interruption.is_none();
+        if is_complete { REPLAYS.of(inbox.name()).delete(tx) } else { replay.write(tx, inbox) }?;
+        if is_complete || replay.interruption.is_some() {
+            self.result.ended_replay = Some(Box::new(replay));
+        }
+        self.finish(dispositions)
+    }
+
+    /// Returns `None` if the message interrupts the replay, and `Skipped` if the inbox's counters must not include it.
+    fn replay_message(
+        &mut self,
+        replay: &mut Replay,
+        evidence: &Evidence<'_>,
+        message: &InboundMessage,
+        forced_failure: Option<&str>,
+    ) -> Result<Option<Disposition>> {
+        if message.stored_at > replay.stored_until {
+            replay.interruption = Some(Interruption::StreamChanged);
+            return Ok(None);
+        }
+        let is_redelivered = message.stream_seq <= replay.cursor;
+        let identified = identify(message);
+        let selected = identified.as_ref().ok().filter(|event| replay.selection.contains(message, event));
+        let Some(event) = selected.filter(|_| !is_redelivered) else { return Ok(Some(Disposition::Skipped)) };
+        let was_handled = |pattern: &String| text::matches_pattern(pattern, &event.event_type);
+        if self.inbox.handler(&event.event_type).is_none() && replay.expected.handlers.iter().any(was_handled) {
+            replay.interruption = Some(Interruption::HandlerRemoved);
+            return Ok(None);
+        }
+        if message.stream_seq <= replay.expected.until_seq {
+            replay.expected.messages = replay.expected.messages.saturating_sub(1);
+        }
+        self.replay_event(replay, evidence, message, event, forced_failure).map(Some)
+    }
+
+    fn replay_event(
+        &mut self,
+        replay: &mut Replay,
+        evidence: &Evidence<'_>,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        forced_failure: Option<&str>,
+    ) -> Result<Disposition> {
+        let Findings { facts, dead_letters } = evidence.examine(&self.dedupe, message, event)?;
+        match admission::decide(Arrival::Replayed(facts)) {
+            Admission::Process => {}
+            // A failure must not bring the record back, or the event would count as a duplicate when it is retried.
+            Admission::ProcessAgain => self.dedupe.delete(&self.inbox.dedupe_key(event, dedupe_key))?,
+            Admission::Skip(reason) => {
+                replay.counts.skipped.add(reason);
+                return Ok(Disposition::Skipped);
+            }
+        }
+        if replay.selection.is_again
+            && let Some(handler) = self.inbox.handler(&event.event_type)
+        {
+            handler.prepare_repeat(self.tx, event)?;
+        }
+        for id in &dead_letters {
+            self.inbox.quota.release(self.tx, *id)?;
+        }
+        let disposition = self.process_event(&without_places(message), Ok(event), None, forced_failure.map(Err))?;
+        replay.counts.events += 1;
+        if matches!(disposition, Disposition::Waiting(_) | Disposition::Dead(_)) {
+            replay.counts.deferred += 1;
+            self.record_deferral(event, &dead_letters)?;
+            return Ok(disposition);
+        }
+        for id in dead_letters {
+            messages::close(self.tx, id, self.now)?;
+        }
+        let is_unchanged = matches!(disposition, Disposition::Stale | Disposition::Unchanged);
+        replay.counts.unchanged += u64::from(is_unchanged);
+        // A repeat that changes nothing is no reason for the alert about stale events.
+        Ok(if is_unchanged && replay.selection.is_again { Disposition::Skipped } else { disposition })
+    }
+
+    /// Notes that an event now has a new row, which takes the place of its earlier dead letters.
+    fn record_deferral(&self, event: &InboundEvent<'_>, dead_letters: &[i64]) -> Result<()> {
+        let key = deferral_key(self.inbox, Fingerprint::of(event));
+        self.dedupe.delete(&key)?;
+        self.dedupe.insert(&key, self.record_timestamp())?;
+        dead_letters.iter().try_for_each(|id| messages::delete(self.tx, *id))
+    }
+
+    /// Returns whether a replay has let this event wait, so that its handler may have run before.
+    pub(super) fn was_replayed(&self, message: &InboundMessage) -> Result<bool> {
+        Fingerprint::of_message(message)
+            .map_or(Ok(false), |event| self.dedupe.contains(&deferral_key(self.inbox, event)))
+    }
+}
+
+/// Removes the header of a refill. With it, a waiting event would be dropped if the inbox had once given it up.
+fn without_places(message: &InboundMessage) -> Cow<'_, InboundMessage> {
+    if !message.headers.contains(first_stored::HEADER) {
+        return Cow::Borrowed(message);
+    }
+    let headers = message.headers.iter().filter(|(name, _)| *name != first_stored::HEADER).collect();
+    Cow::Owned(InboundMessage { headers, ..message.clone() })
+}
