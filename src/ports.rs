@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 
 use outboxd_core::erase::related::{References, RelatedRows};
 use outboxd_core::event::{AggregateKey, Millis, Seq};
+use outboxd_core::inbox::replay::{Interruption, Replay};
 use outboxd_core::inbox::start::Progress;
 use outboxd_core::inbox::types::{AckAction, Backlog};
 use outboxd_core::jetstream::inbound::InboundMessage;
@@ -202,6 +203,7 @@ pub struct Delivery {
     /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
     pub unfiltered: bool,
     pub backlog: Backlog,
+    /// Empty only to end a replay for which the stream has no further message.
     pub messages: Vec<InboundMessage>,
     pub receipt: DeliveryReceipt,
 }
@@ -245,6 +247,13 @@ pub trait DeliverySink: Send + Sync + 'static {
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
     fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>>;
 
+    /// Returns the replay that is in progress.
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>>;
+
+    /// Returns the replay at whose cursor a session starts. Interrupts it instead if the recorded position has changed,
+    /// or if there is an `obstacle`.
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>>;
+
     /// Says that the inbox will never get some messages: the stream no longer has the one after the position, or the
     /// filter has new subjects.
     fn report_loss(&self) {}
@@ -263,6 +272,9 @@ pub trait MessageSource: Send + Sync + 'static {
 pub trait InboxSubscription: Send + Sync + 'static {
     /// Stops pulling. Messages that were already pulled are still processed.
     fn stop_pulling(&self);
+
+    /// Starts a new session if a replay has begun or was cancelled.
+    fn check_replay(&self);
 
     /// Resolves after [`InboxSubscription::stop_pulling`], once the broker has received the dispositions of all pulled
     /// messages.

@@ -275,6 +275,13 @@ pub(super) enum Benchmark {
     Capture,
 }
 
+/// Splits the value of `--aggregate` into the type and the id.
+pub(super) fn parse_aggregate(text: &str) -> Result<(String, String), CliError> {
+    let no_slash = || CliError::usage("an aggregate must be written as TYPE/ID").fix("--aggregate asset/asset-042");
+    let (kind, id) = text.split_once('/').ok_or_else(no_slash)?;
+    Ok((kind.to_owned(), id.to_owned()))
+}
+
 /// The flags shared by commands that modify the database.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ChangeFlags {

@@ -351,6 +351,16 @@ received. If the command is interrupted, run it again.
 Each message is applied immediately. If it fails again, it remains a dead letter or keeps waiting, with the new
 error. A waiting event is retried only after the earlier events of its aggregate.
 
+## inbox replay
+  outboxd inbox replay --type 'order.*' --dry-run
+  outboxd inbox replay --type 'order.*'                Apply the events that were never applied
+  outboxd inbox replay --aggregate order/7 --again     Also repeat those that were
+  outboxd inbox replay --all --again                   Rebuild tables that you have emptied
+  outboxd inbox replay --cancel
+
+The daemon reads the stream again, and new events wait until it is done.
+Stop the daemon while you remove old effects. See docs/consuming/replay.md.
+
 ## inbox discard
   outboxd inbox discard 7 --reason 'test message from another team'
   outboxd inbox discard --all --dry-run

@@ -1,7 +1,8 @@
-//! `outboxd inbox`. `list` and `show` read the database directly, and `retry` and `discard` go through
+//! `outboxd inbox`. `list` and `show` read the database directly, and the other commands go through
 //! [`control`](super::control).
 
 mod args;
+mod replay;
 mod waiting;
 
 use serde::Serialize;
@@ -47,6 +48,7 @@ pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit,
             json.print(&messages::show(&open(context.database())?, id)?)
         }
         InboxCommand::Retry { which, change } => change.json.print(&retry(context, which, change)?),
+        InboxCommand::Replay(options) => replay::run(context, &options),
         InboxCommand::Discard { which, reason, change } => {
             change.json.print(&discard(context, which, &reason, change)?)
         }

@@ -28,6 +28,7 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::report::describe_failure;
 use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
+use outboxd_core::inbox::replay::ReplayStatus;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;
@@ -280,6 +281,11 @@ pub(crate) fn text(status: &Status) -> String {
             line("", &join(&[&summary, unused, &waiting, &to_post, &consumer.trouble]));
         }
     }
+    for DurableStatus { counts, .. } in &inbox.durables {
+        if let Some(replay) = &counts.replay {
+            line("replay", &format!("{}: {}", counts.durable, describe_replay(replay)));
+        }
+    }
     if inbox.waiting.events > 0 {
         let age = inbox.waiting.oldest_age_seconds.map(|age| format!("the oldest for {}", duration(age)));
         let summary = join(&[&count(inbox.waiting.events, "inbound event"), &age.unwrap_or_default()]);
@@ -405,6 +411,17 @@ fn join(parts: &[&str]) -> String {
 /// Formats a number with its label, or returns an empty string if it is zero.
 fn count_if_nonzero(number: u64, label: &str) -> String {
     if number == 0 { String::new() } else { format!("{number} {label}") }
+}
+
+fn describe_replay(replay: &ReplayStatus) -> String {
+    let ReplayStatus { selection, first_seq, replayed_seq, end_seq, events, interrupted, .. } = replay;
+    let before = first_seq.saturating_sub(1);
+    let percent = 100 * replayed_seq.saturating_sub(before) / end_seq.saturating_sub(before).max(1);
+    let state = if interrupted.is_empty() { "new events wait" } else { "interrupted" };
+    format!(
+        "{selection}, {percent} % (sequence {replayed_seq} of {end_seq}), {} so far; {state}",
+        count(*events, "event")
+    )
 }
 
 #[cfg(test)]

@@ -22,13 +22,16 @@ use outboxd_core::erase::columns;
 use outboxd_core::erase::excluded;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::inboxes::Inboxes;
+use outboxd_core::inbox::replay::preview::Refusal;
+use outboxd_core::inbox::replay::{self as inbox_replay, ReplayStatus};
 use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
 pub(crate) use outcome::Paused;
 pub(crate) use outcome::{
-    BackfillStep, Outcome, OutcomeKind, Resumed, ResyncStep, RowOutcome, RowState, Tally, WebhookRemoved,
+    BackfillStep, Outcome, OutcomeKind, ReplayCancelled, Resumed, ResyncStep, RowOutcome, RowState, Tally,
+    WebhookRemoved,
 };
 
 /// Returns the message for the main loop after `request`, if the daemon would otherwise notice the change late.
@@ -37,6 +40,8 @@ pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
         Request::Pause { .. } | Request::Resume => Some(ControlMsg::PauseChanged),
         Request::InboxRetry { .. }
         | Request::InboxDiscard { .. }
+        | Request::InboxReplay { .. }
+        | Request::InboxReplayCancel { .. }
         | Request::WaitingRetry { .. }
         | Request::Erase { .. }
         | Request::WaitingDiscard { .. } => Some(ControlMsg::InboxChanged),
@@ -139,6 +144,13 @@ pub(crate) fn execute(
         }
         Request::InboxRetry { ids } => Outcome::Rows(dead_letters::retry(tx, inboxes, actor, ids, now)?),
         Request::InboxDiscard { ids, reason } => Outcome::Rows(dead_letters::discard(tx, actor, ids, reason)?),
+        Request::InboxReplay { order } => {
+            let inbox = inboxes.get(&order.durable).ok_or(Refusal::OtherHandlers)?;
+            Outcome::Replay(ReplayStatus::from(&inbox_replay::begin(tx, inbox, order, actor, now)?))
+        }
+        Request::InboxReplayCancel { durable } => {
+            Outcome::ReplayCancelled(ReplayCancelled { replay: inbox_replay::cancel(tx, inboxes, durable, actor)? })
+        }
         Request::WaitingRetry { ids } => Outcome::Rows(waiting::retry(tx, inboxes, actor, ids, now)?),
         Request::WaitingDiscard { ids, reason } => {
             Outcome::Rows(waiting::discard(tx, inboxes, actor, ids, reason, now)?)

@@ -15,6 +15,7 @@ use crate::telemetry::request_log::RequestFilter;
 use outboxd_core::capture;
 use outboxd_core::erase::EraseStep;
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::replay::ReplayOrder;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::outbox::replay::MissingEvent;
 use outboxd_core::suggestion::Target;
@@ -136,6 +137,12 @@ pub(crate) enum Request {
     InboxDiscard {
         ids: Vec<i64>,
         reason: String,
+    },
+    InboxReplay {
+        order: Box<ReplayOrder>,
+    },
+    InboxReplayCancel {
+        durable: String,
     },
     /// One transaction of a retry of waiting events. The result covers only the IDs that it had time for.
     WaitingRetry {
@@ -263,6 +270,8 @@ impl Request {
             | Request::Webhook { .. }
             | Request::InboxRetry { .. }
             | Request::InboxDiscard { .. }
+            | Request::InboxReplay { .. }
+            | Request::InboxReplayCancel { .. }
             | Request::WaitingRetry { .. }
             | Request::WaitingDiscard { .. }
             | Request::CaptureAdd { .. }

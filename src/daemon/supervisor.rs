@@ -285,7 +285,7 @@ impl ActorTree {
         }
     }
 
-    /// Notifies the consumers that an operator has retried or discarded inbox messages.
+    /// Notifies the consumers that an operator has changed their messages or their replays.
     pub(crate) fn inbox_changed(&self) {
         for consumer in &self.consumers {
             consumer.cast(ConsumerMsg::WaitingChanged);

@@ -10,6 +10,7 @@
 mod commit_log;
 mod copy_notices;
 mod http_delivery;
+mod replay;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,7 @@ use http_delivery::HttpDeliveries;
 use outboxd_core::inbox::apply::{ApplyResult, InboundBatch};
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
 use outboxd_core::inbox::inboxes::Inbox;
+use outboxd_core::inbox::replay::{Interruption, Replay};
 use outboxd_core::inbox::start::Progress;
 use outboxd_core::inbox::waiting::WaitingSummary;
 use outboxd_core::inbox::{earlier_durables, position};
@@ -51,7 +53,7 @@ pub enum ConsumerMsg {
     Written(Result<ApplyResult>),
     /// A retry or an HTTP delivery may be due.
     Wake,
-    /// An operator has retried or discarded a dead letter.
+    /// An operator has retried or discarded a message, or has begun or cancelled a replay.
     WaitingChanged,
     /// The ids of rows that are ready for HTTP delivery.
     Prefetched(Result<Vec<i64>>),
@@ -61,6 +63,10 @@ pub enum ConsumerMsg {
     ReadPosition(RpcReplyPort<Result<Option<Progress>, String>>),
     /// Overwrites the recorded position.
     ResetPosition(Progress, RpcReplyPort<Result<(), String>>),
+    /// See [`DeliverySink::replay`].
+    ReadReplay(RpcReplyPort<Result<Option<Replay>, String>>),
+    /// See [`DeliverySink::resume_replay`].
+    ResumeReplay(Option<Interruption>, RpcReplyPort<Result<Option<Replay>, String>>),
     /// See [`DeliverySink::report_loss`].
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
@@ -134,11 +140,13 @@ impl Actor for Consumer {
             ConsumerMsg::Inbound(delivery) => state.on_inbound(*delivery),
             ConsumerMsg::Written(result) => state.step(ConsumerInput::Written(result)),
             ConsumerMsg::Wake => state.step(ConsumerInput::Tick),
-            ConsumerMsg::WaitingChanged => state.step(ConsumerInput::WaitingChanged),
+            ConsumerMsg::WaitingChanged => state.on_operator_change(),
             ConsumerMsg::Prefetched(result) => state.on_prefetched(result),
             ConsumerMsg::DeliveryFinished(id, attempt) => state.on_delivery_finished(id, attempt),
             ConsumerMsg::ReadPosition(reply) => state.read_position(reply),
             ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(progress, reply),
+            ConsumerMsg::ReadReplay(reply) => state.read_replay(reply),
+            ConsumerMsg::ResumeReplay(obstacle, reply) => state.resume_replay(obstacle, reply),
             ConsumerMsg::StreamLoss => state.record_loss(),
             ConsumerMsg::Reconfigure(inbox) => state.args.inbox = inbox,
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
@@ -170,7 +178,8 @@ impl ConsumerState {
                 ConsumerEffect::Committed { result, became_full } => self.report(result, became_full),
                 ConsumerEffect::Acknowledge(receipt, acks) => receipt.complete(acks),
                 ConsumerEffect::Abandon(receipt, error) => {
-                    tracing::warn!(%error, "inbox: dropped a batch");
+                    // The session warns, unless a replay is the reason.
+                    tracing::info!(%error, "inbox: dropped a batch");
                     drop(receipt);
                 }
                 ConsumerEffect::WriteFailed(error) => self.report_failed_write(&error),
@@ -192,6 +201,11 @@ impl ConsumerState {
         let messages = Arc::new(messages);
         let batch = InboundBatch { stream, stream_created, previous_seq, is_unfiltered: unfiltered, backlog, messages };
         self.step(ConsumerInput::Batch(batch, receipt));
+    }
+
+    fn on_operator_change(&mut self) {
+        self.check_replay();
+        self.step(ConsumerInput::WaitingChanged);
     }
 
     fn set_leadership(&mut self, leadership: LeaderStatus) {
@@ -281,6 +295,9 @@ impl ConsumerState {
     fn report(&mut self, result: ApplyResult, became_full: bool) {
         let durable = &self.args.inbox.settings.durable;
         self.commits.record(durable, &self.args.context.metrics, &result);
+        if result.ended_replay.is_some() {
+            self.check_replay();
+        }
         if result.waiting.awaiting_delivery > 0 {
             self.http.expect_more();
         }
@@ -381,6 +398,18 @@ impl DeliverySink for ConsumerSink {
         let actor = self.0.clone();
         Box::pin(async move {
             ractor::call!(actor, ConsumerMsg::ResetPosition, progress).unwrap_or_else(|_| Err(STOPPED.into()))
+        })
+    }
+
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+        let actor = self.0.clone();
+        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadReplay).unwrap_or_else(|_| Err(STOPPED.into())) })
+    }
+
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+        let actor = self.0.clone();
+        Box::pin(async move {
+            ractor::call!(actor, ConsumerMsg::ResumeReplay, obstacle).unwrap_or_else(|_| Err(STOPPED.into()))
         })
     }
 

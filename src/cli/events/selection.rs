@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::args::{EventMatch, EventSelector};
 use crate::cli::context::{self, Context};
-use crate::cli::{CliError, time_arg, verify};
+use crate::cli::{CliError, args, time_arg, verify};
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::subject::{self, SubjectTemplate};
 use outboxd_core::maintenance::direct;
@@ -28,10 +28,8 @@ impl EventMatch {
         if let Some(pattern) = &self.subject {
             subject::check_filter(pattern).map_err(|error| CliError::usage(format!("--subject {pattern}: {error}")))?;
         }
-        let no_slash = || CliError::usage("an aggregate must be written as TYPE/ID").fix("--aggregate asset/asset-042");
-        let aggregate = self.aggregate.as_deref().map(|a| a.split_once('/').ok_or_else(no_slash)).transpose()?;
         Ok(EventFilter {
-            aggregate: aggregate.map(|(kind, id)| (kind.to_owned(), id.to_owned())),
+            aggregate: self.aggregate.as_deref().map(args::parse_aggregate).transpose()?,
             event_types: self.event_types.clone(),
             webhook: self.webhook.clone(),
             ..EventFilter::default()

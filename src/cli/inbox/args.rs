@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use clap::Subcommand;
+use clap::{ArgGroup, Subcommand};
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use outboxd_core::inbox::waiting::browse::{WaitingFilter, WaitingId};
@@ -37,6 +37,8 @@ pub(in crate::cli) enum InboxCommand {
         #[command(flatten)]
         change: ChangeFlags,
     },
+    /// Apply the stream's earlier events again, after a handler was added or fixed
+    Replay(ReplayOptions),
     /// Remove dead letters or waiting events, keeping them in the audit log
     Discard {
         #[command(flatten)]
@@ -113,3 +115,33 @@ pub(in crate::cli) struct MessageSelector {
     #[arg(long)]
     pub(super) all: bool,
 }
+
+#[derive(Debug, clap::Args)]
+#[command(group = ArgGroup::new("selection").args(SELECTORS).arg("cancel").required(true).multiple(true))]
+pub(in crate::cli) struct ReplayOptions {
+    /// Events of this type, in which * stands for any text, such as 'order.*'; can be repeated
+    #[arg(long = "type", value_name = "TYPE")]
+    pub(super) event_types: Vec<String>,
+    /// Events of this aggregate, such as order/7
+    #[arg(long, value_name = "TYPE/ID")]
+    pub(super) aggregate: Option<String>,
+    /// Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
+    #[arg(long, visible_alias = "since", value_name = "TIME")]
+    pub(super) from: Option<String>,
+    /// All events that the inbox has read and the stream still has
+    #[arg(long)]
+    pub(super) all: bool,
+    /// Also run the handlers for events that were applied, which repeats their effects
+    #[arg(long)]
+    pub(super) again: bool,
+    /// The inbox's durable or name, if there are several inboxes
+    #[arg(long, alias = "durable", value_name = "NAME")]
+    pub(super) inbox: Option<String>,
+    /// End the replay, and continue with new events
+    #[arg(long, conflicts_with_all = SELECTORS, conflicts_with = "again")]
+    pub(super) cancel: bool,
+    #[command(flatten)]
+    pub(super) change: ChangeFlags,
+}
+
+const SELECTORS: [&str; 4] = ["event_types", "aggregate", "from", "all"];

@@ -13,6 +13,7 @@ use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::{CaptureResult, CaptureState};
 use outboxd_core::copy::resync::ResyncProgress;
 use outboxd_core::erase::EraseProgress;
+use outboxd_core::inbox::replay::ReplayStatus;
 use outboxd_core::inbox::waiting::browse::WaitingId;
 use outboxd_core::inbox::waiting::operations::RetryState;
 use outboxd_core::outbox::operations::OperationResult;
@@ -56,6 +57,8 @@ outcomes! {
     Removal(RemovalProgress),
     Exclusion(Exclusion),
     Erase(EraseProgress),
+    Replay(ReplayStatus),
+    ReplayCancelled(ReplayCancelled),
 }
 
 impl Outcome {
@@ -64,7 +67,7 @@ impl Outcome {
             Self::Rows(rows) => Tally::of_rows(rows).exit(),
             Self::Captures(tables) => Tally::of_captures(tables).exit(),
             Self::Backfill(_) | Self::Resync(_) | Self::Paused(_) | Self::Resumed(_) | Self::Removal(_) => Exit::Ok,
-            Self::Exclusion(_) | Self::Erase(_) => Exit::Ok,
+            Self::Exclusion(_) | Self::Erase(_) | Self::Replay(_) | Self::ReplayCancelled(_) => Exit::Ok,
         }
     }
 }
@@ -263,6 +266,13 @@ pub(crate) struct Resumed {
     /// Whether all publishing remains paused. Only with `webhook`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relay_paused: Option<bool>,
+}
+
+/// The end of an inbox's replay.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplayCancelled {
+    /// `None` if there was no replay to end.
+    pub replay: Option<ReplayStatus>,
 }
 
 /// One transaction of the removal of a webhook.

@@ -148,6 +148,7 @@ catalog! {
     InboxWaiting: "inbox_waiting", Inbox, WARN, Check::probed("waiting inbound events", Warn), None;
     // A new database has continued at the position of a lost one.
     InboxHistoryMissing: "inbox_history_missing", Inbox, WARN, Check::probed("inbox", Warn), None;
+    InboxReplayStopped: "inbox_replay_stopped", Inbox, WARN, Check::new("inbox replay", Warn), None;
     DeadLetters: "dead_letters", DeadLetters, WARN, Check::new("inbound dead letters", Warn), None;
     // The count never returns to zero, so it would stay in `status` for good.
     InboxMissed: "inbox_missed", Inbox, None, Check::new("inbound messages", Warn), None;

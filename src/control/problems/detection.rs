@@ -6,7 +6,9 @@ use super::description::Description;
 use super::facts::{Facts, TenantFacts, WebhookFacts};
 use super::{capture, database, disks, inbox, outbox, tenants, webhooks};
 use crate::control::status::{Status, TenantProblem, TenantsStatus, WebhookStatus};
-use crate::telemetry::shared_status::{CaptureLog, ConsumerState, DaemonState, LastReload, RelayRole, WebhookState};
+use crate::telemetry::shared_status::{
+    CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
+};
 use outboxd_core::capture::external::admin::report::TableVerification;
 use outboxd_core::maintenance::check::Level;
 use outboxd_core::tenants::types::Condition;
@@ -347,6 +349,10 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
         if until > 0 {
             found.add(InboxHistoryMissing, move || inbox::history_missing(&durable.counts.durable, until));
         }
+        // A daemon that has a consumer for the durable continues the replay, and so does the next one to start.
+        let is_unused = status.pid.is_some() && durable.consumer == ConsumerStatus::default();
+        let stopped = durable.counts.replay.as_ref().filter(|replay| is_unused || !replay.interrupted.is_empty());
+        found.add_if(InboxReplayStopped, stopped, |replay| inbox::replay_stopped(&durable.counts.durable, replay));
     }
     // Without a running consumer, the database still shows whether events wait for their handler.
     if inbox.durables.iter().all(|durable| durable.consumer.trouble.is_empty()) {

@@ -3,6 +3,7 @@
 use super::description::Description;
 use crate::telemetry::humanize::{count, count_with, shortlist};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
+use outboxd_core::inbox::replay::ReplayStatus;
 use outboxd_core::reports::statistics::InboxCounts;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
@@ -39,6 +40,17 @@ pub(crate) fn unread_history_advice(durable: &str) -> String {
     )
 }
 
+pub(super) fn replay_stopped(durable: &str, replay: &ReplayStatus) -> Description {
+    let ReplayStatus { selection, replayed_seq, end_seq, interrupted, .. } = replay;
+    let why = if interrupted.is_empty() { "no enabled inbox has that durable" } else { interrupted };
+    let cause = format!("{durable}: the replay of {selection} ended after sequence {replayed_seq} of {end_seq}: {why}");
+    let fix = format!(
+        "repeat the repair as in docs/consuming/replay.md#an-interrupted-replay, or give it up with `{}`",
+        suggest!(InboxReplay, "--cancel", "--inbox", durable)
+    );
+    Description::with_fix("A replay is incomplete", &cause, &fix)
+}
+
 pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> Description {
     let detail = match emptied {
         0 => "These messages could not be applied.".into(),
@@ -50,7 +62,7 @@ pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> De
     let retry = suggest!(InboxRetry, "ID");
     let mut fix = format!("see the errors with `{list}`, then run `{retry}` or `{}`", suggest!(InboxDiscard, "ID"));
     if emptied > 0 {
-        fix += "; only a new durable applies those without content, see docs/consuming/streams.md#rename-the-durable";
+        fix += &format!("; `{}` applies those without content", suggest!(InboxReplay, "--all"));
     }
     Description::new(count(dead, "inbound dead letter"), detail)
         .in_doctor(format!("{dead} waiting to be retried or discarded"), fix)

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::copy_notices;
+use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
 use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
@@ -61,6 +61,9 @@ impl CommitLog {
             copy_notices::log(durable, notice);
         }
         log_lost_events(durable, result);
+        if let Some(ended) = &result.ended_replay {
+            replay::log_end(ended);
+        }
         for event_type in self.add_unmatched_types(&result.unmatched_types) {
             tracing::info!(durable, event_type, "inbox: no handler matches events of this type");
         }

@@ -10,6 +10,7 @@ mod batch_size;
 mod batches;
 pub(crate) mod durable;
 mod expiry_warning;
+pub(crate) mod history;
 pub(crate) mod plan;
 mod pull;
 mod session;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 
 use async_nats::Client;
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Apply, Config, Inbox, Nats};
@@ -105,8 +106,15 @@ impl MessageSource for JetStreamSource {
         self.status.update_inbox(&durable, ConsumerStatus::start);
         let settings = self.settings.borrow().clone();
         let settings_rx = self.settings.subscribe();
-        let context =
-            ConsumeContext { sink, settings, settings_rx, status: self.status.clone(), stop: stop.drain.clone() };
+        let check_replay = Arc::new(Notify::new());
+        let context = ConsumeContext {
+            sink,
+            settings,
+            settings_rx,
+            status: self.status.clone(),
+            stop: stop.drain.clone(),
+            check_replay: Arc::clone(&check_replay),
+        };
         let mut handler = ConsumeHandler { context, history: SessionHistory::default() };
         let shutdown = stop.clone();
         let shared_status = self.status.clone();
@@ -124,7 +132,7 @@ impl MessageSource for JetStreamSource {
                 status.reason = format!("cannot start the inbox thread: {error}");
             });
         }
-        Box::new(PullHandle { stop, closed })
+        Box::new(PullHandle { stop, closed, check_replay })
     }
 }
 
@@ -132,11 +140,16 @@ struct PullHandle {
     stop: Shutdown,
     /// Cancelled when the thread exits for any reason.
     closed: CancellationToken,
+    check_replay: Arc<Notify>,
 }
 
 impl InboxSubscription for PullHandle {
     fn stop_pulling(&self) {
         self.stop.drain.cancel();
+    }
+
+    fn check_replay(&self) {
+        self.check_replay.notify_one();
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
@@ -159,6 +172,8 @@ pub(super) struct ConsumeContext {
     status: SharedDatabaseStatus,
     /// Cancelled to stop pulling and finish the batches in progress.
     pub(super) stop: CancellationToken,
+    /// See [`InboxSubscription::check_replay`].
+    pub(super) check_replay: Arc<Notify>,
 }
 
 impl ConsumeContext {

@@ -168,6 +168,11 @@ impl ConsumerInfo {
         if self.paused { self.config.pause_until.as_deref() } else { None }
     }
 
+    /// Returns whether the consumer continues after this sequence, and has neither deliveries nor requests open.
+    fn is_idle_at(&self, seq: u64) -> bool {
+        self.num_ack_pending + self.num_waiting == 0 && self.delivered.stream_seq == seq
+    }
+
     /// Returns the range of stream sequences that contains the unacked messages, if there are any.
     pub(super) fn unacked(&self) -> Option<RangeInclusive<u64>> {
         (self.num_ack_pending > 0).then(|| self.ack_floor.stream_seq.saturating_add(1)..=self.delivered.stream_seq)
@@ -183,7 +188,7 @@ pub(in crate::nats) struct StartPlan {
     pub(super) wanted_read: Option<u64>,
     /// The sequences that the stream has removed before an inbox with a filter reached them.
     pub(super) maybe_expired: Option<RangeInclusive<u64>>,
-    /// The last processed sequence. A new consumer starts after it.
+    /// The last processed sequence, or the cursor of a replay. A new consumer starts after it.
     pub(in crate::nats) start_after: u64,
     /// The consumer is at another position and must be deleted and re-created. A consumer that is kept has its unacked
     /// messages nak'ed instead, so that they are redelivered first.
@@ -200,6 +205,12 @@ impl StartPlan {
     /// Returns whether the existing consumer has a narrower filter than the inbox.
     pub(super) fn widens_filter(&self) -> bool {
         self.fields_to_update.contains(&FILTER_FIELD)
+    }
+
+    /// Starts at the cursor of a replay instead of the position.
+    pub(super) fn rewind(&mut self, cursor: u64, consumer: Option<&ConsumerInfo>) {
+        self.start_after = cursor;
+        self.recreate = consumer.is_some_and(|consumer| self.widens_filter() || !consumer.is_idle_at(cursor));
     }
 }
 
@@ -310,9 +321,7 @@ pub(in crate::nats) fn plan_session(
     }
     // The old filter may have moved the consumer past messages of the added subjects.
     let has_old_filter = update.contains(&FILTER_FIELD);
-    let is_at_position = |c: &ConsumerInfo| {
-        c.num_ack_pending + c.num_waiting == 0 && c.delivered.stream_seq == start_after && !has_old_filter
-    };
+    let is_at_position = |consumer: &ConsumerInfo| consumer.is_idle_at(start_after) && !has_old_filter;
     // An inbox without a filter counts what it has missed, and other streams remove messages in their ordinary course.
     let misses_silently = !stream.is_covered_by(&inbox.filter_subjects) && !stream.retains_until_acked();
     Ok(StartPlan {

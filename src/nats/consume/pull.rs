@@ -6,6 +6,7 @@
 //! An idle session polls the consumer's state every few seconds, because the server does not notify clients of a pause.
 //! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
 
+mod replay;
 mod requests;
 
 use std::collections::VecDeque;
@@ -148,10 +149,8 @@ impl<'a> PullSession<'a> {
             tokio::select! {
                 biased;
                 () = self.context.stop.cancelled() => return self.drain(history).await,
-                () = self.context.changed() => {
-                    self.drain(history).await?;
-                    return Err(SessionEnd::Reconnect);
-                }
+                () = self.context.changed() => return self.restart(history).await,
+                () = self.context.check_replay.notified() => self.follow_replay(history).await?,
                 (batch_id, dispositions) = self.batches.next_result() => self.on_batch_result(batch_id, dispositions, history).await?,
                 message = self.messages.next() => {
                     let Some(message) = message else { return Err(disconnected(history)) };
@@ -163,6 +162,12 @@ impl<'a> PullSession<'a> {
                 () = tokio::time::sleep_until(not_before), if is_delayed => {}
             }
         }
+    }
+
+    /// Ends the session in order, so that the next one starts at once.
+    async fn restart(&mut self, history: &mut SessionHistory) -> StepResult {
+        self.drain(history).await?;
+        Err(SessionEnd::Reconnect)
     }
 
     /// Reads the consumer's state. A persistent failure is also detected as silence.
@@ -341,6 +346,7 @@ impl<'a> PullSession<'a> {
         let batch = self.batch_size.get();
         while self.batches.has_batch_ready(batch) {
             // Check once per batch rather than once per message.
+            self.refresh_first_seq().await?;
             self.verify_consumer_identity().await?;
             if self.batches.is_idle() {
                 self.batch_started = Instant::now();
@@ -390,7 +396,9 @@ impl<'a> PullSession<'a> {
         history: &mut SessionHistory,
     ) -> StepResult {
         let Some(replies) = self.batches.close(batch_id) else { return Ok(()) };
-        let Some(dispositions) = dispositions else { return Err(lost(LOST_BATCH)) };
+        let Some(dispositions) = dispositions else {
+            return Err(if self.has_replay_changed().await { SessionEnd::Reconnect } else { lost(LOST_BATCH) });
+        };
         history.progressed = true;
         let now = Instant::now();
         self.batch_size.record(replies.len(), now - std::mem::replace(&mut self.batch_started, now));
@@ -413,7 +421,7 @@ impl<'a> PullSession<'a> {
         Ok(())
     }
 
-    async fn on_tick(&mut self, history: &SessionHistory) -> StepResult {
+    async fn on_tick(&mut self, history: &mut SessionHistory) -> StepResult {
         let now = Instant::now();
         self.send_progress_acks(now).await?;
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
@@ -423,6 +431,7 @@ impl<'a> PullSession<'a> {
         } else if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
             self.poll(history).await;
+            self.follow_replay_when_idle(history).await?;
         }
         self.confirmations.retain(|(_, until)| now <= *until);
         Ok(())

@@ -7,8 +7,10 @@
 //! - A message is acked only after the inbox has committed it.
 //! - Every ack is either confirmed by the server or followed by a check of the consumer.
 //! - Messages that a session loses are redelivered, because the next session starts at the database's position.
+//! - During a replay, a session starts at its cursor instead, after the same check of the position.
 
 mod direct_read;
+mod replay;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +29,7 @@ use crate::nats::read::{ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::deliveries::DeliveryTracker;
+use outboxd_core::inbox::replay::{Interruption, Replay};
 use outboxd_core::inbox::start::StreamReads;
 use outboxd_core::inbox::types::{Backlog, MessageMarker};
 
@@ -119,6 +122,8 @@ pub(super) struct SessionStart {
     /// The consumer's creation time.
     pub(super) consumer_created: String,
     pub(super) limits: PullLimits,
+    /// The replay at whose cursor the session has started.
+    pub(super) replay: Option<Replay>,
 }
 
 /// Appends the server's protocol errors to the reason, since they may explain why a request got no response.
@@ -167,6 +172,7 @@ struct RecordedStart {
     stream: StreamInfo,
     consumer: Option<ConsumerInfo>,
     plan: StartPlan,
+    replay: Option<Replay>,
 }
 
 impl SessionSetup<'_> {
@@ -177,8 +183,11 @@ impl SessionSetup<'_> {
             self.history.connection_lost = false;
         }
         let mut start = self.record_start().await?;
+        if self.end_exhausted_replay(&start).await? {
+            start = self.record_start().await?;
+        }
         if start.plan.widens_filter() {
-            self.report_wider_filter(start.plan.start_after);
+            self.report_wider_filter(start.replay.as_ref().map_or(start.plan.start_after, |replay| replay.end));
         }
         if start.plan.recreate {
             start.consumer = self.delete_consumer(&start).await?;
@@ -187,7 +196,7 @@ impl SessionSetup<'_> {
         if let Some(kept) = start.consumer.as_ref().filter(|kept| start.plan.widens_filter() && !kept.paused) {
             self.read_passed_over(&start, kept).await?;
         }
-        let RecordedStart { stream, consumer, plan } = start;
+        let RecordedStart { stream, consumer, plan, replay } = start;
         let next = if let Some(consumer) = &consumer {
             if !plan.fields_to_update.is_empty() {
                 self.durable.update(&stream, consumer).await.map_err(configuration_error)?;
@@ -208,6 +217,9 @@ impl SessionSetup<'_> {
         if !limits.is_empty() {
             tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
         }
+        if let Some(Replay { durable, selection, cursor, end, .. }) = &replay {
+            tracing::info!(durable, %selection, after_seq = cursor, end_seq = end, "inbox: replaying; new events wait");
+        }
         let covers_stream = stream.is_covered_by(&self.settings.inbox.filter_subjects);
         Ok(SessionStart {
             stream: self.settings.inbox.stream.as_str().into(),
@@ -218,6 +230,7 @@ impl SessionSetup<'_> {
             deliveries: DeliveryTracker { next, newest: plan.start_after, skipped: false },
             consumer_created: consumer.created,
             limits: consumer.config.pull_limits,
+            replay,
         })
     }
 
@@ -227,6 +240,7 @@ impl SessionSetup<'_> {
         self.history.replaced = start.consumer.as_ref().map(|consumer| consumer.config.clone());
         match self.durable.delete().await {
             Ok(()) => Ok(None),
+            Err(fault) if start.replay.is_some() => Err(self.on_consumer_kept(fault).await),
             Err(fault @ (RequestError::Rejected { .. } | RequestError::Denied { .. })) => {
                 tracing::warn!(%fault, "inbox: cannot re-create the consumer, using the existing one");
                 self.ack_processed(start.consumer.as_ref(), start.plan.start_after).await;
@@ -270,7 +284,12 @@ impl SessionSetup<'_> {
         if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await {
             self.context.sink.report_loss();
         }
-        Ok(RecordedStart { stream, consumer, plan })
+        let obstacle = stream.retains_until_acked().then_some(Interruption::StreamDropsMessages);
+        let replay = self.context.sink.resume_replay(obstacle).await.map_err(position_error)?;
+        if let Some(replay) = &replay {
+            plan.rewind(replay.cursor, consumer.as_ref());
+        }
+        Ok(RecordedStart { stream, consumer, plan, replay })
     }
 
     /// Moves the position past any message that may have broken the previous connection.

@@ -98,6 +98,8 @@ impl TemporaryConsumer {
                 Some(_) => break,
                 // There are no more messages.
                 None if response.status.is_some_and(|status| matches!(status.as_u16(), 404 | 408)) => break,
+                // The next message would exceed `max_bytes`.
+                None if number > 1 && response.status.is_some_and(|status| status.as_u16() == 409) => break,
                 None => {
                     let detail =
                         response.description.unwrap_or_else(|| "not a delivery from the temporary consumer".into());

@@ -110,6 +110,8 @@ pub(super) struct StreamReader {
     connection: ReadConnection,
     /// Direct gets do not work, for instance for lack of permission.
     direct_failed: AtomicBool,
+    /// What a temporary consumer delivers for a page.
+    content: Content,
 }
 
 /// A read method that any replica can serve.
@@ -122,7 +124,13 @@ enum ReplicaRead {
 impl StreamReader {
     pub(super) fn new(context: Arc<ReadContext>, info: StreamInfo) -> Self {
         let route = ReadRoute::new(&info, &context.api.client.server_info());
-        Self { context, info, route, connection: ReadConnection::default(), direct_failed: AtomicBool::new(false) }
+        let (connection, direct_failed) = Default::default();
+        Self { context, info, route, connection, direct_failed, content: Content::Headers }
+    }
+
+    /// Returns a reader whose entries all have their payloads.
+    pub(super) fn with_payloads(self) -> Self {
+        Self { content: Content::Full, ..self }
     }
 
     /// Opens a reader with a fresh `STREAM.INFO`.
@@ -295,7 +303,7 @@ impl StreamReader {
         let start = page.next;
         let methods = [
             (ReplicaRead::Direct, self.route.batches && page.remaining() > SHORT_RANGE),
-            (ReplicaRead::Consumer(Content::Headers), page.remaining() > LONG_RANGE),
+            (ReplicaRead::Consumer(self.content), page.remaining() > LONG_RANGE),
         ];
         for (method, _) in methods.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
             // These methods are only optimisations. The leader serves whatever they cannot.
@@ -314,7 +322,7 @@ impl StreamReader {
         let start = page.next;
         let range = page.next..=page.last;
         let is_direct = !self.route.needs_consumer() && self.read_replica(ReplicaRead::Direct, page).await?;
-        if is_direct || self.read_replica(ReplicaRead::Consumer(Content::Headers), page).await? {
+        if is_direct || self.read_replica(ReplicaRead::Consumer(self.content), page).await? {
             // If the replicas return nothing, the stream ends here or the client cannot parse the next message.
             return if page.next == start { self.read_leader_next(page).await } else { Ok(()) };
         }

@@ -16,6 +16,7 @@ use fixture::*;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use outboxd::ports::{Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource};
+use outboxd_core::inbox::replay::{Interruption, Replay};
 use outboxd_core::inbox::start::Progress;
 use tokio::sync::mpsc;
 
@@ -112,6 +113,14 @@ impl DeliverySink for AckDroppingSink {
 
     fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>> {
         self.inner.set_position(progress)
+    }
+
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+        self.inner.replay()
+    }
+
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+        self.inner.resume_replay(obstacle)
     }
 
     fn deliver(&self, delivery: Delivery) {

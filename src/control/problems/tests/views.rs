@@ -17,8 +17,11 @@ use outboxd_core::capture::external::admin::report::{ExternalCaptures, TableVeri
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::replay::ReplayStatus;
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, Retries, TableSets, WebhookCounts};
+use outboxd_core::reports::statistics::{
+    CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
+};
 use outboxd_core::sqlite::error::UnreadableRecord;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
@@ -121,6 +124,10 @@ impl Scene {
             InboxWaiting => counts.waiting.reason = why(),
             InboxHistoryMissing => {
                 database.inboxes = vec![ConsumerStatus { unread_until_seq: 7, ..Default::default() }]
+            }
+            InboxReplayStopped => {
+                let replay = Some(ReplayStatus { interrupted: why(), ..Default::default() });
+                counts.durables = vec![DurableCounts { replay, ..Default::default() }];
             }
             DeadLetters => counts.inbox.dead = 1,
             InboxMissed => counts.inbox.missed = 1,

@@ -94,7 +94,7 @@ impl SessionSetup<'_> {
         Ok(batch)
     }
 
-    async fn deliver_batch(
+    pub(super) async fn deliver_batch(
         &mut self,
         stream: &StreamInfo,
         previous_seq: u64,

@@ -1,0 +1,140 @@
+//! `outboxd inbox replay`: previews a replay by reading the stream, and then stores it for the daemon.
+
+mod report;
+
+use rusqlite::Connection;
+
+use super::args::ReplayOptions;
+use crate::cli::context::{self, Context};
+use crate::cli::progress::Progress;
+use crate::cli::{CliError, Exit, args, control, time_arg, verify};
+use crate::config::{self, Deliver};
+use crate::control::operate::ReplayCancelled;
+use crate::control::protocol::Request;
+use crate::nats::consume::PullSettings;
+use crate::nats::consume::history::HistoryError;
+use crate::nats::inspector::Inspector;
+use outboxd_core::inbox::inboxes::{Inbox, Inboxes};
+use outboxd_core::inbox::replay::preview::{Preview, Refusal, ReplayPlan};
+use outboxd_core::inbox::replay::selection::Selection;
+use outboxd_core::inbox::replay::{self, ReplayStatus};
+use outboxd_core::maintenance::direct;
+use outboxd_core::suggest;
+use report::{CancelReport, ReplayReport};
+
+pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {
+    let selection = options.selection()?;
+    context.require_valid()?;
+    let conn = direct::open(context.database())?;
+    let inboxes = control::inboxes(context, &conn)?;
+    if options.cancel {
+        return options.change.json.print(&cancel(context, &conn, &inboxes, options)?);
+    }
+    let (config, inbox) = choose(context, &inboxes, options.inbox.as_deref())?;
+    let dry_run = options.change.dry_run;
+    let plan = preview(context, &conn, config, inbox, selection.clone(), dry_run)?;
+    // A program that embeds the daemon may have functions for the events that have no handler here.
+    let may_run = plan.forecast.events + plan.forecast.skipped.no_handler > 0;
+    let replay: Option<ReplayStatus> = match plan.order.clone().filter(|_| may_run && !dry_run) {
+        Some(order) => Some(control::change(context, &Request::InboxReplay { order: Box::new(order) })?),
+        None => None,
+    };
+    options.change.json.print(&ReplayReport::new(config, &selection, plan, dry_run, replay))
+}
+
+impl ReplayOptions {
+    fn selection(&self) -> Result<Selection, CliError> {
+        Ok(Selection {
+            event_types: self.event_types.clone(),
+            aggregate: self.aggregate.as_deref().map(args::parse_aggregate).transpose()?,
+            from: self.from.as_deref().map(|text| time_arg::parse_time(text, context::now())).transpose()?,
+            is_again: self.again,
+        })
+    }
+}
+
+/// Returns the inbox with this durable or name, or else the only one.
+fn choose<'a>(
+    context: &'a Context,
+    inboxes: &'a Inboxes,
+    name: Option<&str>,
+) -> Result<(&'a config::Inbox, &'a Inbox), CliError> {
+    let with_handlers = |config: &'a config::Inbox| Some((config, &**inboxes.get(&config.durable)?));
+    let all = Vec::from_iter(context.config().inboxes().filter_map(with_handlers));
+    let by_durable = all.iter().find(|(config, _)| Some(&*config.durable) == name);
+    let by_name = all.iter().find(|(config, _)| Some(config.name()) == name);
+    let durables = Vec::from_iter(all.iter().map(|(config, _)| config.durable.as_str())).join(", ");
+    let fix = format!("add --inbox with one of: {durables}");
+    match (by_durable.or(by_name), name, all.as_slice()) {
+        (Some(found), ..) | (None, None, [found]) => Ok(*found),
+        (None, _, []) => {
+            Err(CliError::failure("this configuration has no inbox").fix("pass the daemon's file with --config"))
+        }
+        (None, None, _) => Err(CliError::usage("this configuration has several inboxes").fix(fix)),
+        (None, Some(name), _) => Err(CliError::usage(format!("there is no inbox {name:?}")).fix(fix)),
+    }
+}
+
+/// Reads the stream up to the inbox's position.
+fn preview(
+    context: &Context,
+    conn: &Connection,
+    config: &config::Inbox,
+    inbox: &Inbox,
+    selection: Selection,
+    dry_run: bool,
+) -> Result<ReplayPlan, CliError> {
+    let from = selection.from;
+    let mut preview = Preview::new(conn, inbox, selection, config.deliver == Deliver::New, context::now())?;
+    let settings = PullSettings::new(context.config(), config, &context.source(conn)?);
+    verify::runtime()?.block_on(async {
+        let inspector = Inspector::connect(&settings.nats).await.map_err(unavailable)?;
+        let mut history = inspector.inbox_history(settings, preview.progress()).await?;
+        if history.is_pulled_with_old_filter && !dry_run {
+            return Err(HistoryError::Refused(Refusal::OtherFilter).into());
+        }
+        if let Some(from) = from {
+            history.skip_until(from).await?;
+        }
+        let progress = Progress::bar(context, "read the stream", history.remaining(), "messages");
+        while history.remaining() > 0 {
+            let before = history.remaining();
+            preview.add(&history.read_page().await?)?;
+            progress.advance(before - history.remaining());
+        }
+        Ok(preview.finish(history.first_seq())?)
+    })
+}
+
+fn unavailable(error: impl std::fmt::Display) -> CliError {
+    CliError::unavailable(format!("cannot check the replay against the stream: {error}")).fix(suggest!(Doctor))
+}
+
+impl From<HistoryError> for CliError {
+    fn from(error: HistoryError) -> Self {
+        match error {
+            HistoryError::Refused(_) | HistoryError::Incompatible(_) => Self::failure(error.to_string()),
+            HistoryError::Unreadable(error) => unavailable(error),
+        }
+    }
+}
+
+fn cancel(
+    context: &Context,
+    conn: &Connection,
+    inboxes: &Inboxes,
+    options: &ReplayOptions,
+) -> Result<CancelReport, CliError> {
+    // The inbox of a replay may have been removed from the configuration.
+    let inbox = match (options.inbox.as_deref(), replay::list(conn)?.as_slice()) {
+        (Some(durable), _) if replay::to_cancel(conn, inboxes, durable)?.is_some() => durable.to_owned(),
+        (None, [only]) if inboxes.is_empty() => only.durable.clone(),
+        (name, _) => choose(context, inboxes, name)?.0.durable.clone(),
+    };
+    let dry_run = options.change.dry_run;
+    let ReplayCancelled { replay } = match dry_run {
+        true => ReplayCancelled { replay: replay::to_cancel(conn, inboxes, &inbox)? },
+        false => control::change(context, &Request::InboxReplayCancel { durable: inbox.clone() })?,
+    };
+    Ok(CancelReport { inbox, dry_run, cancelled: replay.is_some(), replay })
+}

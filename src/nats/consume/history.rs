@@ -1,0 +1,117 @@
+//! Reads the messages that an inbox has passed, for the preview of a replay. Leaves its consumer alone.
+
+use std::sync::Arc;
+
+use crate::nats::api::RequestError;
+use crate::nats::consume::PullSettings;
+use crate::nats::consume::durable::DurableConsumer;
+use crate::nats::consume::plan;
+use crate::nats::inspector::{Inspector, StreamReadError};
+use crate::nats::read::StreamReader;
+use outboxd_core::event::Millis;
+use outboxd_core::inbox::replay::preview::Refusal;
+use outboxd_core::inbox::start::{Progress, StreamReads};
+use outboxd_core::inbox::types::MessageMarker;
+use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::jetstream::subject;
+
+/// Why an inbox's messages cannot be read again.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HistoryError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("the inbox cannot start: {0}")]
+    Incompatible(#[from] plan::Refusal),
+    #[error(transparent)]
+    Unreadable(#[from] StreamReadError),
+}
+
+impl From<RequestError> for HistoryError {
+    fn from(error: RequestError) -> Self {
+        Self::Unreadable(error.into())
+    }
+}
+
+/// The stream up to the position of an inbox.
+pub(crate) struct InboxHistory {
+    reader: StreamReader,
+    settings: Arc<PullSettings>,
+    next: u64,
+    last: u64,
+    /// Whether a daemon is pulling with a narrower filter than the settings have.
+    pub is_pulled_with_old_filter: bool,
+}
+
+impl Inspector {
+    /// Opens the history of an inbox, after the checks with which its next session would begin.
+    pub(crate) async fn inbox_history(
+        &self,
+        settings: PullSettings,
+        recorded: &Progress,
+    ) -> Result<InboxHistory, HistoryError> {
+        let settings = Arc::new(settings);
+        let inbox = &settings.inbox;
+        let reader = self.reader(&inbox.stream, &inbox.domain).await?.ok_or(Refusal::StreamChanged)?;
+        let stream = &reader.info;
+        if stream.retains_until_acked() {
+            let retention = stream.config.retention.clone();
+            return Err(Refusal::StreamDropsMessages { stream: inbox.stream.clone(), retention }.into());
+        }
+        let consumer =
+            DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings).info().await?;
+        let mut reads = StreamReads::new();
+        let plan = loop {
+            let plan = plan::plan_session(inbox, settings.owner(), stream, &reads, Some(recorded), consumer.as_ref())?;
+            let Some(seq) = plan.wanted_read else { break plan };
+            reads.insert(seq, reader.first(seq, ">").await?.map(|entry| MessageMarker::of(&entry.message)));
+        };
+        let is_pulled_with_old_filter =
+            plan.widens_filter() && consumer.is_some_and(|consumer| consumer.num_waiting > 0);
+        if plan.new_progress.is_some_and(|progress| progress.position != recorded.position) {
+            return Err(Refusal::StreamChanged.into());
+        }
+        let next = stream.state.first_seq.max(1);
+        Ok(InboxHistory {
+            reader: reader.with_payloads(),
+            settings,
+            next,
+            last: recorded.position.acked_seq,
+            is_pulled_with_old_filter,
+        })
+    }
+}
+
+impl InboxHistory {
+    /// Returns the stream's first sequence.
+    pub(crate) fn first_seq(&self) -> u64 {
+        self.reader.info.state.first_seq
+    }
+
+    /// Returns the number of sequences that have yet to be read.
+    pub(crate) fn remaining(&self) -> u64 {
+        self.last.saturating_add(1).saturating_sub(self.next)
+    }
+
+    /// Skips the messages that were stored before a time. This is a binary search.
+    pub(crate) async fn skip_until(&mut self, time: Millis) -> Result<(), HistoryError> {
+        let mut high = self.last.saturating_add(1);
+        while self.next < high {
+            let middle = self.next.midpoint(high);
+            match self.reader.first(middle, ">").await? {
+                Some(entry) if entry.message.stored_at / 1_000_000 < time => self.next = entry.message.stream_seq + 1,
+                _ => high = middle,
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the next sequences, and returns their messages that match the inbox's filter, in order.
+    pub(crate) async fn read_page(&mut self) -> Result<Vec<InboundMessage>, HistoryError> {
+        let mut messages = Vec::new();
+        self.next = self.reader.page(self.next..=self.last, |entry| messages.push(entry.message)).await?;
+        let filters = &self.settings.inbox.filter_subjects;
+        messages.retain(|message| filters.iter().any(|filter| subject::matches(filter, &message.subject)));
+        messages.sort_by_key(|message| message.stream_seq);
+        Ok(messages)
+    }
+}
