@@ -8,6 +8,8 @@ use super::server::{Restore, Stream};
 use super::simulator::{NOBODY, Simulator};
 
 pub(super) const MAX_CLOCK_CHANGE: Millis = 5_000;
+/// The shortest restart of the server.
+pub(super) const MIN_DOWNTIME: Millis = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fault {
@@ -42,6 +44,8 @@ pub(crate) enum Fault {
     Discard,
     /// The receiver gets a handler for the events that it has skipped so far.
     AddHandler,
+    /// An operator replays the stream into the receiver, and sometimes cancels that.
+    Replay,
 }
 
 impl Fault {
@@ -64,6 +68,7 @@ impl Fault {
         Self::ExcludeColumn,
         Self::Discard,
         Self::AddHandler,
+        Self::Replay,
     ];
 }
 
@@ -71,7 +76,7 @@ impl Simulator {
     pub(super) fn inject(&mut self, fault: Fault, rng: &mut Rng) {
         match fault {
             Fault::LoseStore => {
-                let downtime = rng.between(200, 3_000);
+                let downtime = rng.between(MIN_DOWNTIME, 3_000);
                 self.restart_server(downtime);
                 self.remove_stream();
                 self.maybe_start_other_client(downtime, rng);
@@ -81,13 +86,13 @@ impl Simulator {
                 self.maybe_start_other_client(rng.between(1, 2_000), rng);
             }
             Fault::CutOff => {
-                let downtime = rng.between(200, 3_000);
+                let downtime = rng.between(MIN_DOWNTIME, 3_000);
                 self.cut_off(rng.between(1, 6).unsigned_abs(), downtime);
                 self.maybe_start_other_client(downtime, rng);
             }
             Fault::ReturnStore => {
                 if let Some(store) = self.pick_former_store(rng) {
-                    self.return_store(store, rng.between(200, 3_000));
+                    self.return_store(store, rng.between(MIN_DOWNTIME, 3_000));
                 }
             }
             Fault::RestoreAll | Fault::RestoreOlder if self.is_server_up() => self.restore_any_backup(fault, rng),
@@ -97,7 +102,7 @@ impl Simulator {
                 self.disconnect();
             }
             Fault::ChangeClock => {
-                self.restart_server(rng.between(200, 3_000));
+                self.restart_server(rng.between(MIN_DOWNTIME, 3_000));
                 self.server.clock_skew += rng.between(-MAX_CLOCK_CHANGE, MAX_CLOCK_CHANGE);
                 self.oracle.on_clock_change(self.now);
             }
@@ -114,6 +119,7 @@ impl Simulator {
             Fault::ExcludeColumn => self.exclude_column(),
             Fault::Discard => self.discard_dead_letters(),
             Fault::AddHandler => self.receiver.add_handler(),
+            Fault::Replay => self.replay(rng),
         }
         self.log_stream();
     }

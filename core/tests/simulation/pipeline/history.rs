@@ -18,6 +18,8 @@ pub(super) struct EventCopy {
     pub(super) stored_at: Millis,
     /// The stream to which the copy was published.
     pub(super) stored_in: String,
+    /// Whether the copy is older than that stream, because the server's clock was set back.
+    pub(super) predates_stream: bool,
     /// Whether the event had been requeued before.
     pub(super) is_refill: bool,
     /// Whether the copy has been in a restored stream, or a stream has replaced another one while the sender was
@@ -57,7 +59,10 @@ pub(super) struct Event {
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.
     pub(super) precedes_receiver: bool,
     pub(super) is_dead: bool,
+    pub(super) is_discarded: bool,
     pub(super) is_applied: bool,
+    /// Whether a replay has run the event, which has neither taken effect nor become a dead letter since.
+    pub(super) is_replayed: bool,
 }
 
 impl Event {

@@ -33,6 +33,9 @@ pub(crate) enum InjectedBug {
     ForgetsDeadLetters,
     /// The receiver skips a refilled event that is older than an event that it has applied.
     CutsOffByTime,
+    ReplaysEveryType,
+    /// A session of a replay starts one message after the cursor.
+    ReplaySkipsAhead,
 }
 
 impl InjectedBug {
@@ -47,6 +50,8 @@ impl InjectedBug {
         (Self::IgnoresHeader, Invariant::PassedOver),
         (Self::ForgetsDeadLetters, Invariant::PassedOver),
         (Self::CutsOffByTime, Invariant::Applied),
+        (Self::ReplaysEveryType, Invariant::Selected),
+        (Self::ReplaySkipsAhead, Invariant::ReplayedOnce),
     ];
 }
 
@@ -88,9 +93,10 @@ impl Simulator {
     }
 
     pub(super) fn corrupt_batch(&self, mut batch: InboundBatch) -> InboundBatch {
+        let replayed = self.bug.and_then(|_| self.running_replay()).map_or(0, |replay| replay.end);
         let is_affected = |message: &&mut InboundMessage| match self.bug {
             Some(InjectedBug::IgnoresHeader) => true,
-            Some(InjectedBug::CutsOffByTime) => self.oracle.has_applied_newer(message),
+            Some(InjectedBug::CutsOffByTime) => message.stream_seq > replayed && self.oracle.has_applied_newer(message),
             _ => false,
         };
         for message in Arc::make_mut(&mut batch.messages).iter_mut().filter(is_affected) {
@@ -103,6 +109,17 @@ impl Simulator {
             }
         }
         batch
+    }
+
+    pub(super) fn corrupt_replay(&self) {
+        let change = match self.bug {
+            Some(InjectedBug::ReplaysEveryType) => "'$.selection.event_types', json('[]')",
+            Some(InjectedBug::ReplaySkipsAhead) => "'$.cursor', min(value ->> 'cursor' + 1, value ->> 'end' - 1)",
+            _ => return,
+        };
+        self.query_inbox(&format!(
+            "UPDATE outboxd_meta SET value = json_set(value, {change}) WHERE key = 'inbox_replay:'"
+        ));
     }
 
     pub(super) fn corrupt_inbox(&self) {

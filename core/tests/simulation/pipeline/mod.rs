@@ -13,6 +13,7 @@
 //! | `client` | the sender's connection: publishes, lookups and checks of the stream |
 //! | `gate` | the check for lost events, which holds the connection back from the publisher |
 //! | `receiver` | the receiving daemon, which performs the consumer's effects |
+//! | `replays` | the replays of the receiver, and their invariants |
 //! | `oracle` | the invariants and their exceptions |
 //! | `history` | what the oracle knows about each event |
 //! | `injected_bugs` | deliberate bugs that the simulation must detect |
@@ -28,6 +29,7 @@ mod plan;
 mod receiver;
 #[cfg(test)]
 mod regressions;
+mod replays;
 mod sender;
 mod server;
 mod simulator;

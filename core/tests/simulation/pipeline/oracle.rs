@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::event::Millis;
+use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::types::Disposition;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::{LeasedUpdate, RowUpdate};
 use outboxd_core::outbox::lost_events::{Loss, Remedy, Requeued};
 
 use super::super::runner::Violation;
-use super::faults::MAX_CLOCK_CHANGE;
+use super::faults::{MAX_CLOCK_CHANGE, MIN_DOWNTIME};
 use super::history::{CopyId, Event, EventCopy};
 use super::plan::Settings;
+use super::replays::ExpectedReplay;
 use super::server::Stream;
 
 /// The receiver attributes a place to a message if the ack was recorded within this time.
@@ -27,7 +28,7 @@ pub(crate) enum Invariant {
     Finished,
     /// A refill does not publish a column that was excluded before.
     Excluded,
-    /// No event takes effect twice.
+    /// No event takes effect twice, unless a replay with `--again` has run it.
     AppliedOnce,
     /// The events of an aggregate take effect in order.
     Ordered,
@@ -37,15 +38,20 @@ pub(crate) enum Invariant {
     Applied,
     /// In the end, the stream has every event, or else a refill was not allowed and a loss was reported.
     Refilled,
+    /// A replay runs only selected events, and no discarded one.
+    Selected,
+    /// A complete replay has run each selected event once.
+    ReplayedOnce,
 }
 
 pub(super) struct Oracle {
     pub(super) violation: Option<Violation<Invariant>>,
     settings: Settings,
     /// Event `eN` has `seq` N, and index N - 1.
-    events: Vec<Event>,
+    pub(super) events: Vec<Event>,
     /// The index of each copy's event.
-    copies: BTreeMap<CopyId, usize>,
+    pub(super) copies: BTreeMap<CopyId, usize>,
+    pub(super) replay: ExpectedReplay,
     /// When the server's clock was changed.
     clock_changes: Vec<Millis>,
     /// When the stream was cut off, or an earlier store has returned.
@@ -70,6 +76,7 @@ impl Oracle {
             settings,
             events: Vec::new(),
             copies: BTreeMap::new(),
+            replay: ExpectedReplay::default(),
             clock_changes: Vec::new(),
             rollbacks: Vec::new(),
             is_column_excluded: false,
@@ -79,7 +86,7 @@ impl Oracle {
         }
     }
 
-    fn fail(&mut self, invariant: Invariant, index: usize, problem: &str) {
+    pub(super) fn fail(&mut self, invariant: Invariant, index: usize, problem: &str) {
         let detail = format!("e{} {problem}", index + 1);
         self.violation.get_or_insert(Violation { invariant, detail });
     }
@@ -140,6 +147,7 @@ impl Oracle {
             stream_seq,
             stored_at: now,
             stored_in: stream.created.clone(),
+            predates_stream: time::parse(&stream.created).is_some_and(|created| message.stored_at() < created),
             is_refill,
             has_changed_stream: is_unchecked,
             follows_unnoticed_rollback: !self.has_session_since_rollback
@@ -237,7 +245,13 @@ impl Oracle {
     }
 
     pub(super) fn on_dead_letter(&mut self, event_id: &str) {
-        self.events[index_of(event_id)].is_dead = true;
+        let event = &mut self.events[index_of(event_id)];
+        event.is_dead = true;
+        event.is_replayed = false;
+    }
+
+    pub(super) fn on_discarded(&mut self, event_id: &str) {
+        self.events[index_of(event_id)].is_discarded = true;
     }
 
     pub(super) fn has_applied_newer(&self, message: &InboundMessage) -> bool {
@@ -248,9 +262,12 @@ impl Oracle {
     pub(super) fn on_applied(&mut self, event_id: &str) {
         let index = index_of(event_id);
         let was_applied = std::mem::replace(&mut self.events[index].is_applied, true);
+        let is_replayed = std::mem::take(&mut self.events[index].is_replayed);
         let event = &self.events[index];
         if was_applied {
             self.fail(Invariant::AppliedOnce, index, "is applied twice");
+        } else if is_replayed {
+            self.check_replay_order(index);
         } else if !event.is_passed() {
             self.check_order(index);
         } else if self.must_recognize(event) {
@@ -301,6 +318,9 @@ impl Oracle {
     fn names_place(&self, refill: &EventCopy, passed: &EventCopy) -> bool {
         // Exception: the sender has not recorded the ack, or only after a lookup or a restart.
         let deadline = refill.stored_at.min(passed.stored_at + ACK_SLACK - 100);
+        // After a rollback, the receiver shortens the slack to half of the time until the sequences are reused.
+        let rollback = self.rollbacks.iter().find(|at| **at >= passed.stored_at);
+        let deadline = rollback.map_or(deadline, |at| deadline.min(passed.stored_at.midpoint(at + MIN_DOWNTIME)));
         let is_recorded = passed.recorded_at.is_some_and(|at| at <= deadline);
         // Exception: the stream was replaced twice, and either daemon has missed the stream in between.
         let is_stream_shared = passed.lost_from.as_ref().is_some_and(|stream| passed.reached_in.contains(stream));
@@ -319,8 +339,8 @@ impl Oracle {
         }
     }
 
-    /// Returns whether the receiver may skip an event that it has not passed over. The second and the third exception
-    /// are known losses.
+    /// Returns whether the receiver may skip an event that it has not passed over. All exceptions but the first are
+    /// known losses.
     fn may_be_skipped(&self, event: &Event) -> bool {
         // Exception: the event is older than a receiver with `deliver = "new"`, but was lost when the receiver began.
         let is_unwanted = event.precedes_receiver;
@@ -333,7 +353,9 @@ impl Oracle {
             let is_just_before = |at: &Millis| (0..=MAX_CLOCK_CHANGE).contains(&(copy.stored_at - at));
             self.clock_changes.iter().any(is_just_before) && self.rollbacks.iter().any(is_just_before)
         };
-        is_unwanted || has_ambiguous_place || event.copies.values().any(looks_old)
+        // Exception: the server's clock has been set back to before a new stream, whose messages then look restored.
+        let looks_restored = event.copies.values().any(|copy| copy.predates_stream);
+        is_unwanted || has_ambiguous_place || event.copies.values().any(looks_old) || looks_restored
     }
 
     fn check_missing(&mut self, index: usize, stream: &Stream) {

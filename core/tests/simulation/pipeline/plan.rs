@@ -113,11 +113,20 @@ impl SeedPlan {
             add_burst(&mut steps, at, &mut rng);
         }
         for _ in 0..rng.between(2, 5) {
-            add_faults(&mut steps, &mut rng);
+            let at = rng.between(0, ACTIVE_TIME);
+            add_faults(&mut steps, at, &mut rng);
         }
         if rng.one_in(2) {
             let action = Action::Inject { fault: Fault::AddHandler, effect: None, seed: 0 };
             steps.push(Step { at: rng.between(0, ACTIVE_TIME), action });
+        }
+        for _ in 0..rng.between(0, 3) {
+            let at = rng.between(ACTIVE_TIME / 4, ACTIVE_TIME);
+            let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));
+            steps.push(Step { at, action: Action::Inject { fault: Fault::Replay, effect, seed: rng.next() } });
+            if rng.one_in(2) {
+                add_faults(&mut steps, at, &mut rng);
+            }
         }
         Self { seed, settings, steps }
     }
@@ -134,11 +143,12 @@ fn add_burst(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
 }
 
 /// Adds a fault, and often further faults that hit the recovery from the first.
-fn add_faults(steps: &mut Vec<Step>, rng: &mut Rng) {
-    let mut at = rng.between(0, ACTIVE_TIME);
+fn add_faults(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
+    // Replays are drawn separately.
+    let faults = Vec::from_iter(Fault::ALL.iter().copied().filter(|fault| *fault != Fault::Replay));
     loop {
         let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));
-        steps.push(Step { at, action: Action::Inject { fault: rng.pick(Fault::ALL), effect, seed: rng.next() } });
+        steps.push(Step { at, action: Action::Inject { fault: rng.pick(&faults), effect, seed: rng.next() } });
         at += rng.between(0, 1_500);
         if at > ACTIVE_TIME || rng.one_in(2) {
             return;

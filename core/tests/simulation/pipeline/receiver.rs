@@ -15,7 +15,8 @@ use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason
 use outboxd_core::inbox::types::{
     Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy, UnmatchedPolicy,
 };
-use outboxd_core::inbox::{messages, position};
+use outboxd_core::inbox::{messages, position, replay};
+use outboxd_core::outbox::audit;
 
 use super::super::daemon::{disk_full, millis};
 use super::super::database::Database;
@@ -37,7 +38,7 @@ type Receipt = (Owner, Vec<u64>);
 pub(super) struct Receiver {
     pub(super) process: Owner,
     pub(super) writes_to_fail: i64,
-    inbox: Inbox,
+    pub(super) inbox: Inbox,
     machine: ConsumerStateMachine<Receipt>,
     session: Option<Session>,
     /// The number of batches that the consumer holds.
@@ -149,6 +150,10 @@ impl Simulator {
             self.oracle.on_began_after(stream);
         }
         self.oracle.on_session(stream, after, self.server.restore.is_some());
+        self.corrupt_replay();
+        let resumed =
+            self.inbox.write(|tx| replay::resume(tx, &self.receiver.inbox, None)).expect("the replay is read");
+        let after = resumed.filter(|replay| replay.interruption.is_none()).map_or(after, |replay| replay.cursor);
         self.log(|| format!("receiver: starts a session after sequence {after}: {reason:?}"));
         self.perform_soon(EffectKind::Start, id, move |simulator| {
             simulator.receiver.session.as_mut().expect("the session is alive").delivered = Some(after);
@@ -156,7 +161,7 @@ impl Simulator {
         });
     }
 
-    fn decide_start(&self, stream: &Stream, recorded: Option<&Progress>) -> Start {
+    pub(super) fn decide_start(&self, stream: &Stream, recorded: Option<&Progress>) -> Start {
         let policy = StartPolicy { is_only_new: self.settings.is_only_new, server_position: None };
         let mut reads = StreamReads::new();
         loop {
@@ -241,6 +246,7 @@ impl Simulator {
     fn run_consumer_job(&mut self, job: &ConsumerJob) {
         let now = self.system_time();
         self.corrupt_inbox();
+        let is_replaying = self.running_replay().is_some();
         let result = if self.receiver.writes_to_fail > 0 {
             self.receiver.writes_to_fail -= 1;
             disk_full()
@@ -250,7 +256,14 @@ impl Simulator {
         if let (ConsumerJob::Apply { batch, range, .. }, Ok(result)) = (job, &result) {
             for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {
                 self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
-                self.oracle.on_processed(message, disposition);
+                match is_replaying {
+                    true => self.oracle.on_replayed(message, disposition),
+                    false => self.oracle.on_processed(message, disposition),
+                }
+            }
+            if result.ended_replay.as_ref().is_some_and(|replay| replay.interruption.is_none()) {
+                self.log(|| "receiver: the replay is complete".into());
+                self.oracle.on_replay_complete();
             }
         }
         // A dead letter's handler would succeed from now on.
@@ -275,12 +288,17 @@ impl Simulator {
     }
 
     pub(super) fn make_handler_fail(&self, event_id: &str) {
-        self.inbox.conn().execute("INSERT INTO failing VALUES (?1)", [event_id]).expect("the id is stored");
+        self.inbox.conn().execute("INSERT OR IGNORE INTO failing VALUES (?1)", [event_id]).expect("the id is stored");
     }
 
     pub(super) fn discard_dead_letters(&mut self) {
         for dead in messages::list(self.inbox.conn(), "dead", 0, usize::MAX).expect("the dead letters") {
-            self.inbox.write(|tx| messages::discard(tx, &TableCopier, dead.id)).expect("the dead letter is discarded");
+            let discarded = self.inbox.write(|tx| {
+                let detail = serde_json::json!({ "message": messages::discard(tx, &TableCopier, dead.id)? });
+                audit::write(tx, "operator", "inbox discard", "", &detail.to_string())
+            });
+            discarded.expect("the dead letter is discarded");
+            self.oracle.on_discarded(&dead.event_id.expect("the dead letter has its content"));
         }
     }
 }

@@ -102,6 +102,7 @@ impl Simulator {
     pub(super) fn run_to_end(mut self) -> Outcome<PipelineSimulation> {
         self.run_for(RUN_TIME);
         if self.oracle.violation.is_none() {
+            assert_eq!(self.running_replay(), None, "the replay never ends");
             self.oracle.check_end(self.server.stream.as_ref());
         }
         Outcome { violation: self.oracle.violation, injected: self.injected, trace: self.trace.unwrap_or_default() }

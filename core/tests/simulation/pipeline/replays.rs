@@ -1,0 +1,162 @@
+//! The operator's replays, which mirror `src/cli/inbox/replay.rs`, and their invariants.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outboxd_core::copy::TableCopier;
+use outboxd_core::inbound::identity::identify;
+use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::inboxes::Inboxes;
+use outboxd_core::inbox::replay::preview::Preview;
+use outboxd_core::inbox::replay::selection::Selection;
+use outboxd_core::inbox::replay::{self, Replay};
+use outboxd_core::inbox::types::Disposition;
+use outboxd_core::jetstream::inbound::InboundMessage;
+
+use super::super::rng::Rng;
+use super::oracle::{Invariant, Oracle};
+use super::receiver::{HANDLED_TYPE, LATER_TYPE};
+use super::simulator::{NOBODY, Simulator};
+
+/// What the oracle expects of the replay in progress. Events are named by their indexes.
+#[derive(Debug, Default)]
+pub(super) struct ExpectedReplay {
+    is_again: bool,
+    selected: BTreeSet<usize>,
+    /// The events that had a handler at the command, and have yet to run unless they are discarded.
+    due: BTreeSet<usize>,
+    /// The sequence at which each event has run.
+    pub(super) has_run: BTreeMap<usize, u64>,
+}
+
+impl Simulator {
+    /// Gives the command with a random selection.
+    pub(super) fn replay(&mut self, rng: &mut Rng) {
+        let event_types = rng.pick(&[None, None, Some(HANDLED_TYPE), Some(LATER_TYPE)]).map(String::from);
+        let selection = Selection {
+            event_types: event_types.into_iter().collect(),
+            aggregate: None,
+            from: rng.one_in(2).then_some(1),
+            is_again: rng.one_in(2),
+        };
+        let Some(messages) = self.begin_replay(&selection) else { return };
+        self.log(|| format!("receiver: gets the replay {selection}"));
+        let handlers = &self.receiver.inbox.settings.handlers;
+        let has_handler = |event_type: &str| handlers.iter().any(|(pattern, _)| pattern == event_type);
+        self.oracle.on_replay_began(&selection, &messages, has_handler);
+        if selection.is_again {
+            // The handler has a new bug for some of the events that it had applied.
+            for event_id in self.oracle.applied_ids().into_iter().filter(|_| rng.one_in(8)) {
+                self.make_handler_fail(&event_id);
+            }
+        }
+        self.notify_receiver(rng);
+        if rng.one_in(6) {
+            let seed = rng.next();
+            self.after(rng.between(0, 1_500), NOBODY, move |simulator| simulator.cancel_replay(&mut Rng::new(seed)));
+        }
+    }
+
+    /// Returns the messages up to the end of the replay, unless it is refused.
+    fn begin_replay(&mut self, selection: &Selection) -> Option<Vec<InboundMessage>> {
+        let can_read = self.is_server_up() && !self.settings.is_work_queue;
+        let stream = self.server.stream.as_ref().filter(|_| can_read)?;
+        let (inbox, now) = (&self.receiver.inbox, self.system_time());
+        let mut preview =
+            Preview::new(self.inbox.conn(), inbox, selection.clone(), self.settings.is_only_new, now).ok()?;
+        let recorded = preview.progress().clone();
+        if self.decide_start(stream, Some(&recorded)).progress.position != recorded.position {
+            return None;
+        }
+        let passed = stream.messages.range(..=recorded.position.acked_seq);
+        let messages = Vec::from_iter(passed.map(|(_, message)| message.inbound.clone()));
+        preview.add(&messages).expect("the database is read");
+        let order = preview.finish(stream.first_seq()).ok()?.order?;
+        self.inbox.write(|tx| replay::begin(tx, inbox, &order, "operator", now)).expect("the replay is stored");
+        Some(messages)
+    }
+
+    fn cancel_replay(&mut self, rng: &mut Rng) {
+        let settings = self.receiver.inbox.settings.clone();
+        let durable = settings.durable.clone();
+        let inboxes = Inboxes::new(self.inbox.conn(), vec![settings], &Handlers::new(), &TableCopier).expect("inboxes");
+        let cancelled = self.inbox.write(|tx| replay::cancel(tx, &inboxes, &durable, "operator"));
+        if cancelled.expect("the replay is cancelled").is_some() {
+            self.log(|| "receiver: the replay is cancelled".into());
+            self.notify_receiver(rng);
+        }
+    }
+
+    /// Restarts the session. If the command has gone to another daemon, that takes until the next poll.
+    fn notify_receiver(&mut self, rng: &mut Rng) {
+        let delay = if rng.one_in(3) { rng.between(0, 5_000) } else { rng.between(0, 10) };
+        self.after(delay, self.receiver.session_id(), Self::end_session);
+    }
+
+    pub(super) fn running_replay(&self) -> Option<Replay> {
+        replay::read_running(self.inbox.conn(), &self.receiver.inbox).expect("the replay is read")
+    }
+}
+
+impl Oracle {
+    fn on_replay_began(
+        &mut self,
+        selection: &Selection,
+        messages: &[InboundMessage],
+        has_handler: impl Fn(&str) -> bool,
+    ) {
+        let mut expected = ExpectedReplay { is_again: selection.is_again, ..ExpectedReplay::default() };
+        for message in messages {
+            let Some(index) = self.copies.get(&message.stored_at).copied() else { continue };
+            let event_type = identify(message).expect("an event").event_type;
+            if selection.event_types.iter().any(|selected| *selected != event_type) {
+                continue;
+            }
+            expected.selected.insert(index);
+            if has_handler(&event_type) && (selection.is_again || !self.events[index].is_applied) {
+                expected.due.insert(index);
+            }
+        }
+        self.replay = expected;
+    }
+
+    fn applied_ids(&self) -> Vec<String> {
+        self.events.iter().zip(1..).filter(|(event, _)| event.is_applied).map(|(_, n)| format!("e{n}")).collect()
+    }
+
+    pub(super) fn on_replayed(&mut self, message: &InboundMessage, disposition: &Disposition) {
+        let Some(index) = self.copies.get(&message.stored_at).copied() else { return };
+        if *disposition == Disposition::Skipped {
+            return;
+        }
+        let event = &mut self.events[index];
+        let stays_discarded = event.is_discarded && !event.is_applied;
+        event.is_replayed = true;
+        event.is_applied &= !self.replay.is_again;
+        self.replay.due.remove(&index);
+        if !self.replay.selected.contains(&index) || stays_discarded {
+            self.fail(Invariant::Selected, index, "is replayed, although it is not selected or was discarded");
+        }
+        if self.replay.has_run.insert(index, message.stream_seq).is_some() {
+            self.fail(Invariant::ReplayedOnce, index, "runs twice in one replay");
+        }
+    }
+
+    /// Checks that no event of the aggregate that has run later in the replay has taken effect before this one.
+    pub(super) fn check_replay_order(&mut self, index: usize) {
+        let has_run = &self.replay.has_run;
+        let is_ahead = |(other, seq): (&usize, &u64)| {
+            let is_later = has_run.get(&index).is_some_and(|own| seq > own);
+            let other = &self.events[*other];
+            is_later && other.aggregate == self.events[index].aggregate && other.is_applied
+        };
+        if has_run.iter().any(is_ahead) {
+            self.fail(Invariant::Ordered, index, "is applied after an event that the replay has read later");
+        }
+    }
+
+    pub(super) fn on_replay_complete(&mut self) {
+        if let Some(index) = self.replay.due.iter().copied().find(|index| !self.events[*index].is_discarded) {
+            self.fail(Invariant::ReplayedOnce, index, "is selected, but the replay has ended without it");
+        }
+    }
+}
