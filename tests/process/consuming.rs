@@ -4,6 +4,7 @@ mod changes;
 mod limits;
 mod mistakes;
 mod power_failure;
+mod replays;
 mod tables;
 
 use outboxd_lab::application::EventGenerator;

@@ -209,7 +209,7 @@ impl Operator {
     }
 
     /// Repeats a command until its output contains `expected`.
-    fn await_output(&mut self, command: &str, expected: &str) -> String {
+    pub(super) fn await_output(&mut self, command: &str, expected: &str) -> String {
         eventually(expected, s(60), || match self.run(command) {
             output if output.contains(expected) => Ok(output),
             output => Err(output + &self.log()),

@@ -46,6 +46,11 @@ fn output_matches_the_documented_examples() {
         if command.contains("copy compare") {
             operator.run("outboxd copy init outboxd.db copy.db; sqlite3 copy.db 'INSERT INTO orders VALUES (7, 1)'");
         }
+        if command.contains("inbox replay") {
+            operator.run("sed -i '/^.inbox.$/,/^enabled/s/^enabled = false/enabled = true/' config.toml");
+            operator.run("systemctl restart outboxd");
+            operator.await_output("outboxd status || true", "skipped as our own");
+        }
         let output = operator.run(command);
         let actual: Value = serde_json::from_str(&output).unwrap_or_else(|e| panic!("{command}: {e}: {output}"));
         let mut found = Vec::new();

@@ -3,7 +3,7 @@
 //! Each inbox appends one row per event, so a repeat shows. Every committed event must take effect once in each inbox,
 //! after the earlier events of its aggregate.
 //!
-//! Between the faults, an inbox's owner makes mistakes and changes.
+//! Between the faults, an inbox's owner makes mistakes and changes, and replays the stream.
 //!
 //! Each daemon has its own link to the server, which lets a run choose the order of reconnects. The seed also decides
 //! whether the second inbox has a filter, and whether it is behind a leaf node. The faults commit the events, so a slow
@@ -12,6 +12,7 @@
 mod faults;
 mod oracle;
 mod owners;
+mod replays;
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -69,7 +70,7 @@ struct Pipeline {
 #[test]
 fn every_event_takes_effect_once_and_in_order_through_power_failures() {
     let duration = s(env_number("OUTBOXD_CHAOS_SECONDS").unwrap_or(20));
-    let mut faults = selected_actions(&[faults::ALL, owners::ALL].concat());
+    let mut faults = selected_actions(&[faults::ALL, owners::ALL, replays::ALL].concat());
     let mut pipeline = Pipeline::start(seed());
     let mut remaining = vec![faults::FIRST];
     while pipeline.started.elapsed() < duration {

@@ -59,7 +59,22 @@ fn scheduled_event_is_cancelled_by_a_command_or_by_the_application() {
 #[test]
 fn new_inbox_applies_the_events_that_the_first_has_passed() {
     const OWN_EVENTS: &str = "enabled = true\nown_events = \"apply\"";
-    let inboxes = block(&page("docs/consuming/new-handler.md"), "toml", "totals").replace("enabled = true", OWN_EVENTS);
+    const INBOXES: &str = r#"[[inbox]]
+enabled = true
+[[inbox.handler]]
+event_type = "payment.*"
+apply = "store"
+
+[[inbox]]
+enabled = true
+durable = "totals"
+on_failed = "hold"
+[[inbox.handler]]
+event_type = "order.placed"
+apply = "sql"
+sql = "INSERT INTO order_totals VALUES (:aggregate_id, :data ->> 'total')"
+"#;
+    let inboxes = INBOXES.replace("enabled = true", OWN_EVENTS);
     let (first_inbox, _) = inboxes.split_once("\n\n").expect("two inboxes");
     let database = "[database]\npath = \"outboxd.db\"\n";
     let mut operator = Operator::new();
@@ -76,6 +91,34 @@ fn new_inbox_applies_the_events_that_the_first_has_passed() {
     operator.emit("order.placed", 2);
     operator.await_count("SELECT coalesce(sum(total), 0) FROM order_totals", 3);
     assert_eq!(operator.count("SELECT count(*) FROM inbox_events WHERE event_type = 'payment.received'"), 1);
+}
+
+#[test]
+fn table_is_rebuilt_after_a_bug_in_its_handler() {
+    const TOTAL: &str = "SELECT coalesce(sum(total), 0) FROM order_totals";
+    let config = |total: &str| {
+        format!(
+            "[database]\npath = 'outboxd.db'\n[inbox]\nenabled = true\nown_events = 'apply'\n[[inbox.handler]]
+            event_type = 'order.*'\napply = 'sql'\nsql = \"INSERT INTO order_totals VALUES (:aggregate_id, {total})\""
+        )
+    };
+    let mut operator = Operator::new();
+    operator.write_config(&config("100"));
+    operator.run("outboxd db init");
+    operator.sql("CREATE TABLE order_totals (id, total)");
+    operator.start();
+    (1..=3).for_each(|id| operator.emit("order.placed", id));
+    operator.await_count(TOTAL, 300);
+
+    operator.write_config(&config(":data ->> 'total'"));
+    // The page may be followed twice.
+    for (id, total) in [(4, 10), (5, 15)] {
+        operator.run_page("docs/consuming/replay.md");
+        operator.emit("order.placed", id);
+        operator.await_count(TOTAL, total);
+    }
+    assert_eq!(operator.log().matches("the replay is complete").count(), 2);
+    operator.await_clean("");
 }
 
 #[test]

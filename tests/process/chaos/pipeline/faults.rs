@@ -64,6 +64,11 @@ fn lose_end_of_messages(pipeline: &mut Pipeline) {
 
 fn wipe_store(pipeline: &mut Pipeline) {
     sync_and_continue(pipeline);
+    wipe_store_at_once(pipeline);
+}
+
+/// Loses the stream. The inboxes must have reconnected since the previous loss.
+pub(super) fn wipe_store_at_once(pipeline: &mut Pipeline) {
     lose_messages(pipeline, Order::Random, |pipeline| store::wipe(&pipeline.world));
 }
 

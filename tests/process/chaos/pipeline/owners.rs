@@ -16,9 +16,10 @@ pub(super) const ALL: &[(&str, Fault)] = &[
 ];
 
 /// Fails for half of the events.
-const BUGGY_HANDLER: &str = "INSERT INTO effects (event_id) VALUES (iif(:aggregate_version % 2, :event_id, NULL))";
+pub(super) const BUGGY_HANDLER: &str =
+    "INSERT INTO effects (event_id) VALUES (iif(:aggregate_version % 2, :event_id, NULL))";
 
-fn choose_inbox(pipeline: &mut Pipeline) -> usize {
+pub(super) fn choose_inbox(pipeline: &mut Pipeline) -> usize {
     let inboxes = Vec::from_iter((0..pipeline.sites.len()).filter(|index| pipeline.sites[*index].role == Role::Inbox));
     let index = *inboxes.choose(&mut pipeline.rng).expect("an inbox");
     pipeline.log(&format!("  at {}", pipeline.sites[index].name));
@@ -26,11 +27,25 @@ fn choose_inbox(pipeline: &mut Pipeline) -> usize {
 }
 
 impl Site {
-    fn reload_with_handler(&mut self, event_type: &str, sql: &str) {
-        self.node.wait_until_ready().expect("the daemon is ready");
+    pub(super) fn set_handler(&mut self, event_type: &str, sql: &str) {
         self.node.set("inbox.handler", Vec::<toml::Value>::new()).add_handler(event_type, "sql", sql);
         self.node.write_config().expect("write config");
+    }
+
+    pub(super) fn reload_with_handler(&mut self, event_type: &str, sql: &str) {
+        self.node.wait_until_ready().expect("the daemon is ready");
+        self.set_handler(event_type, sql);
         run(&self.node, "reload --wait");
+    }
+
+    pub(super) fn fix_handler_and_retry(&mut self) {
+        self.reload_with_handler("*", HANDLER);
+        // An event that was failing during the reload may become a dead letter just after a retry.
+        eventually("the dead letters to be retried", TIMEOUT, || {
+            let output = try_run(&self.node, "inbox retry --all");
+            let waiting = query_i64(&self.node, "SELECT count(*) FROM outboxd_inbox_waiting");
+            if waiting == 0 { Ok(()) } else { Err(output.stdout) }
+        });
     }
 
     fn restart(&mut self) {
@@ -53,17 +68,7 @@ fn handler_bug(pipeline: &mut Pipeline) {
         1 => faults::kill_server(pipeline),
         _ => _ = pipeline.commit(20),
     }
-    let site = &mut pipeline.sites[index];
-    site.reload_with_handler("*", HANDLER);
-    // An event that was failing during the reload may become a dead letter just after a retry.
-    eventually("the dead letters to be retried", TIMEOUT, || {
-        let output = try_run(&site.node, "inbox retry --all");
-        if query_i64(&site.node, "SELECT count(*) FROM outboxd_inbox_waiting") == 0 {
-            Ok(())
-        } else {
-            Err(output.stdout)
-        }
-    });
+    pipeline.sites[index].fix_handler_and_retry();
 }
 
 /// Events wait for their table, and then lose their handler for a while.
