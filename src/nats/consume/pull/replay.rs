@@ -12,8 +12,12 @@ impl PullSession<'_> {
     /// Like [`Self::follow_replay`], for a command that has gone to another daemon. Also restarts a replay that has
     /// run dry before its end, so that the next session finds out whether the stream still has its last messages.
     pub(super) async fn follow_replay_when_idle(&mut self, history: &mut SessionHistory) -> StepResult {
+        // The inbox compares its open batches with the replay itself.
+        if !self.batches.is_idle() {
+            return Ok(());
+        }
         let has_advanced = self.ready.replay.as_ref().is_some_and(|replay| self.ready.after > replay.cursor);
-        let has_run_dry = self.is_replaying() && has_advanced && self.batches.is_idle() && !self.paused;
+        let has_run_dry = self.is_replaying() && has_advanced && !self.paused;
         if has_run_dry { self.restart(history).await } else { self.follow_replay(history).await }
     }
 
