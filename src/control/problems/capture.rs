@@ -70,7 +70,7 @@ pub(super) fn delayed(seconds: f64, log: &CaptureLog) -> Description {
     let why = if log.has_rollback_journal {
         "the application uses a rollback journal, and its tables are large or it hardly pauses between its commits"
     } else {
-        "many rows have to be compared, as after a restart or a large change"
+        "many rows have to be compared, as after a restart, a large change or many scattered updates"
     };
     let cause = format!("changes wait for up to {}, because {why}", duration(seconds));
     Description::with_fix("The read-only capture is slow", &cause, log.delay_remedy())

@@ -88,6 +88,8 @@ pub(super) struct Scan {
     revision: Option<i64>,
     /// [`View::commits`] of the last snapshot.
     commits: Option<u32>,
+    /// An error has discarded the ranges, and they have not been built since.
+    is_recovering: bool,
 }
 
 impl Scan {
@@ -101,6 +103,7 @@ impl Scan {
             unreported: BTreeMap::new(),
             revision: None,
             commits: None,
+            is_recovering: false,
         }
     }
 
@@ -155,6 +158,8 @@ impl Scan {
     /// Runs `update`, and discards all ranges if it fails half way.
     fn update_or_discard(&mut self, context: Context<'_>, update: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = update(self).inspect_err(|_| self.discard_all(context));
+        let is_built = !self.captures.is_empty() && self.captures.values().all(|capture| capture.ranges.is_built);
+        self.is_recovering = result.is_err() || self.is_recovering && !is_built;
         self.timer.backlog = self.backlog();
         result
     }
@@ -189,7 +194,6 @@ impl Scan {
         }
         for (id, capture) in &mut self.captures {
             capture.is_blocked = state.comparison(*id).is_some();
-            capture.follows_comparison |= capture.is_blocked;
             if self.watch.sweep_since().is_none() {
                 capture.check_count(own, *id, now)?;
             }
@@ -285,7 +289,7 @@ impl Scan {
             progress.record_caught_up();
         }
         self.lanes[lane as usize].progress = progress;
-        if self.completes_comparison(turn, lane, context) {
+        if self.builds_without_pauses(turn, lane, context) {
             self.record_other_work(now);
         }
         self.record_writes(writes, file.can_notice_writes(now), now);
@@ -294,12 +298,12 @@ impl Scan {
         applied.map(|()| Next::Now)
     }
 
-    /// Returns whether a turn builds the ranges after a stored comparison. Like that comparison, it earns no pause,
-    /// but it must not hold up the comparisons of other tables.
-    fn completes_comparison(&self, turn: Option<Turn>, lane: Lane, context: Context<'_>) -> bool {
+    /// Returns whether a turn builds the ranges at full speed, because changes wait until then. It must not hold up the
+    /// stored comparisons of other tables. After an error the pauses stay, because the error may recur.
+    fn builds_without_pauses(&self, turn: Option<Turn>, lane: Lane, context: Context<'_>) -> bool {
         let (Some(Turn::Task(id, Task::Compare)), Lane::Background) = (turn, lane) else { return false };
-        let capture = &self.captures[&id];
-        capture.follows_comparison && !capture.ranges.is_built && context.state.active_comparisons().next().is_none()
+        let has_comparison = context.state.active_comparisons().next().is_some();
+        !self.captures[&id].ranges.is_built && !has_comparison && !self.is_recovering
     }
 
     fn read_turn(

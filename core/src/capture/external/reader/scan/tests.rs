@@ -12,10 +12,11 @@ use super::bug::Bug;
 use super::timer::Lane;
 use crate::capture::common::declared::{Declarations, QueryDeclaration};
 use crate::capture::external::notice::Notice;
+use crate::capture::external::reader::context::Context;
 use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
 use crate::capture::external::write::job::Job;
 use crate::maintenance::{self, direct};
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
 struct World {
@@ -308,7 +309,7 @@ fn row_that_is_deleted_during_a_stop_is_found_although_another_is_inserted() {
 }
 
 #[test]
-fn ranges_are_built_at_full_speed_after_the_first_reading_but_not_after_a_restart() {
+fn ranges_are_built_at_full_speed_after_a_start_but_not_after_an_error() {
     let pauses = |world: &mut World| {
         let start = world.now;
         loop {
@@ -325,7 +326,17 @@ fn ranges_are_built_at_full_speed_after_the_first_reading_but_not_after_a_restar
     let mut world = World::with(setup, |settings| settings.chunk_rows = 200);
     assert!(!pauses(&mut world));
     world.restart();
-    assert!(pauses(&mut world));
+    assert!(!pauses(&mut world));
+
+    let reader = &mut world.reader;
+    let state = reader.state.as_ref().unwrap();
+    let context = Context { settings: &reader.settings, own: &reader.own, state, now: world.now, clock: 0 };
+    let failed = reader.steps.scan.update_or_discard(context, |_| Err(StoreError::Refused("the disk is full".into())));
+    assert!(failed.is_err() && pauses(&mut world));
+    while world.reader.steps.scan.is_recovering {
+        world.now += Duration::from_secs(1);
+        world.step();
+    }
 }
 
 #[test]

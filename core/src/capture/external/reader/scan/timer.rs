@@ -55,7 +55,7 @@ pub(super) enum Activity {
     /// The step only looks at the file. That lengthens the next pause, but does not start one.
     Watching,
     Work(Lane),
-    /// The step plans the captures, or continues a stored comparison.
+    /// The step plans the captures, continues a stored comparison, or builds the ranges.
     Unpaced,
 }
 

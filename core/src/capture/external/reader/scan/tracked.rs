@@ -51,8 +51,6 @@ pub(super) struct TrackedCapture {
     pub(super) source: Option<Arc<RangeSource>>,
     /// A stored comparison is changing the hashes, so the ranges cannot be built yet.
     pub(super) is_blocked: bool,
-    /// The capture has been blocked. Building its ranges is then the last part of that comparison.
-    pub(super) follows_comparison: bool,
     pub(super) ranges: Ranges,
     pub(super) missing: MissingIds,
     /// How far the scan for missing ids has come.
@@ -72,7 +70,6 @@ impl TrackedCapture {
             query: record.query.clone(),
             source: None,
             is_blocked: false,
-            follows_comparison: false,
             ranges: Ranges::new(max_cost, since),
             missing: MissingIds::default(),
             scan: None,
