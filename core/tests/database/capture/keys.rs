@@ -1,6 +1,7 @@
 //! An external capture finds a key for every ordinary table.
 
 use outboxd_core::capture::CaptureOptions;
+use outboxd_core::capture::external::Notice;
 use serde_json::json;
 
 use super::kinds::Kind;
@@ -60,6 +61,24 @@ fn first_null_replaces_a_key_that_no_event_has_used() {
         history.sort();
         assert_eq!(history, ["t.created 1 1", "t.created 2 1", "u.created 2/3 1", "u.created 4/5 1"]);
         assert!(file.list().iter().all(|capture| capture.detail.is_empty()), "{:?}", file.list());
+    }
+}
+
+#[test]
+fn null_is_logged_only_if_the_key_stays() {
+    for kind in [Kind::External, Kind::ReadOnly] {
+        for (first_row, is_logged) in [("", false), ("INSERT INTO t VALUES ('ann', 1)", true)] {
+            let mut file = kind.file("CREATE TABLE t (a NOT NULL, b, UNIQUE (a, b))");
+            file.declare_all();
+            for sql in [first_row, "INSERT INTO t VALUES ('bob', NULL)"] {
+                file.run(sql);
+                file.settle();
+            }
+            let is_alarm =
+                |notice: &Notice| matches!(notice, Notice::Compared { findings, .. } if findings.without_key > 0);
+            assert_eq!(file.daemon().notices().iter().any(is_alarm), is_logged, "{first_row}");
+            assert_eq!(file.history().len(), 1);
+        }
     }
 }
 

@@ -214,27 +214,36 @@ impl<'a> Batch<'a> {
             cursor.invalidate_cached_captures();
         }
         let has_new_rows_without_key = comparison.findings.without_key > Verified::read(self.tx, *capture)?.without_key;
-        if has_new_rows_without_key && !comparison.is_baseline() {
-            keyless::replace_unused_key(self.tx, *capture, cursor)?;
-        }
-        self.record_result(chunk, &comparison, at)
+        let is_key_replaced = has_new_rows_without_key
+            && !comparison.is_baseline()
+            && keyless::replace_unused_key(self.tx, *capture, cursor)?;
+        self.record_result(chunk, &comparison, is_key_replaced, at)
     }
 
     /// Records that a comparison has finished. Returns a notice if the result is worth reporting.
-    fn record_result(&self, chunk: &Chunk, comparison: &Comparison, at: Millis) -> Result<Option<Notice>> {
+    fn record_result(
+        &self,
+        chunk: &Chunk,
+        comparison: &Comparison,
+        is_key_replaced: bool,
+        at: Millis,
+    ) -> Result<Option<Notice>> {
         let capture = chunk.capture;
         let table = store::record(self.tx, capture)?.label();
-        let findings = comparison.findings;
+        let mut findings = comparison.findings;
         let mut verified = Verified::read(self.tx, capture)?;
-        let has_new_rows_without_key = findings.without_key > verified.without_key;
+        let previously_without_key = std::mem::replace(&mut verified.without_key, findings.without_key);
         verified.at = Some(at);
-        verified.without_key = findings.without_key;
+        if is_key_replaced {
+            // These rows get their events under the next key.
+            findings.without_key = 0;
+        }
         let notice = match comparison.priority {
             Priority::Background if findings.events() > 0 && !chunk.is_read_only => {
                 verified.unlogged += findings.events();
                 Some(Notice::Unlogged { table, findings })
             }
-            Priority::Background if !has_new_rows_without_key => None,
+            Priority::Background if findings.without_key <= previously_without_key => None,
             Priority::Background | Priority::Urgent => Some(Notice::Compared { table, findings }),
         };
         verified.write(self.tx, capture)?;

@@ -206,10 +206,12 @@ fn end_round(tx: &Transaction<'_>, captures: &[(i64, u64)], at: Millis, cursor: 
     let mut notices = Vec::new();
     for &(capture, without_key) in captures {
         let previous = Verified::read(tx, capture)?;
-        if without_key > previous.without_key {
-            keyless::replace_unused_key(tx, capture, cursor)?;
+        // The rows get their events under the next key, whose comparison counts again.
+        if store::record(tx, capture)?.needs_new_key {
+            continue;
         }
-        if without_key > 0 && previous.without_key == 0 {
+        let is_key_replaced = without_key > previous.without_key && keyless::replace_unused_key(tx, capture, cursor)?;
+        if without_key > 0 && previous.without_key == 0 && !is_key_replaced {
             let findings = Findings { without_key, ..Findings::default() };
             notices.push(Notice::Compared { table: store::record(tx, capture)?.table, findings });
         }
