@@ -11,6 +11,9 @@ use outboxd_core::maintenance::check::{Finding, Level};
 /// This check always passes, but its advice is shown like a warning.
 pub(super) const CONNECTION_COST: &str = "connection cost";
 
+/// The advice of this check is shown even if it passes.
+pub(super) const CAPTURED_COLUMNS: &str = "captured columns";
+
 /// `status` refers to this check for the reasons, so its findings are shown although they pass.
 pub(super) const SKIPPED_TABLES: &str = "skipped tables";
 
@@ -44,7 +47,7 @@ pub(super) fn show(findings: &[Finding], format: Format) -> Result<Exit, CliErro
 }
 
 fn needs_attention(finding: &Finding) -> bool {
-    let has_advice = finding.check == CONNECTION_COST && !finding.fix.is_empty();
+    let has_advice = [CONNECTION_COST, CAPTURED_COLUMNS].contains(&finding.check) && !finding.fix.is_empty();
     finding.level != Level::Ok || has_advice || finding.check == SKIPPED_TABLES
 }
 

@@ -5,14 +5,14 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::cli::capture::verification::describe_verification;
-use crate::cli::findings::SKIPPED_TABLES;
+use crate::cli::findings::{CAPTURED_COLUMNS, SKIPPED_TABLES};
 use crate::control::status::CaptureStatus;
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::capture::external::emit;
 use outboxd_core::event::AggregateKey;
-use outboxd_core::maintenance::check::Finding;
+use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::sqlite::error::StoreError;
@@ -24,7 +24,7 @@ pub(super) fn check(database: &Path) -> Vec<Finding> {
 }
 
 fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
-    const NAME: &str = "captured columns";
+    const NAME: &str = CAPTURED_COLUMNS;
     let captures = Captures::read(conn)?;
     let mut found = Vec::new();
     let stats = CaptureStats::read(conn)?;
@@ -45,7 +45,8 @@ fn findings(conn: &Connection) -> Result<Vec<Finding>, StoreError> {
         let other_options =
             || format!("capture the table with other options by running `{}`", suggest!(CaptureAdd, table));
         let fix = warning.remedy.unwrap_or_else(other_options);
-        found.push(Finding::warn(NAME, format!("{table}: {}", warning.what), fix));
+        let level = if warning.is_advice { Level::Ok } else { Level::Warn };
+        found.push(Finding { check: NAME, level, detail: format!("{table}: {}", warning.what), fix });
     }
     for withheld in CaptureStatus::new(&stats).withheld {
         let table = withheld.table;

@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::declared::{await_captured, execute};
 use super::{World, eventually, s};
+use crate::support::doctor::DoctorReport;
 use crate::support::{await_status, run};
 
 const TABLES: &str = "CREATE TABLE settings (id INTEGER PRIMARY KEY, name, value);
@@ -60,6 +61,7 @@ fn secret_that_is_saved_later_reaches_no_destination() {
         assert_eq!(bodies().len(), WRITES.len() * destinations, "no event is added or repeated");
         assert_eq!(bodies().concat().matches(r#""omitted":["value"]"#).count(), destinations);
         assert!(node.cli(&["doctor"]).expect("run doctor").stdout.contains("some values of value may be secrets"));
+        DoctorReport::run(&node).assert_finding("captured columns", "ok", "some values of value", "review the column");
         if has_stream {
             run(&node, "verify");
         }

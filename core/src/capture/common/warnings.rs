@@ -23,6 +23,14 @@ const SAMPLE_ROWS: u32 = 10_000;
 pub struct ColumnWarning {
     pub what: String,
     pub remedy: Option<String>,
+    /// The capture already does the safe thing, so the operator need not act.
+    pub is_advice: bool,
+}
+
+impl ColumnWarning {
+    pub(crate) fn new(what: String, remedy: Option<String>) -> Self {
+        Self { what, remedy, is_advice: false }
+    }
 }
 
 impl fmt::Display for ColumnWarning {
@@ -41,7 +49,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
     let mut warnings = about_indexes(plan);
     for key in plan.key.iter().filter(|key| !spec.key_is_primary && key.is_nullable) {
         let what = format!("the key {} allows NULL, but a statement that writes NULL there will fail", key.name);
-        warnings.push(ColumnWarning { what, remedy: None });
+        warnings.push(ColumnWarning::new(what, None));
     }
     warnings.extend(about_secrets(conn, spec, plan));
     if plan.image == Image::Key {
@@ -53,6 +61,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
     for (name, bytes) in values.iter().zip(largest_values(conn, &plan.table, &values).unwrap_or_default()) {
         if bytes >= LARGE_VALUE {
             warnings.push(ColumnWarning {
+                is_advice: false,
                 what: format!(
                     "a large value of {name} adds {} KiB to every event of its row, and an event above the broker's \
                      limit fails",
@@ -69,6 +78,7 @@ pub(crate) fn find(conn: &Connection, spec: &CaptureSpec, plan: &TriggerPlan) ->
 pub(crate) fn about_indexes(plan: &TriggerPlan) -> Vec<ColumnWarning> {
     let outcome = if plan.is_external { "no event until the table is verified" } else { "no event" };
     let warn = |index: &String| ColumnWarning {
+        is_advice: false,
         what: format!(
             "a row that OR REPLACE removes because of the unique index {index} gets {outcome}, because the index's \
              expression is nested too deeply for a trigger"
@@ -115,6 +125,7 @@ pub(crate) fn about_secrets(conn: &Connection, spec: &CaptureSpec, plan: &Trigge
 
 fn about_secret_values(table: &str, column: &str) -> ColumnWarning {
     ColumnWarning {
+        is_advice: true,
         what: format!("some values of {column} may be secrets, so the events of their rows omit those values"),
         remedy: Some(format!(
             "review the column, which may have other secrets that outboxd does not recognize; in a [[capture.table]] \
@@ -140,6 +151,7 @@ fn about_needless_withholding(
     let by_rows = sample::secret_columns(conn, table, spec, &columns, SecretRules::Current);
     columns.retain(|column| by_rows.iter().all(|(secret, _)| secret != column));
     (!columns.is_empty()).then(|| ColumnWarning {
+is_advice: false,
         what: format!("still withheld, although the current rules would publish them: {}", columns.join(", ")),
         remedy: Some(format!(
             "in a [[capture.table]] with name = {table:?}, add these columns to exclude to keep them out, or to include \
@@ -158,7 +170,7 @@ fn about_secret_key(spec: &CaptureSpec, table: &str, key: &str) -> ColumnWarning
         ),
         None => format!("choose another key with --key, or run `{}`", suggest!(CaptureRemove, table)),
     };
-    ColumnWarning { what, remedy: Some(remedy) }
+    ColumnWarning::new(what, Some(remedy))
 }
 
 fn about_secret_columns(
@@ -185,7 +197,7 @@ fn about_secret_columns(
         ),
         None => format!("to omit them, run `{}`", exclude(spec, plan, &secrets)),
     };
-    (!secrets.is_empty()).then_some(ColumnWarning { what, remedy: Some(remedy) })
+    (!secrets.is_empty()).then_some(ColumnWarning::new(what, Some(remedy)))
 }
 
 /// Returns, for each column, how many bytes its largest value takes in an event. `typeof` and `octet_length` do not

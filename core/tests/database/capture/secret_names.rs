@@ -112,6 +112,27 @@ fn query_that_a_release_has_refused_waits_until_it_includes_the_column() {
 }
 
 #[test]
+fn query_that_began_before_a_rule_keeps_its_column_with_a_warning() {
+    const AS_RELEASED: &str = "UPDATE outboxd_log_captures SET record =
+        json_set(record, '$.query.inputs[0].spec.withheld', json('[]'), '$.query.declared.include', json('[]'))";
+    let mut file = Kind::External.file("CREATE TABLE execution_data (id INTEGER PRIMARY KEY, data)");
+    let declarations = |include: Option<Vec<String>>| {
+        let sql = "SELECT * FROM execution_data".into();
+        let query =
+            QueryDeclaration { aggregate_type: "q".into(), sql, key: Vec::new(), include: include.unwrap_or_default() };
+        Declarations { queries: vec![query], ..Declarations::default() }
+    };
+    apply(&mut file, &declarations(names(&["execution_data.data"])));
+    assert_eq!(super::warnings(file.outbox()), []);
+    file.run_in_outbox(AS_RELEASED);
+    file.reconfigure(|settings| settings.declarations = declarations(None));
+    file.restart_daemon();
+    file.run("INSERT INTO execution_data VALUES (1, 'hidden')");
+    assert!(has_secret(&sent(&mut file)), "{:?}", file.skipped());
+    assert!(super::warnings(file.outbox())[0].1.contains("possible secrets: execution_data.data"));
+}
+
+#[test]
 fn withheld_column_is_judged_again_after_it_was_excluded() {
     for kind in ALL_KINDS {
         let mut file = declared(

@@ -51,6 +51,12 @@ fn ordinary_word_is_a_secret_only_among_settings() {
         ("attributes", "password", false),
         ("attributes", "owner_token", false),
         ("attributes", "session_id", false),
+        ("prosody", "stored_key", false),
+        ("prosody", "server_key", false),
+        ("prosody", "server_key_size", true),
+        ("prosody", "observer_key", true),
+        ("config", &format!("http-auth:https://example.com/a {}", "b".repeat(200)), false),
+        ("config", "http-author", true),
         ("settings", "Salt", false),
         ("site_config", "pin", false),
     ] {
@@ -59,6 +65,20 @@ fn ordinary_word_is_a_secret_only_among_settings() {
             file.run(&format!("INSERT INTO {table} VALUES (1, '{name}', '0.3 g')"));
             assert_eq!(sent(&mut file)[0].get("value").is_some(), is_sent, "{table}: {name}");
         }
+    }
+}
+
+#[test]
+fn value_json_holds_the_value_of_a_setting_but_value_type_does_not() {
+    for kind in ALL_KINDS {
+        let mut file =
+            declared(kind, "CREATE TABLE state (id INTEGER PRIMARY KEY, name, value_json, value_type)", &of("state"));
+        file.run("INSERT INTO state VALUES (1, 'session_secret', 'hidden', 'text'), (2, 'branch', 'trunk', 'text')");
+        let secret = json!({"id": 1, "name": "session_secret", "value_type": "text"});
+        assert_eq!(
+            sent(&mut file),
+            [secret, json!({"id": 2, "name": "branch", "value_json": "trunk", "value_type": "text"})]
+        );
     }
 }
 

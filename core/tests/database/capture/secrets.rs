@@ -240,6 +240,25 @@ fn upgrade_omits_secret_values_and_only_warns_about_names() {
 }
 
 #[test]
+fn newly_known_column_is_withheld_only_by_a_new_capture() {
+    const CREATE: &str = "CREATE TABLE execution_data (id INTEGER PRIMARY KEY, data)";
+    const AS_RELEASED: &str = "UPDATE outboxd_log_captures SET record = json_remove(record, '$.spec.declared.include')";
+    let plain = of("execution_data");
+    for kind in ALL_KINDS {
+        assert_eq!(declared(kind, CREATE, &plain).list()[0].withheld, ["data"]);
+    }
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut file = kind.captured(CREATE, &CaptureOptions { include: names(&["data"]), ..plain.clone() });
+        file.run_in_outbox(AS_RELEASED);
+        file.reconfigure(|settings| settings.declarations.options = vec![plain.clone()]);
+        file.restart_daemon();
+        file.run("INSERT INTO execution_data VALUES (1, 'wanted')");
+        assert_eq!(sent(&mut file), [json!({"id": 1, "data": "wanted"})]);
+        assert!(super::warnings(file.outbox())[0].1.contains("events carry possible secrets: data"));
+    }
+}
+
+#[test]
 fn excluded_column_stays_private_when_its_table_replaces_another() {
     const TABLES: &str = "CREATE TABLE a (id INTEGER PRIMARY KEY, phone); CREATE TABLE b (id INTEGER PRIMARY KEY, x)";
     for kind in [Kind::External, Kind::ReadOnly] {

@@ -191,8 +191,9 @@ const TABLE_WORDS: &[&str] = &[
 /// [`VALUE_WORDS`].
 const CONTENT_WORDS: &[&str] = &["checksum", "data", "dek", "hashed", "payload", "signature", "value"];
 
-/// Like [`KNOWN`], for Gitea, Laravel Passport and Web Push.
+/// Like [`KNOWN`], for n8n, Laravel Passport, Gitea and Web Push.
 const ALSO_KNOWN: &[(&str, &str)] = &[
+    ("execution_data", "data"),
     ("oauth_auth_codes", "id"),
     ("push_mirror", "remote_address"),
     ("push_subscriptions", "auth"),

@@ -24,6 +24,12 @@ const NAME_WORDS: &[&str] =
 /// The possible last words in the name of a column that holds the values of settings.
 const VALUE_WORDS: &[&str] = &["configvalue", "val", "value"];
 
+/// The exact names of rows that no rule reveals: the two halves of a SCRAM hash, as Prosody stores them.
+const KNOWN_NAMES: &[&str] = &["server_key", "stored_key"];
+
+/// The start of the name of a row in which Fossil keeps the credentials for a URL.
+const HTTP_CREDENTIALS: &str = "http-auth:";
+
 /// In a table with few columns, a column with one of these names can also hold the values.
 const GENERAL_VALUES: &[&str] = &["content", "data", "v"];
 const FEW_COLUMNS: usize = 5;
@@ -65,6 +71,9 @@ impl NameRules {
     /// Returns whether the name of a row suggests a secret. Text with a space is a title or a sentence.
     pub(super) fn is_secret(self, name: ValueRef<'_>) -> bool {
         let Ok(name) = name.as_str() else { return false };
+        if KNOWN_NAMES.contains(&name) || name.starts_with(HTTP_CREDENTIALS) {
+            return true;
+        }
         if name.len() > MAX_NAME_BYTES || name.contains(' ') || !may_be_secret("", name) {
             return false;
         }
@@ -184,7 +193,8 @@ fn union(first: &[String], second: &[String]) -> Vec<String> {
 }
 
 pub(crate) fn is_value_column(column: &str) -> bool {
-    ends_with(column, VALUE_WORDS)
+    // Other columns that start with the word, such as `value_type`, describe the value.
+    ends_with(column, VALUE_WORDS) || words(column) == ["value", "json"]
 }
 
 fn ends_with(column: &str, endings: &[&str]) -> bool {

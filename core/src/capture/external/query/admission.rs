@@ -8,8 +8,10 @@ use super::STEP;
 use super::compile::CompiledQuery;
 use super::keys::KeyScanner;
 use super::lookup::Lookup;
+use super::record::{Input, QueryRecord};
 use super::statement::LookupStatement;
 use crate::capture::common::declared::QueryDeclaration;
+use crate::capture::common::secrets::{self, SecretRules};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table::refused;
 use crate::capture::common::warnings::ColumnWarning;
@@ -42,6 +44,23 @@ pub(crate) fn check_columns(
         names.join(", "),
         [&declared.include[..], &names].concat()
     ))
+}
+
+/// Names the possible secrets that a query reads because it began before a rule knew them.
+pub(crate) fn about_secrets(application: &Connection, record: &QueryRecord) -> Result<Option<ColumnWarning>> {
+    let declared = &record.declared;
+    let mut names = Vec::new();
+    for (table, used) in CompiledQuery::new(application, declared)?.inputs() {
+        let Some(Input { spec, .. }) = record.input(&table.name) else { continue };
+        let secrets = secrets::by_schema(application, &table.name, spec, SecretRules::Current)?;
+        let is_unreviewed =
+            |name: &&String| contains(&secrets, name) && !spec.is_chosen(name) && !declared.includes(&table.name, name);
+        names.extend(table.names(&used).iter().filter(is_unreviewed).map(|name| format!("{}.{name}", table.name)));
+    }
+    let what = format!("the query reads possible secrets: {}", names.join(", "));
+    let include = [&declared.include[..], &names].concat();
+    let remedy = format!("remove these columns from the query, or set include = {include:?} in the [[capture.query]]");
+    Ok((!names.is_empty()).then(|| ColumnWarning::new(what, Some(remedy))))
 }
 
 /// A lookup that reads its whole table for each document.
@@ -100,7 +119,7 @@ impl TableScan {
         }
         let verb = if self.index.is_some() { "reads" } else { "may depend on" };
         let what = format!("each document {verb} all of {table}, which has more than {MAX_SCANNED_ROWS} rows");
-        Ok(Some(ColumnWarning { what, remedy: Some(self.remedy()) }))
+        Ok(Some(ColumnWarning::new(what, Some(self.remedy()))))
     }
 
     pub(super) fn remedy(&self) -> String {

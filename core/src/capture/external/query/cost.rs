@@ -66,7 +66,7 @@ fn measure(application: &Connection, record: &QueryRecord) -> Result<Option<Colu
         if trace.exceeds_limit
             && let Outcome::Failed(reason) = outcome
         {
-            return Ok(Some(ColumnWarning { what: format!("a document cannot be sent: {reason}"), remedy: None }));
+            return Ok(Some(ColumnWarning::new(format!("a document cannot be sent: {reason}"), None)));
         }
         spent += trace.cost().in_rows();
         if spent > MAX_SAMPLE_ROWS {
@@ -106,7 +106,7 @@ fn judge(
     if lookup.is_shared() && rows > FEW_ROWS {
         let what = format!("each document reads the same rows of {table}, about {rows} of them");
         let remedy = format!("search {table} for an indexed column that equals a column of the document");
-        return Ok(Some(ColumnWarning { what, remedy: Some(remedy) }));
+        return Ok(Some(ColumnWarning::new(what, Some(remedy))));
     }
     let explained = rows * (STEPS_PER_ROW + STEPS_PER_COLUMN * lookup.used.len());
     if steps <= explained + SPARE_STEPS {
@@ -124,7 +124,7 @@ fn judge(
     } else {
         TableScan::of(query, lookup).remedy()
     };
-    Ok(Some(ColumnWarning { what, remedy: Some(remedy) }))
+    Ok(Some(ColumnWarning::new(what, Some(remedy))))
 }
 
 /// Returns whether SQLite scans the table despite an index, or the table already has the index that would be advised.
@@ -169,5 +169,5 @@ fn describe_extra_rows(query: &CompiledQuery, trace: &Trace) -> Option<ColumnWar
          at the LIMIT of an ORDER BY on indexed columns, without DISTINCT or NULLS LAST; write the subquery that way, \
          or have the application store the id of the row that the document needs"
     );
-    Some(ColumnWarning { what, remedy: Some(remedy) })
+    Some(ColumnWarning::new(what, Some(remedy)))
 }

@@ -11,7 +11,7 @@ use crate::capture::common::table::{self, split_rejection};
 use crate::capture::common::warnings::{self, ColumnWarning};
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::triggers::sample_triggers;
-use crate::capture::external::query::cost;
+use crate::capture::external::query::{admission, cost};
 use crate::capture::external::store::Record;
 use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::event_kind::EventKind;
@@ -101,7 +101,10 @@ impl Report {
         for record @ Record { table, spec, .. } in self.records().filter(|record| is_wanted(&record.table)) {
             let found = reader.read(|snapshot| {
                 if let Some(query) = &record.query {
-                    return Ok(cost::warnings(snapshot, query));
+                    let mut found = cost::warnings(snapshot, query);
+                    // A query that cannot be compiled is reported as a fault.
+                    found.extend(admission::about_secrets(snapshot, query).unwrap_or_default());
+                    return Ok(found);
                 }
                 let Ok(plan) = table::trigger_plan(snapshot, table, spec, sample_triggers) else {
                     return Ok(Vec::new());
