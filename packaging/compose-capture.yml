@@ -24,6 +24,7 @@ services:
     read_only: true
     environment:
       OUTBOXD_CAPTURE_DATABASE: /data/shop.db
+      # Name the tables and columns for a receiver that must not see everything.
       OUTBOXD_CAPTURE_TABLES: "*"
       # The daemon creates this file. It has the undelivered events, so it must be on a volume too.
       OUTBOXD_DATABASE_PATH: /data/outboxd.db

@@ -24,6 +24,7 @@ services:
       - outbox:/data
     environment:
       OUTBOXD_CAPTURE_DATABASE: /shop/shop.db
+      # Name the tables and columns for a receiver that must not see everything.
       OUTBOXD_CAPTURE_TABLES: "*"
       OUTBOXD_CAPTURE_READ_ONLY: "true"
       OUTBOXD_DATABASE_PATH: /data/outboxd.db

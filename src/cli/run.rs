@@ -32,7 +32,8 @@ pub(crate) struct RunArgs {
     /// Find changes by comparing rows instead of with triggers, and never write to or lock the --capture-from file
     #[arg(long)]
     read_only: bool,
-    /// Capture this table, or the tables that match a pattern with *; can be repeated
+    /// Capture this table, or the tables that match a pattern with *; can be repeated. Not every secret is detected,
+    /// so name the tables and columns for a receiver that must not see everything
     #[arg(long, value_name = "TABLE", value_parser = NonEmptyStringValueParser::new())]
     capture: Vec<String>,
     /// Run a SELECT on the --capture-from file, and capture its rows as documents of this type; can be repeated

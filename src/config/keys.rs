@@ -709,8 +709,9 @@ keys! {
              event. Events have no old values, and custom events are not supported.";
         tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "The tables to capture, including matching tables that are created later. In a pattern, * matches any \
-             text. Taking a table out of the list removes its triggers. Captures made with `outboxd capture add` are \
-             left alone.";
+             text. Not every secret is detected, so name the tables and their columns for a receiver that must not see \
+             everything. Taking a table out of the list removes its triggers. Captures made with `outboxd capture add` \
+             are left alone.";
         skip_tables: Vec<String>, TABLE_PATTERNS, "[]", Hot,
             "Tables that are not captured although `tables` matches them.";
         backfill: bool, Bool, "false", Hot,

@@ -90,7 +90,9 @@ pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), Str
     }
     let Some(application) = &config.capture.database else { return Ok(()) };
     if config.capture.read_only {
-        return Err("no table is declared; add --capture TABLE, or --capture '*' for all".into());
+        return Err(
+            "no table is declared; add --capture TABLE, or --capture '*' if the receiver may see everything".into()
+        );
     }
     // The daemon creates an outbox that is missing, and reports one that it cannot open.
     let outbox = direct::open(&config.database.path).ok();
