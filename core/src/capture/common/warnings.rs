@@ -151,7 +151,7 @@ fn about_needless_withholding(
     let by_rows = sample::secret_columns(conn, table, spec, &columns, SecretRules::Current);
     columns.retain(|column| by_rows.iter().all(|(secret, _)| secret != column));
     (!columns.is_empty()).then(|| ColumnWarning {
-is_advice: false,
+        is_advice: false,
         what: format!("still withheld, although the current rules would publish them: {}", columns.join(", ")),
         remedy: Some(format!(
             "in a [[capture.table]] with name = {table:?}, add these columns to exclude to keep them out, or to include \
