@@ -172,6 +172,7 @@ impl Inbox {
             retry: HandlerRetryPolicy::new(self.max_deliver),
             dedupe_retention: Duration::ZERO,
             handlers: self.handler.iter().map(|handler| (handler.event_type.clone(), action(handler))).collect(),
+            filter_subjects: self.filter_subjects.clone(),
         }
     }
 }

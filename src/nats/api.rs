@@ -413,6 +413,8 @@ pub(super) struct StreamState {
     pub(super) bytes: u64,
     pub(super) first_seq: u64,
     pub(super) last_seq: u64,
+    /// When the first message was stored, in RFC 3339.
+    pub(super) first_ts: String,
     /// When the last message was stored, in RFC 3339.
     pub(super) last_ts: String,
     pub(super) consumer_count: usize,

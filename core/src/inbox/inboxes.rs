@@ -58,17 +58,16 @@ impl Inbox {
 
     /// Returns the endpoint for this event type, or `None` if it has no HTTP handler.
     pub fn http_target(&self, event_type: &str) -> Option<&HttpTarget> {
-        // Custom handlers come after the configured ones, so their indexes are out of range here.
-        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
-            Some((_, HandlerAction::Http(target))) => Some(target),
+        match self.configured_action(event_type) {
+            Some(HandlerAction::Http(target)) => Some(target),
             _ => None,
         }
     }
 
     /// Returns where this event type is copied to, or `None` if it has no table handler.
     pub(crate) fn table_target(&self, event_type: &str) -> Option<&TableTarget> {
-        match self.routes.find(event_type).and_then(|index| self.settings.handlers.get(index)) {
-            Some((_, HandlerAction::Table(target))) => Some(target),
+        match self.configured_action(event_type) {
+            Some(HandlerAction::Table(target)) => Some(target),
             _ => None,
         }
     }
@@ -81,6 +80,12 @@ impl Inbox {
     /// Returns the place of that handler. The configured handlers come first, in their order.
     pub(super) fn handler_index(&self, event_type: &str) -> Option<usize> {
         self.routes.find(event_type)
+    }
+
+    /// Returns the action for an event type, unless it has no handler or an embedding program's.
+    pub(super) fn configured_action(&self, event_type: &str) -> Option<&HandlerAction> {
+        // Custom handlers come after the configured ones, so their indexes are out of range here.
+        self.settings.handlers.get(self.routes.find(event_type)?).map(|(_, action)| action)
     }
 
     /// Returns whether the event is skipped because this database has published it.

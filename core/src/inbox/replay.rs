@@ -20,11 +20,13 @@ use serde::{Deserialize, Serialize};
 use crate::event::{Millis, time};
 use crate::inbox::admission::SkipReason;
 use crate::inbox::inboxes::{Inbox, Inboxes};
-use crate::inbox::types::{InboxPosition, MessageMarker};
+use crate::inbox::types::{HandlerAction, InboxPosition, MessageMarker};
 use crate::inbox::{position, waiting};
+use crate::jetstream::subject;
 use crate::outbox::audit;
 use crate::schema::meta::{self, Family, Json, Key};
 use crate::sqlite::error::{Result, StoreError};
+use crate::text;
 pub(super) use evidence::{Evidence, Findings, GivenUpCache, deferral_key};
 use preview::Refusal;
 use selection::Selection;
@@ -63,8 +65,25 @@ pub(super) struct Expected {
     pub until_seq: u64,
     /// The selected messages between the cursor and that position.
     pub messages: u64,
-    /// The patterns of the handlers that get events.
-    pub handlers: Vec<String>,
+    /// The pattern of each handler that gets events, and the digest of its action.
+    pub handlers: Vec<(String, u64)>,
+    pub filter_subjects: Vec<String>,
+}
+
+impl Expected {
+    /// Returns whether the handler for which an event was selected is gone. It may have been corrected, or have got
+    /// another pattern, but a different handler that also matches is no substitute.
+    pub(super) fn has_lost_handler(&self, inbox: &Inbox, event_type: &str) -> bool {
+        let is_configured = |pattern: &str| inbox.settings.handlers.iter().any(|(current, _)| current == pattern);
+        let is_gone =
+            |(pattern, _): &&(String, u64)| text::matches_pattern(pattern, event_type) && !is_configured(pattern);
+        let current_action = || inbox.configured_action(event_type).map(HandlerAction::digest);
+        self.handlers.iter().filter(is_gone).any(|(_, action)| current_action() != Some(*action))
+    }
+
+    fn has_lost_subjects(&self, inbox: &Inbox) -> bool {
+        self.filter_subjects.iter().any(|filter| !subject::covers(&inbox.settings.filter_subjects, filter))
+    }
 }
 
 /// What a replay has done with the selected events.
@@ -127,6 +146,8 @@ pub enum Interruption {
     MessagesRemoved,
     #[error("the handler of a selected event was removed, or its event_type was changed")]
     HandlerRemoved,
+    #[error("inbox.filter_subjects no longer has all of the subjects that it had at the command")]
+    FilterNarrowed,
 }
 
 impl Replay {
@@ -189,6 +210,9 @@ pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &s
     if inbox.handler_digest() != order.handlers {
         return Err(Refusal::OtherHandlers.into());
     }
+    if order.expected.has_lost_subjects(inbox) {
+        return Err(Refusal::OtherFilter.into());
+    }
     let position = check_inbox(tx, inbox)?;
     if position.stream_created != order.stream_created || position.acked_seq < order.expected.until_seq {
         return Err(Refusal::StreamChanged.into());
@@ -235,7 +259,7 @@ fn check_inbox(conn: &Connection, inbox: &Inbox) -> Result<InboxPosition> {
 }
 
 /// Checks the replay at the start of a session, after the position has been compared with the stream. Interrupts it if
-/// the position has changed, or if the session has met an `obstacle`. Returns its state afterwards.
+/// the position has changed, the filter is narrower, or the session has met an `obstacle`. Returns its state afterwards.
 pub fn resume(tx: &Transaction<'_>, inbox: &Inbox, obstacle: Option<Interruption>) -> Result<Option<Replay>> {
     let Some(mut replay) = read_running(tx, inbox)? else { return Ok(None) };
     let durable = &inbox.settings.durable;
@@ -243,7 +267,8 @@ pub fn resume(tx: &Transaction<'_>, inbox: &Inbox, obstacle: Option<Interruption
         Some(position) => replay.conflict_with(durable, &position),
         None => Some(Interruption::PositionChanged),
     };
-    replay.interruption = conflict.or(obstacle);
+    let narrowed = replay.expected.has_lost_subjects(inbox).then_some(Interruption::FilterNarrowed);
+    replay.interruption = conflict.or(narrowed).or(obstacle);
     if replay.interruption.is_some() {
         replay.write(tx, inbox)?;
     }

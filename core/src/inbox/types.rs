@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use twox_hash::XxHash64;
 
 use crate::backoff::doubled;
 use crate::inbound::identity::DeadLetterCause;
@@ -95,6 +96,12 @@ pub enum HandlerAction {
 }
 
 impl HandlerAction {
+    /// Returns a hash of the kind of action and of its SQL.
+    pub(super) fn digest(&self) -> u64 {
+        let statements = if let Self::Sql { statements, .. } = self { statements.as_str() } else { "" };
+        XxHash64::oneshot(0, [self.name(), statements].join("\0").as_bytes())
+    }
+
     /// Returns the value of `apply` in the configuration.
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -154,6 +161,8 @@ pub struct InboxSettings {
     pub dedupe_retention: Duration,
     /// The event type pattern and action of each handler, in configuration order.
     pub handlers: Vec<(String, HandlerAction)>,
+    /// The subjects that the consumer receives.
+    pub filter_subjects: Vec<String>,
 }
 
 impl InboxSettings {

@@ -434,6 +434,12 @@ pub fn matches(filter: &str, subject: &str) -> bool {
     }
 }
 
+/// Returns whether one of the `filters` matches every subject that `other` matches.
+pub fn covers(filters: &[String], other: &str) -> bool {
+    // A `>` in `other` stands for several tokens, but `matches` treats it as one.
+    filters.iter().any(|filter| matches(filter, other) && (filter.ends_with('>') || !other.ends_with('>')))
+}
+
 /// Returns whether some subject matches both filters. The server rejects such a pair within one stream or consumer.
 pub fn overlap(one: &str, other: &str) -> bool {
     let mut left = one.split('.');

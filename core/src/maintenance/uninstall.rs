@@ -7,6 +7,7 @@ use rusqlite::Connection;
 use crate::capture::Captures;
 use crate::capture::external::admin::{prune, read_only, report};
 use crate::capture::external::{LOG_TABLE, application};
+use crate::inbox::replay::{self, Replay};
 use crate::maintenance::retention::own_records;
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};
@@ -261,6 +262,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         plan.keeps.push("processed_events with its rows: the application's own consumer may use it".into());
     }
     plan.blockers.extend(view_dependents(conn, &plan.removes)?);
+    plan.blockers.extend(running_replays(conn)?);
     // A converted table keeps its failed events.
     plan.unpublished = conn
         .query_row(UNPUBLISHED, [was_converted], |r| r.get::<_, i64>(0))
@@ -274,6 +276,19 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         }
     }
     Ok(plan)
+}
+
+/// Describes the replays in progress. Their consumers have gone back, and only this database knows their positions.
+fn running_replays(conn: &Connection) -> Result<Vec<String>> {
+    let describe = |Replay { durable, .. }: Replay| {
+        format!(
+            "the inbox {durable} has a replay, and the next user of its consumer would get applied events again; let the \
+             daemon finish the replay, or run `{}` while the daemon is running",
+            suggest!(InboxReplay, "--cancel", "--inbox", &durable)
+        )
+    };
+    let running = replay::list(conn)?.into_iter().filter(|replay| replay.interruption.is_none());
+    Ok(running.map(describe).collect())
 }
 
 /// Returns whether the application has created `processed_events`, or may have recorded an event there.

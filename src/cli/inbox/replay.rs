@@ -102,7 +102,7 @@ fn preview(
             preview.add(&history.read_page().await?)?;
             progress.advance(before - history.remaining());
         }
-        Ok(preview.finish(history.first_seq())?)
+        Ok(preview.finish(history.head(context::now()))?)
     })
 }
 

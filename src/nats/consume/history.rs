@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::nats::api::RequestError;
+use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::plan;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::StreamReader;
-use outboxd_core::event::Millis;
-use outboxd_core::inbox::replay::preview::Refusal;
+use outboxd_core::event::{Millis, time};
+use outboxd_core::inbox::replay::preview::{Refusal, StreamHead};
 use outboxd_core::inbox::start::{Progress, StreamReads};
 use outboxd_core::inbox::types::MessageMarker;
 use outboxd_core::jetstream::inbound::InboundMessage;
@@ -82,9 +82,9 @@ impl Inspector {
 }
 
 impl InboxHistory {
-    /// Returns the stream's first sequence.
-    pub(crate) fn first_seq(&self) -> u64 {
-        self.reader.info.state.first_seq
+    /// Returns the beginning of the stream. `now` is for a server that does not report its time.
+    pub(crate) fn head(&self, now: Millis) -> StreamHead {
+        head_of(&self.reader.info, now)
     }
 
     /// Returns the number of sequences that have yet to be read.
@@ -113,5 +113,42 @@ impl InboxHistory {
         messages.retain(|message| filters.iter().any(|filter| subject::matches(filter, &message.subject)));
         messages.sort_by_key(|message| message.stream_seq);
         Ok(messages)
+    }
+}
+
+fn head_of(StreamInfo { config, state, ts, .. }: &StreamInfo, now: Millis) -> StreamHead {
+    let now = time::parse(ts).unwrap_or(now);
+    let first_stored_at = time::parse(&state.first_ts).filter(|_| state.messages > 0).unwrap_or(now);
+    let is_near =
+        |used: u64, limit: i64| u64::try_from(limit).is_ok_and(|limit| limit > 0 && used >= limit - limit / 10);
+    let is_full = is_near(state.messages, config.max_msgs) || is_near(state.bytes, config.max_bytes);
+    // A full stream is expected to turn over at the rate at which it has filled.
+    let by_size = (is_full && config.discard == "old").then_some(now - first_stored_at);
+    let by_age = (config.max_age > 0).then_some(config.max_age / 1_000_000);
+    let keeps_for = by_age.into_iter().chain(by_size).min();
+    StreamHead { first_seq: state.first_seq, first_stored_at, keeps_for, now }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn stream_keeps_messages_for_its_age_limit_or_until_it_turns_over() {
+        for (config, expected) in [
+            (json!({"max_msgs": -1, "max_bytes": -1, "discard": "old"}), None),
+            (json!({"max_msgs": 200, "max_bytes": 2_000, "discard": "old"}), None),
+            (json!({"max_msgs": 100, "discard": "new"}), None),
+            (json!({"max_msgs": 100, "discard": "old"}), Some(50_000)),
+            (json!({"max_bytes": 1_050, "max_age": 60_000_000_000_i64, "discard": "old"}), Some(50_000)),
+            (json!({"max_age": 60_000_000_000_i64, "discard": "new"}), Some(60_000)),
+        ] {
+            let state = json!({"messages": 100, "bytes": 1_000, "first_seq": 7, "first_ts": "1970-01-01T00:00:10Z"});
+            let info = json!({"config": config, "state": state, "created": "", "ts": "1970-01-01T00:01:00Z"});
+            let head = head_of(&serde_json::from_value(info).unwrap(), 0);
+            assert_eq!(head, StreamHead { first_seq: 7, first_stored_at: 10_000, keeps_for: expected, now: 60_000 });
+        }
     }
 }

@@ -25,7 +25,7 @@ pub(super) use consumer_limits::{PullLimits, lower_to_limit};
 use outboxd_core::event::time;
 use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
 use outboxd_core::inbox::types::{Backlog, InboxPosition};
-use outboxd_core::jetstream::subject::{matches, overlap};
+use outboxd_core::jetstream::subject::{covers, overlap};
 
 /// The consumer metadata key that records the original `inbox.deliver`.
 const DELIVER_KEY: &str = "outboxd.deliver";
@@ -89,12 +89,6 @@ impl StreamInfo {
     pub(in crate::nats) fn has_interest_retention(&self) -> bool {
         self.config.retention == "interest"
     }
-}
-
-/// Returns whether one of the `filters` matches every subject that `other` matches.
-fn covers(filters: &[String], other: &str) -> bool {
-    // A `>` in `other` stands for several tokens, but `matches` treats it as one.
-    filters.iter().any(|filter| matches(filter, other) && (filter.ends_with('>') || !other.ends_with('>')))
 }
 
 /// The fields of `CONSUMER.INFO` that outboxd uses.

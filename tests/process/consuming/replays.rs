@@ -125,11 +125,27 @@ fn status_shows_a_replay_until_it_is_cancelled() {
     assert_contains(&run_expecting(&node, "inbox replay --all", 1), &["already has a replay", "--cancel"]);
     let status = try_run(&node, "status").stdout;
     assert_contains(&status, &["outboxd: --all --again, 0 % (sequence 0 of 3)"]);
+    assert_contains(&run_expecting(&node, "db uninstall --yes --force", 1), &["has a replay", "--cancel"]);
     assert_eq!(run_json(&node, "inbox replay --cancel --dry-run")["cancelled"], true);
     assert_eq!([(); 2].map(|()| run_json(&node, "inbox replay --cancel")["cancelled"] == true), [true, false]);
     node.start().expect("start daemon");
     publish(&world, &["b2"]);
     await_effects(&node, "b2");
+    node.stop(s(20)).expect("stop daemon");
+    run(&node, "db uninstall --yes");
+}
+
+#[test]
+fn dry_run_warns_if_the_stream_is_about_to_remove_selected_events() {
+    const WARNING: &str = "about to remove selected events";
+    let world = World::new();
+    let node = emptied(&world);
+    let warnings = |max_messages: i64| {
+        world.client().update_stream("EVENTS", |config| config.max_messages = max_messages).expect("update stream");
+        run_json(&node, "inbox replay --all --again --dry-run")["warnings"].to_string()
+    };
+    assert!(!warnings(100).contains(WARNING));
+    assert_contains(&warnings(3), &[WARNING, "--from"]);
 }
 
 #[test]
@@ -194,7 +210,9 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
         authorization { users = [
             { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.DELETE.>"] } } }
         ] }"#;
-    for reason in ["the stream was replaced", "another durable", "may not delete", "no enabled inbox"] {
+    for reason in
+        ["the stream was replaced", "another durable", "filter_subjects", "may not delete", "no enabled inbox"]
+    {
         let world = World::with_server_config(if reason == "may not delete" { NO_DELETE } else { "" });
         let mut node = emptied(&world);
         run(&node, "inbox replay --all --again");
@@ -203,6 +221,12 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
                 world.client().delete_stream("EVENTS").expect("delete stream");
                 world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
                 publish(&world, &["a1", "b1", "a2"]);
+            }
+            "filter_subjects" => {
+                let client = world.client();
+                let stream = client.stream("EVENTS").expect("read stream");
+                client.block_on(stream.delete_consumer("outboxd")).expect("delete consumer");
+                node.set("inbox.filter_subjects", vec!["events.order.b"]);
             }
             "another durable" => _ = node.set("inbox.durable", "renamed"),
             "no enabled inbox" => _ = node.set("inbox.enabled", false).set("inbox.handler", Vec::<toml::Value>::new()),
@@ -215,7 +239,7 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
             publish(&world, &["b2"]);
             await_effects(&node, "b2");
         }
-        if matches!(reason, "may not delete" | "no enabled inbox") {
+        if matches!(reason, "filter_subjects" | "may not delete" | "no enabled inbox") {
             run(&node, "inbox replay --cancel --inbox outboxd");
         } else {
             execute(&node, "DELETE FROM effects");

@@ -114,6 +114,7 @@ fn table_is_rebuilt_after_a_bug_in_its_handler() {
     // The page may be followed twice.
     for (id, total) in [(4, 10), (5, 15)] {
         operator.run_page("docs/consuming/replay.md");
+        operator.run("rm before-replay.db");
         operator.emit("order.placed", id);
         operator.await_count(TOTAL, total);
     }

@@ -17,7 +17,6 @@ use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::{generation, repeats};
 use crate::schema::meta;
 use crate::sqlite::error::Result;
-use crate::text;
 
 impl ApplyJob<'_> {
     /// Applies the messages in `range` up to the end of the replay. The caller submits any later ones again. An empty
@@ -89,8 +88,7 @@ impl ApplyJob<'_> {
         let identified = identify(message);
         let selected = identified.as_ref().ok().filter(|event| replay.selection.contains(message, event));
         let Some(event) = selected.filter(|_| !is_redelivered) else { return Ok(Some(Disposition::Skipped)) };
-        let was_handled = |pattern: &String| text::matches_pattern(pattern, &event.event_type);
-        if self.inbox.handler(&event.event_type).is_none() && replay.expected.handlers.iter().any(was_handled) {
+        if replay.expected.has_lost_handler(self.inbox, &event.event_type) {
             replay.interruption = Some(Interruption::HandlerRemoved);
             return Ok(None);
         }

@@ -46,6 +46,7 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
         retry: HandlerRetryPolicy::new(3),
         dedupe_retention: Duration::ZERO,
         handlers: handlers.iter().map(|(pattern, action)| ((*pattern).to_owned(), action.clone())).collect(),
+        filter_subjects: vec!["events.>".into()],
     }
 }
 

@@ -5,6 +5,7 @@
 mod forecast;
 mod records;
 mod refusal;
+mod stream_head;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -20,9 +21,9 @@ use crate::inbox::dedupe::dedupe_key;
 use crate::inbox::dedupe_records::DedupeRecords;
 use crate::inbox::fingerprint::Fingerprint;
 use crate::inbox::inboxes::Inbox;
-use crate::inbox::passed::{Passed, Prehistory};
+use crate::inbox::passed::{self, Passed, Prehistory};
 use crate::inbox::start::Progress;
-use crate::inbox::types::HandlerAction;
+use crate::inbox::types::{HandlerAction, MessageMarker};
 use crate::inbox::{earlier_durables, sql};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -31,6 +32,7 @@ use crate::sqlite::statements::CachedStatements;
 pub use forecast::{Forecast, HandlerForecast, SideEffect};
 use records::RecordSummary;
 pub use refusal::Refusal;
+pub use stream_head::StreamHead;
 
 const STEP: &str = "preview a replay";
 
@@ -45,8 +47,14 @@ pub struct ReplayPlan {
     pub forecast: Forecast,
     /// `None` if no event is selected.
     pub order: Option<ReplayOrder>,
-    /// Whether the stream has removed its first messages, or has lost messages that the inbox had read.
+    /// Whether the messages that the stream has removed from its beginning may have had events since `--from`.
     pub may_lack_history: bool,
+    /// Whether the stream's limits are about to remove an event that would run.
+    pub is_expiring: bool,
+    /// A value of `--from` for which both of these are false.
+    pub safe_from: Millis,
+    /// Whether the stream has lost messages that the inbox had read.
+    pub has_seen_loss: bool,
     /// A few types of the selected events for which no handler is configured.
     pub unhandled_types: BTreeSet<String>,
 }
@@ -92,6 +100,8 @@ pub struct Preview<'a> {
     /// The events that have a record, if [`Self::needs_everything`].
     recorded_events: u64,
     stored_until: i64,
+    /// When the stream stored the first event that would run.
+    first_run_at: Option<Millis>,
     /// The time of the earliest selected event. It is only needed without `--from`.
     earliest: Option<Millis>,
     /// The events that have been counted, up to [`limits::REPLAY_PREVIEW_EVENTS`].
@@ -136,6 +146,7 @@ impl<'a> Preview<'a> {
             selected_messages: 0,
             recorded_events: 0,
             stored_until: 0,
+            first_run_at: None,
             earliest: None,
             seen: HashSet::new(),
             aggregates: HashMap::new(),
@@ -206,6 +217,7 @@ impl<'a> Preview<'a> {
 
     fn add_run(&mut self, message: &InboundMessage, event: &InboundEvent<'_>, is_dead_letter: bool) {
         self.forecast.events += 1;
+        self.first_run_at.get_or_insert(passed::millis(MessageMarker::of(message)));
         self.forecast.dead_letters += u64::from(is_dead_letter);
         if let Some(index) = self.inbox.handler_index(&event.event_type) {
             *self.handlers.entry(index).or_default() += 1;
@@ -248,21 +260,24 @@ impl<'a> Preview<'a> {
         Ok(())
     }
 
-    /// Ends the preview. `first_seq` is the stream's first sequence.
+    /// Ends the preview.
     ///
     /// # Errors
     /// Returns a [`Refusal`] if the replay could repeat an event unasked, or would rebuild only a part.
-    pub fn finish(self, first_seq: u64) -> Result<ReplayPlan> {
-        if let Some(refusal) = self.find_refusal(first_seq) {
+    pub fn finish(self, head: StreamHead) -> Result<ReplayPlan> {
+        if let Some(refusal) = self.find_refusal(head) {
             return Err(refusal.into());
         }
         let forecast = self.complete_forecast()?;
         let Progress { position, passed } = self.progress;
-        let may_lack_history = first_seq > 1 || passed.has_seen_loss(&position.stream_created);
+        let may_lack_history = self.selection.from.is_some_and(|from| head.may_have_removed(from));
+        let has_seen_loss = passed.has_seen_loss(&position.stream_created);
+        let configured = self.handlers.keys().filter_map(|index| self.inbox.settings.handlers.get(*index));
         let expected = Expected {
             until_seq: position.acked_seq,
             messages: self.selected_messages,
-            handlers: forecast.handlers.iter().map(|handler| handler.event_type.clone()).collect(),
+            handlers: configured.map(|(pattern, action)| (pattern.clone(), action.digest())).collect(),
+            filter_subjects: self.inbox.settings.filter_subjects.clone(),
         };
         let order = self.first_selected.map(|first| ReplayOrder {
             durable: self.inbox.settings.durable.clone(),
@@ -275,10 +290,18 @@ impl<'a> Preview<'a> {
             pruned_until: self.records.pruned_until,
             handlers: self.inbox.handler_digest(),
         });
-        Ok(ReplayPlan { forecast, order, may_lack_history, unhandled_types: self.unhandled_types })
+        Ok(ReplayPlan {
+            forecast,
+            order,
+            may_lack_history,
+            is_expiring: self.first_run_at.is_some_and(|stored_at| head.removes_soon(stored_at)),
+            safe_from: head.safe_from(),
+            has_seen_loss,
+            unhandled_types: self.unhandled_types,
+        })
     }
 
-    fn find_refusal(&self, first_seq: u64) -> Option<Refusal> {
+    fn find_refusal(&self, head: StreamHead) -> Option<Refusal> {
         let problems = sql::check_inboxes(self.conn, std::slice::from_ref(&self.inbox.settings));
         if let Some(problem) = problems.iter().find(|found| !found.problem.is_transient()) {
             return Some(Refusal::InvalidHandler { problem: problem.to_string() });
@@ -293,7 +316,8 @@ impl<'a> Preview<'a> {
             return Some(Refusal::BeforeInbox { events: self.before_inbox.events, times });
         }
         let earliest = self.earliest.unwrap_or(self.now);
-        (self.needs_everything() && first_seq > 1).then_some(Refusal::HistoryGone { first_seq, earliest })
+        let history_gone = Refusal::HistoryGone { first_seq: head.first_seq, safe_from: head.safe_from(), earliest };
+        (self.needs_everything() && head.has_removed_messages()).then_some(history_gone)
     }
 
     fn complete_forecast(&self) -> Result<Forecast> {

@@ -37,13 +37,14 @@ impl Selection {
             && self.from.is_none_or(|from| event_time(message) >= from)
     }
 
-    /// Returns whether a replay of this selection repeats one of `other`. `--from` may have to be later by then.
+    /// Returns whether a replay of this selection repeats one of `other`.
     pub(super) fn covers(&self, other: &Self) -> bool {
         let is_covered = |narrow: &String| self.event_types.iter().any(|wide| text::matches_pattern(wide, narrow));
         let has_types =
             self.event_types.is_empty() || !other.event_types.is_empty() && other.event_types.iter().all(is_covered);
         let has_aggregate = self.aggregate.is_none() || self.aggregate == other.aggregate;
-        has_types && has_aggregate && (self.is_again || !other.is_again)
+        let has_period = self.from.is_none_or(|from| other.from.is_some_and(|other| from <= other));
+        has_types && has_aggregate && has_period && (self.is_again || !other.is_again)
     }
 
     /// Returns whether an event can run without the later events of its aggregate.

@@ -180,6 +180,7 @@ impl Receiver {
             retry: HandlerRetryPolicy::new(1),
             dedupe_retention: Duration::ZERO,
             handlers,
+            filter_subjects: Vec::new(),
         };
         let stream = "EVENTS".into();
         let stream_created = "t".into();

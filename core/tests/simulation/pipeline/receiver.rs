@@ -75,6 +75,7 @@ fn create_inbox(event_types: &[&str]) -> Inbox {
         retry: HandlerRetryPolicy::new(2),
         dedupe_retention: Duration::ZERO,
         handlers: event_types.iter().map(|event_type| ((*event_type).to_owned(), action.clone())).collect(),
+        filter_subjects: Vec::new(),
     };
     Inbox::new(settings, &Handlers::new(), &TableCopier)
 }

@@ -6,7 +6,7 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::replay::preview::Preview;
+use outboxd_core::inbox::replay::preview::{Preview, StreamHead};
 use outboxd_core::inbox::replay::selection::Selection;
 use outboxd_core::inbox::replay::{self, Replay};
 use outboxd_core::inbox::types::Disposition;
@@ -70,7 +70,8 @@ impl Simulator {
         let passed = stream.messages.range(..=recorded.position.acked_seq);
         let messages = Vec::from_iter(passed.map(|(_, message)| message.inbound.clone()));
         preview.add(&messages).expect("the database is read");
-        let order = preview.finish(stream.first_seq()).ok()?.order?;
+        let head = StreamHead { first_seq: stream.first_seq(), ..StreamHead::default() };
+        let order = preview.finish(head).ok()?.order?;
         self.inbox.write(|tx| replay::begin(tx, inbox, &order, "operator", now)).expect("the replay is stored");
         Some(messages)
     }

@@ -6,6 +6,7 @@ use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
+use outboxd_core::event::time;
 use outboxd_core::inbox::replay::preview::{Forecast, HandlerForecast, ReplayPlan, SideEffect};
 use outboxd_core::inbox::replay::selection::Selection;
 use outboxd_core::inbox::replay::{ReplayStatus, SkipCounts};
@@ -103,13 +104,30 @@ fn repeat_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
              were erased, have their senders refill the stream first",
             count(*missing_events, "event")
         ));
-    } else if plan.may_lack_history && selection.from.is_some() {
-        warnings.push("the stream has removed or lost messages, whose effects a replay cannot bring back".into());
+    } else if plan.has_seen_loss && selection.from.is_some() {
+        warnings.push("the stream has lost messages; a replay brings back only those that were refilled".into());
     }
+    warnings.extend(describe_stream_head(plan));
     if skipped.classic > 0 {
         warnings.push("the events that another program has recorded are left out, so keep their effects".into());
     }
     warnings
+}
+
+fn describe_stream_head(plan: &ReplayPlan) -> Option<String> {
+    let problem = match (plan.may_lack_history, plan.is_expiring) {
+        (true, _) => {
+            "the stream has removed messages that may be later than --from, and a replay cannot bring back their \
+             effects; unless they were erased,"
+        }
+        (false, true) => {
+            "the stream's limits are about to remove selected events, whose effects a replay could not bring back; \
+             raise the limits first, or"
+        }
+        (false, false) => return None,
+    };
+    let from = time::rfc3339(plan.safe_from);
+    Some(format!("{problem} use --from {from} and remove only the effects of the events since then"))
 }
 
 fn describe_repeat(handler: &HandlerForecast) -> Option<String> {

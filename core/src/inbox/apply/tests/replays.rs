@@ -1,7 +1,7 @@
 //! Tests for replays. The process tests cover their sessions.
 
 use super::*;
-use crate::inbox::replay::preview::{Preview, ReplayPlan, SideEffect};
+use crate::inbox::replay::preview::{Preview, ReplayPlan, SideEffect, StreamHead};
 use crate::inbox::replay::selection::Selection;
 use crate::inbox::replay::{Interruption, SkipCounts};
 use crate::inbox::start::{self, StartPolicy, StreamFacts, StreamReads};
@@ -41,9 +41,19 @@ fn having_read(stream: &[InboundMessage], pattern: &str, statements: &str) -> Fi
 
 impl Fixture {
     fn preview(&self, stream: &[InboundMessage], selection: Selection) -> Result<ReplayPlan> {
+        self.preview_with_limit(stream, selection, None)
+    }
+
+    fn preview_with_limit(
+        &self,
+        stream: &[InboundMessage],
+        selection: Selection,
+        keeps_for: Option<Millis>,
+    ) -> Result<ReplayPlan> {
         let mut preview = Preview::new(&self.conn, &self.inbox, selection, false, self.now)?;
         preview.add(stream)?;
-        preview.finish(stream[0].stream_seq)
+        let first_stored_at = stream[0].stored_at / 1_000_000;
+        preview.finish(StreamHead { first_seq: stream[0].stream_seq, first_stored_at, keeps_for, now: self.now })
     }
 
     fn refusal(&self, stream: &[InboundMessage], selection: Selection) -> String {
@@ -455,12 +465,67 @@ fn removed_handler_interrupts_a_replay_until_that_is_repeated() {
     assert_eq!((ended.interruption, ended.cursor), (Some(Interruption::HandlerRemoved), 1));
 
     fixture.set_handler("*", RECORD);
-    for narrower in [Selection::default(), Selection { event_types: vec!["asset.*".into()], ..again() }] {
+    let later = Selection { from: Some(NOW + 2 * MINUTE), ..again() };
+    for narrower in [Selection::default(), Selection { event_types: vec!["asset.*".into()], ..again() }, later] {
         fixture.begin(&stream, narrower);
         fixture.deliver(0, &stream).unwrap();
         assert_eq!(replay::list(&fixture.conn).unwrap(), [(*ended).clone()]);
     }
     fixture.replay(&stream, again());
+}
+
+#[test]
+fn catch_all_handler_does_not_replace_a_removed_one() {
+    let stream = stream_of(&["a1"]);
+    for (pattern, statements, expected) in [
+        ("assets.*", RECORD, Some(Interruption::HandlerRemoved)),
+        ("asset.*", "INSERT INTO log VALUES ('corrected')", None),
+        ("asset.updated", RECORD, None),
+    ] {
+        let mut fixture = having_read(&stream, "asset.*", RECORD);
+        fixture.begin(&stream, again());
+        let handlers = vec![(pattern.into(), sql(statements)), ("*".into(), HandlerAction::Store)];
+        fixture.change(|settings| settings.handlers = handlers);
+        assert_eq!(fixture.deliver(0, &stream).unwrap().ended_replay.unwrap().interruption, expected, "{pattern}");
+    }
+}
+
+#[test]
+fn narrower_filter_interrupts_a_replay_but_a_wider_one_does_not() {
+    let stream = stream_of(&["a1"]);
+    for (filter, expected) in [("events.asset.>", Some(Interruption::FilterNarrowed)), (">", None)] {
+        let mut fixture = having_read(&stream, "*", RECORD);
+        fixture.begin(&stream, again());
+        fixture.change(|settings| settings.filter_subjects = vec![filter.into()]);
+        let tx = fixture.conn.transaction().unwrap();
+        assert_eq!(replay::resume(&tx, &fixture.inbox, None).unwrap().unwrap().interruption, expected);
+    }
+}
+
+#[test]
+fn suggested_time_keeps_clear_of_the_events_that_expire_next() {
+    let stream = Vec::from_iter((1..=60).map(|seq| at(seq, &format!("a{seq}"), "x", "a")));
+    let from = |from: Millis| Selection { from: Some(from), ..again() };
+    let mut fixture = having_read(&stream, "*", RECORD);
+    // The stream keeps 50 minutes, so the margin is 5 minutes.
+    let limit = Some(50 * MINUTE);
+    let safe_from = NOW + 20 * MINUTE;
+    let refusal = fixture.preview_with_limit(&stream[9..], again(), limit).unwrap_err().to_string();
+    assert!(refusal.contains(&format!("replay with --from {}", time::rfc3339(safe_from))), "{refusal}");
+    let findings = |fixture: &Fixture, stream: &[InboundMessage], selection, limit| {
+        let plan = fixture.preview_with_limit(stream, selection, limit).unwrap();
+        (plan.may_lack_history, plan.is_expiring)
+    };
+    assert_eq!(findings(&fixture, &stream[9..], from(NOW + 9 * MINUTE), limit), (true, true));
+    assert_eq!(findings(&fixture, &stream[9..], from(NOW + 11 * MINUTE), limit), (false, true));
+    assert_eq!(findings(&fixture, &stream, again(), Some(60 * MINUTE)), (false, true), "nothing is removed yet");
+    assert_eq!(findings(&fixture, &stream, again(), Some(600 * MINUTE)), (false, false));
+    fixture.now += 5 * MINUTE;
+    assert_eq!(findings(&fixture, &stream[14..], from(safe_from), limit), (false, false));
+
+    // After a purge, only the millisecond of the first message is in doubt.
+    let purged = fixture.preview_with_limit(&stream[9..], from(NOW), Some(600 * MINUTE)).unwrap();
+    assert_eq!((purged.is_expiring, purged.safe_from), (false, NOW + 10 * MINUTE + 1));
 }
 
 #[test]

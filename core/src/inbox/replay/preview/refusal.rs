@@ -63,10 +63,11 @@ pub enum Refusal {
     BeforeInbox { events: u64, times: RangeInclusive<Millis> },
     #[error(
         "the stream no longer has its messages before sequence {first_seq}, so a replay cannot bring back their \
-         effects; keep those unless they were erased, and replay the remaining events with --from {earliest}",
-        earliest = time::rfc3339(*earliest)
+         effects; replay with --from {safe_from}, and remove only the effects of the events since then. If those \
+         messages were erased on purpose, replay all remaining events with --from {earliest}",
+        safe_from = time::rfc3339(*safe_from), earliest = time::rfc3339(*earliest)
     )]
-    HistoryGone { first_seq: u64, earliest: Millis },
+    HistoryGone { first_seq: u64, safe_from: Millis, earliest: Millis },
 }
 
 impl From<Refusal> for StoreError {
