@@ -83,6 +83,24 @@ fn null_is_logged_only_if_the_key_stays() {
 }
 
 #[test]
+fn row_is_never_reported_while_its_key_is_replaced() {
+    for kind in [Kind::External, Kind::ReadOnly] {
+        let mut file = kind.file("CREATE TABLE t (a NOT NULL, b, UNIQUE (a, b))");
+        file.declare_all();
+        file.settle();
+        file.run("INSERT INTO t VALUES ('bob', NULL)");
+        let daemon = file.daemon();
+        for step in 0..50 {
+            daemon.step(step == 0).unwrap();
+            daemon.advance(1);
+            let verified = daemon.report().summary(&daemon.conn).unwrap().verified;
+            assert!(verified.iter().all(|table| !table.is_doubtful()), "{step}: {verified:?}");
+        }
+        assert_eq!(file.history().len(), 1);
+    }
+}
+
+#[test]
 fn primary_key_that_is_never_filled_in_is_passed_over() {
     const INSERT: &str = "INSERT INTO t (what) VALUES ('tidy')";
     for kind in [Kind::External, Kind::ReadOnly] {

@@ -9,6 +9,7 @@ use crate::capture::external::log::Position;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::Comparison;
+use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, CapturedFile, Record, read_sets};
 use crate::sqlite::error::Result;
 
@@ -55,6 +56,9 @@ impl PlannedState {
             // A plan that installs triggers is written twice, before and after the installation. The second write must
             // find the ids that the first has given to new captures.
             let id = id.or(store::find(tx, &record.spec.aggregate_type)?.map(|(id, _)| id));
+            if let Some(id) = id {
+                forget_rows_without_key(tx, id, record)?;
+            }
             let id = store::save_record(tx, id, record)?;
             if let Some(layout) = layout {
                 store::save_layout(tx, layout)?;
@@ -77,4 +81,17 @@ impl PlannedState {
         }
         Ok(())
     }
+}
+
+/// Resets the number of rows without a key if the plan replaces that key because of them. The next comparison counts anew.
+fn forget_rows_without_key(tx: &Transaction<'_>, id: i64, planned: &Record) -> Result<()> {
+    let verified = Verified::read(tx, id)?;
+    if verified.without_key == 0 {
+        return Ok(());
+    }
+    let former = store::record(tx, id)?;
+    if former.needs_new_key && former.spec.key != planned.spec.key {
+        Verified { without_key: 0, ..verified }.write(tx, id)?;
+    }
+    Ok(())
 }

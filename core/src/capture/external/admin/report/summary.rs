@@ -159,7 +159,8 @@ impl Report {
             table: record.table.clone(),
             verified_at: at.map(time::rfc3339),
             unlogged,
-            without_key,
+            // These rows get their events under the next key.
+            without_key: if record.needs_new_key { 0 } else { without_key },
             failure: failure.unwrap_or_default(),
             is_query: record.query.is_some(),
         })
