@@ -88,7 +88,7 @@ pub(super) struct Scan {
     revision: Option<i64>,
     /// [`View::commits`] of the last snapshot.
     commits: Option<u32>,
-    /// An error has discarded the ranges, and they have not been built since.
+    /// An error has discarded the ranges, and the comparison that builds them has not ended since.
     is_recovering: bool,
 }
 
@@ -158,8 +158,8 @@ impl Scan {
     /// Runs `update`, and discards all ranges if it fails half way.
     fn update_or_discard(&mut self, context: Context<'_>, update: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let result = update(self).inspect_err(|_| self.discard_all(context));
-        let is_built = !self.captures.is_empty() && self.captures.values().all(|capture| capture.ranges.is_built);
-        self.is_recovering = result.is_err() || self.is_recovering && !is_built;
+        let has_started = !self.captures.is_empty() && self.captures.values().all(|capture| !capture.is_starting);
+        self.is_recovering = result.is_err() || self.is_recovering && !has_started;
         self.timer.backlog = self.backlog();
         result
     }
@@ -289,7 +289,7 @@ impl Scan {
             progress.record_caught_up();
         }
         self.lanes[lane as usize].progress = progress;
-        if self.builds_without_pauses(turn, lane, context) {
+        if self.starts_without_pauses(turn, lane, context) {
             self.record_other_work(now);
         }
         self.record_writes(writes, file.can_notice_writes(now), now);
@@ -298,12 +298,18 @@ impl Scan {
         applied.map(|()| Next::Now)
     }
 
-    /// Returns whether a turn builds the ranges at full speed, because changes wait until then. It must not hold up the
-    /// stored comparisons of other tables. After an error the pauses stay, because the error may recur.
-    fn builds_without_pauses(&self, turn: Option<Turn>, lane: Lane, context: Context<'_>) -> bool {
-        let (Some(Turn::Task(id, Task::Compare)), Lane::Background) = (turn, lane) else { return false };
+    /// Returns whether a turn of a capture's first full comparison runs at full speed, because changes wait for it. It
+    /// must not hold up the stored comparisons of other tables. After an error the pauses stay, because it may recur.
+    fn starts_without_pauses(&self, turn: Option<Turn>, lane: Lane, context: Context<'_>) -> bool {
+        let (Some(Turn::Task(id, task)), Lane::Background) = (turn, lane) else { return false };
+        let capture = &self.captures[&id];
+        let is_starting = match task {
+            Task::Compare => !capture.ranges.is_built,
+            Task::Census => capture.is_starting,
+            Task::LookUp | Task::Confirm => false,
+        };
         let has_comparison = context.state.active_comparisons().next().is_some();
-        !self.captures[&id].ranges.is_built && !has_comparison && !self.is_recovering
+        is_starting && !has_comparison && !self.is_recovering
     }
 
     fn read_turn(

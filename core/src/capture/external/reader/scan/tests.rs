@@ -340,6 +340,25 @@ fn ranges_are_built_at_full_speed_after_a_start_but_not_after_an_error() {
 }
 
 #[test]
+fn row_that_was_deleted_before_a_start_is_found_at_full_speed() {
+    let setup = |conn: &Connection| conn.execute_batch(&table("wal", "INTEGER PRIMARY KEY", 4_000)).unwrap();
+    let mut world = World::with(setup, |settings| settings.chunk_rows = 200);
+    world.settle();
+    world.restart();
+    world.run("DELETE FROM t WHERE id = (SELECT id FROM t ORDER BY CAST(id AS TEXT) DESC LIMIT 1)");
+    while !world.reader.steps.scan.captures.values().any(|capture| capture.ranges.is_built) {
+        world.now += Duration::from_millis(100);
+        world.step();
+    }
+    let start = world.now;
+    while world.take_events().is_empty() {
+        assert_eq!(world.step(), Next::Now);
+        world.reader.record_cpu_time(Duration::from_millis(200));
+    }
+    assert!(world.now < start + Duration::from_secs(2), "{:?}", world.now - start);
+}
+
+#[test]
 fn row_takes_over_a_shared_id_once_its_owner_in_another_range_is_deleted() {
     let mut world = World::new(&table("wal", "PRIMARY KEY", 300), |_| ());
     world.run("UPDATE t SET id = 0 WHERE rowid = 1; INSERT INTO t VALUES ('0', 1)");

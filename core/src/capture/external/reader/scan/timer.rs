@@ -55,7 +55,7 @@ pub(super) enum Activity {
     /// The step only looks at the file. That lengthens the next pause, but does not start one.
     Watching,
     Work(Lane),
-    /// The step plans the captures, continues a stored comparison, or builds the ranges.
+    /// The step plans the captures, continues a stored comparison, or is part of a first full comparison.
     Unpaced,
 }
 

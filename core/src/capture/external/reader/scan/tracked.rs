@@ -56,6 +56,8 @@ pub(super) struct TrackedCapture {
     /// How far the scan for missing ids has come.
     scan: Option<Place>,
     full: Option<FullComparison>,
+    /// The first full comparison has not ended. It builds the ranges, and finds the rows that were deleted before.
+    pub(super) is_starting: bool,
     /// See [`Self::check_count`].
     needs_count: bool,
     /// The number of rows without a key that outboxd's file has been given.
@@ -74,6 +76,7 @@ impl TrackedCapture {
             missing: MissingIds::default(),
             scan: None,
             full: Some(FullComparison { lane: Lane::Background, since, census: None }),
+            is_starting: true,
             needs_count: false,
             reported_without_key: 0,
         }
@@ -167,7 +170,10 @@ impl TrackedCapture {
     pub(super) fn record_census(&mut self, last: Option<Vec<u8>>) {
         match (&mut self.full, last) {
             (Some(full), Some(last)) => full.census = Some(last),
-            _ => self.full = None,
+            _ => {
+                self.full = None;
+                self.is_starting = false;
+            }
         }
     }
 
