@@ -259,7 +259,7 @@ fn check_inbox(conn: &Connection, inbox: &Inbox) -> Result<InboxPosition> {
 }
 
 /// Checks the replay at the start of a session, after the position has been compared with the stream. Interrupts it if
-/// the position has changed, the filter is narrower, or the session has met an `obstacle`. Returns its state afterwards.
+/// the position has changed, the filter is narrower, or the session has met an `obstacle`. Returns its new state.
 pub fn resume(tx: &Transaction<'_>, inbox: &Inbox, obstacle: Option<Interruption>) -> Result<Option<Replay>> {
     let Some(mut replay) = read_running(tx, inbox)? else { return Ok(None) };
     let durable = &inbox.settings.durable;

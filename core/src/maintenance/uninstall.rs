@@ -282,8 +282,8 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
 fn running_replays(conn: &Connection) -> Result<Vec<String>> {
     let describe = |Replay { durable, .. }: Replay| {
         format!(
-            "the inbox {durable} has a replay, and the next user of its consumer would get applied events again; let the \
-             daemon finish the replay, or run `{}` while the daemon is running",
+            "the inbox {durable} has a replay, and the next user of its consumer would get applied events again; let \
+             the daemon finish the replay, or run `{}` while the daemon is running",
             suggest!(InboxReplay, "--cancel", "--inbox", &durable)
         )
     };

@@ -83,7 +83,7 @@ impl PlannedState {
     }
 }
 
-/// Resets the number of rows without a key if the plan replaces that key because of them. The next comparison counts anew.
+/// Resets the number of rows without a key if the plan replaces that key because of them.
 fn forget_rows_without_key(tx: &Transaction<'_>, id: i64, planned: &Record) -> Result<()> {
     let verified = Verified::read(tx, id)?;
     if verified.without_key == 0 {
