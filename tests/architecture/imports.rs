@@ -35,7 +35,7 @@ const CORE_LAYERS: Layers = &[
     ("erase", &["capture", "copy", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "text", "webhook"]),
     ("refill", &["erase", "event", "jetstream", "outbox", "sqlite"]),
     ("reports", &["capture", "copy", "event", "inbox", "outbox", "schema", "sqlite", "webhook"]),
-    ("maintenance", &["capture", "erase", "event", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
+    ("maintenance", &["capture", "erase", "event", "inbox", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
     ("dev", &["capture", "event", "maintenance", "outbox", "schema", "sqlite", "webhook"]),
     ("tenants", &["backoff", "capture", "event", "limits", "maintenance", "outbox", "reports", "schema", "sqlite", "suggestion", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
