@@ -31,9 +31,12 @@ fn maintenance_ends_with_a_comparison_even_without_verification() {
     shop.node.set("capture.verify", false);
     shop.execute("CREATE TABLE tags (name TEXT PRIMARY KEY)");
     let shop = shop.with_first_event();
+    // Until an event has used the key, a NULL would only make the daemon choose another one.
+    shop.execute("INSERT INTO tags VALUES ('red')");
+    shop.assert_events(1, &["tags.created red"]);
     shop.execute_unlogged("DELETE FROM notes; INSERT INTO tags VALUES (NULL)");
     shop.run("maintenance -- true");
-    shop.assert_events(1, &["notes.deleted 1"]);
+    shop.assert_events(2, &["notes.deleted 1"]);
     shop.await_problem("tables_unverified", true);
     DoctorReport::run(&shop.node).assert_finding("verification", "warn", "tags: 1 row has no events", "");
 }
