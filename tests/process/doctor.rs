@@ -630,9 +630,12 @@ fn every_check_has_a_failing_case() {
     // Remove whitespace so that line breaks do not affect the search.
     let strip_whitespace = |text: &str| text.split_whitespace().collect::<String>();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let doctor = std::fs::read_dir(source.join("cli/doctor"))
-        .expect("list directory")
-        .map(|file| file.expect("directory entry").path());
+    let list = |dir: &Path| {
+        let entries = std::fs::read_dir(dir).expect("list directory");
+        Vec::from_iter(entries.map(|entry| entry.expect("directory entry").path()))
+    };
+    let modules = list(&source.join("cli/doctor")).into_iter();
+    let doctor = modules.flat_map(|path| if path.is_dir() { list(&path) } else { vec![path] });
     let mut checks = std::collections::BTreeSet::new();
     for file in doctor.chain([source.join("../core/src/maintenance/check.rs")]) {
         let code = strip_whitespace(

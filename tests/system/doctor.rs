@@ -41,9 +41,14 @@ fn inaccessible_files_are_reported_with_a_working_fix() {
     let detail = "the group shop can write";
     apply_fix(
         machine,
-        &run_doctor(machine).assert_finding("owner and mode", "warn", detail, "chmod 2770 /var/lib/outboxd"),
+        &run_doctor(machine).assert_finding("owner and mode", "warn", detail, "chmod g+rwxs /var/lib/outboxd"),
     );
     run_doctor(machine).assert_finding("owner and mode", "ok", "", "");
+
+    // A database that root has copied into place belongs to root.
+    machine.run(&["sh", "-c", &format!("chown root:root {DATABASE}* && chmod 0644 {DATABASE}*")]);
+    apply_fix(machine, &run_doctor(machine).assert_finding("owner and mode", "fail", "root:root", "chown outboxd "));
+    run_doctor(machine).assert_finding("owner and mode", "ok", "outboxd:root 0644", "");
 
     // An editor that recreates the file has this effect.
     machine.run(&["sh", "-c", "cd /etc/outboxd && chown root:root config.toml && chmod 0600 config.toml"]);

@@ -157,7 +157,15 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
                 None if required == Access::READ_OK => {
                     format!("assign it to one of that user's groups, and run `chmod g+r {shown}`")
                 }
-                None if required == Access::EXEC_OK => format!("allow access with `chmod a+x {shown}`"),
+                None if required == Access::EXEC_OK => {
+                    format!("move the database out of it, or let every user pass through it with `chmod a+x {shown}`")
+                }
+                // Others may use the directory, so a command that changes it would not be safe to paste.
+                None if metadata.is_dir() => {
+                    "if the directory is only for the database, make that user its owner, and otherwise move the \
+                     database to a directory of its own; or run outboxd as its owner (in a container, with `--user`)"
+                        .into()
+                }
                 None => format!(
                     "make that user its owner, or assign it to one of the user's groups and run `chmod g+rwX \
                      {shown}`, or run outboxd as its owner (in a container, with `--user`)"

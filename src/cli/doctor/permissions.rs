@@ -4,6 +4,8 @@
 //! Every user who may write the database must also be able to create and write its -wal and -shm files. Otherwise
 //! SQLite fails with "attempt to write a readonly database". The checks use only stat(2) and mode bits.
 
+mod remedy;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,6 +17,7 @@ use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::shell;
+use remedy::{Situation, quoted};
 
 const NAME: &str = "owner and mode";
 
@@ -114,14 +117,7 @@ fn evaluate_directory(dir: FileStat, has_files: bool, daemon: &Credentials, acco
         return Finding::ok(NAME, shown);
     }
     let who = accounts.user_name(daemon.uid);
-    let path = shell_quote(&dir.path);
-    let fix = match daemon.groups.contains(&dir.gid) {
-        _ if daemon.uid == dir.uid => format!("chmod u+rwx {path}"),
-        true => format!("chmod 2770 {path}"),
-        false => {
-            format!("usermod -aG {} {who} && chmod 2770 {path}, then restart the daemon", accounts.group_name(dir.gid))
-        }
-    };
+    let fix = Situation { dir: &dir, files: Vec::new(), daemon, accounts }.grant_access();
     Finding::fail(NAME, format!("the daemon's user {who} cannot {verb} {shown}"), fix)
 }
 
@@ -136,7 +132,6 @@ fn evaluate(
         let text = |e: &&FileStat| format!("{} {}", e.path.display(), e.describe(accounts));
         entries.iter().map(text).collect::<Vec<_>>().join(", ")
     };
-    let quoted = |entries: &[&FileStat]| entries.iter().map(|e| shell_quote(&e.path)).collect::<Vec<_>>().join(" ");
     // These are typically left by an administrator who opened the database as another user.
     let mismatched: Vec<&FileStat> =
         sidecars.iter().filter(|s| file.classes().iter().any(|who| file.permits(who) && !s.permits(who))).collect();
@@ -149,21 +144,12 @@ fn evaluate(
             format!("chown {owner} {0} && chmod {mode:04o} {0}", quoted(&mismatched)),
         );
     }
+    let situation = Situation { dir, files: [file].into_iter().chain(sidecars).collect(), daemon: writer, accounts };
     let denied: Vec<&FileStat> = [dir, file].into_iter().chain(sidecars).filter(|e| !e.permits(writer)).collect();
     if !denied.is_empty() {
         let who = accounts.user_name(writer.uid);
-        let mut fix = Vec::new();
-        if !writer.groups.contains(&file.gid) && writer.uid != file.uid {
-            fix.push(format!("usermod -aG {} {who}", accounts.group_name(file.gid)));
-        }
-        if dir.gid != file.gid {
-            fix.push(format!("chgrp {} {}", accounts.group_name(file.gid), quoted(&[dir])));
-        }
-        fix.push(format!("chmod 2770 {}", quoted(&[dir])));
-        let files: Vec<&FileStat> = [file].into_iter().chain(sidecars).collect();
-        fix.push(format!("chmod 0660 {}", quoted(&files)));
         let detail = format!("the daemon's user {who} cannot write {}", shown(&denied));
-        return Finding::fail(NAME, detail, format!("{}, then restart the daemon", fix.join(" && ")));
+        return Finding::fail(NAME, detail, situation.grant_access());
     }
     // The group can write the database, but cannot recreate the sidecar files after the last connection has closed.
     let [_, group] = file.classes();
@@ -172,7 +158,7 @@ fn evaluate(
         return Finding::warn(
             NAME,
             format!("the group {group} can write {}, but not its directory {}", shown(&[file]), shown(&[dir])),
-            format!("chgrp {group} {0} && chmod 2770 {0}", quoted(&[dir])),
+            situation.reconcile_group(),
         );
     }
     Finding::ok(NAME, shown(&[file]))
@@ -251,7 +237,7 @@ mod tests {
     use super::*;
 
     /// Each account has a user and a group with the same name and ID.
-    const ACCOUNTS: [(&str, u32); 4] = [("root", 0), ("outboxd", 990), ("shop", SHOP), ("clerk", CLERK)];
+    const ACCOUNTS: [(&str, u32); 5] = [("root", 0), ("sudo", 27), ("outboxd", 990), ("shop", SHOP), ("clerk", CLERK)];
     const SHOP: u32 = 1001;
     /// This user is also a member of the group `shop`.
     const CLERK: u32 = 1002;
@@ -298,7 +284,10 @@ mod tests {
         assert_eq!((denied["check"].as_str().unwrap(), denied["level"].as_str().unwrap()), ("directory", "fail"));
         let fix = |mode, has_files| check(mode, has_files).fix;
         assert_eq!([fix(0o770, true), fix(0o750, false)], ["", ""]);
-        assert_eq!([fix(0o750, true), fix(0o730, true), fix(0o710, false)], ["chmod 2770 /srv/data"; 3]);
+        assert_eq!(
+            [fix(0o750, true), fix(0o730, true), fix(0o710, false)],
+            ["chmod g+rwxs /srv/data, then restart the daemon"; 3]
+        );
     }
 
     fn check_modes(dir: u32, file: u32, sidecars: &[FileStat], writer: &Credentials) -> Finding {
@@ -319,9 +308,40 @@ mod tests {
         let found = check_modes(0o755, 0o644, &[], &Credentials { uid: 990, groups: vec![990] });
         assert_eq!(
             found.fix,
-            "usermod -aG shop outboxd && chmod 2770 /srv/data && chmod 0660 /srv/data/app.db, then restart the daemon"
+            "usermod -aG shop outboxd && chmod g+rwxs /srv/data && chmod g+rw /srv/data/app.db, then restart the daemon"
         );
         assert!(found.detail.starts_with("the daemon's user outboxd cannot write /srv/data shop:shop 0755"));
+    }
+
+    #[test]
+    fn fix_names_no_privileged_group_and_changes_no_shared_directory() {
+        const AS_OWNER: &str = "run the daemon as the owner, shop;";
+        const MOVE: &str = "keep the database in a directory that has nothing else";
+        const CHOWN: &str = "chown outboxd app.db, then restart the daemon";
+        let daemon = Credentials { uid: 990, groups: vec![990] };
+        for (path, (dir_uid, dir_gid, dir_mode), (uid, gid, mode), expected) in [
+            ("/tmp", (0, 0, 0o1777), (0, 0, 0o644), CHOWN),
+            ("/var/lib/outboxd", (990, 990, 0o750), (0, 0, 0o644), CHOWN),
+            ("/srv", (0, 0, 0o755), (0, 0, 0o644), MOVE),
+            ("/srv", (0, 0, 0o755), (SHOP, SHOP, 0o644), MOVE),
+            ("/srv", (0, 0, 0o755), (990, 990, 0o644), MOVE),
+            ("/tmp", (0, 0, 0o1777), (SHOP, SHOP, 0o644), AS_OWNER),
+            ("/home/shop", (SHOP, SHOP, 0o755), (SHOP, SHOP, 0o644), AS_OWNER),
+            ("/srv/www", (SHOP, CLERK, 0o750), (SHOP, SHOP, 0o644), AS_OWNER),
+            ("/srv/shop", (SHOP, 0, 0o755), (SHOP, 0, 0o644), AS_OWNER),
+            ("/srv/shop", (SHOP, 27, 0o755), (SHOP, 27, 0o644), AS_OWNER),
+            ("/tmp", (0, 0, 0o1777), (990, 990, 0o444), "chmod u+rwX app.db,"),
+            ("/srv/shop", (0, SHOP, 0o750), (SHOP, SHOP, 0o644), "usermod -aG shop outboxd && chmod g+rwxs /srv/shop"),
+        ] {
+            let dir = FileStat { required: 0o3, ..at(path, dir_uid, dir_gid, dir_mode) };
+            let fix = evaluate(&at("app.db", uid, gid, mode), &dir, &[], &daemon, &FakeAccounts).fix;
+            assert!(fix.starts_with(expected), "{dir:?}, owner {uid}:{gid}: {fix}");
+        }
+        let tenants = evaluate_directory(at("/data", 0, 0, 0o755), true, &daemon, &FakeAccounts);
+        assert!(tenants.fix.starts_with("keep the tenants in a directory"), "{tenants:?}");
+        let root = Credentials { uid: 0, groups: vec![0] };
+        let half = evaluate(&at("app.db", 0, SHOP, 0o660), &at("/data", 0, 0, 0o755), &[], &root, &FakeAccounts);
+        assert!(half.fix.contains("chmod g-w app.db") && !half.fix.contains("/data"), "{half:?}");
     }
 
     #[test]
@@ -332,7 +352,7 @@ mod tests {
         assert_eq!(check_modes(0o2770, 0o660, &[], &member).level, Ok);
         assert_eq!(check_modes(0o755, 0o644, &[], &owner).level, Ok);
         let half = check_modes(0o2755, 0o660, &[], &owner);
-        assert_eq!((half.level, half.fix.as_str()), (Warn, "chgrp shop /srv/data && chmod 2770 /srv/data"));
+        assert_eq!((half.level, half.fix.as_str()), (Warn, "chmod g+rwxs /srv/data"));
     }
 
     #[test]
