@@ -514,7 +514,11 @@ mod tests {
         let first: Vec<&str> = text.lines().take(4).collect();
         assert!(first[0].contains(" paused, started ") && first[0].contains(" ago (since "), "{text}");
         assert!(first[1].starts_with("  !! NATS is unreachable: Since 2027-01-15T08:00:00.000Z. "), "{text}");
-        assert_eq!(first[2], "  !! 1 event failed: No other events are blocked.");
+        assert_eq!(
+            first[2],
+            "  !! 1 event failed: No other events are blocked. `outboxd events list --status failed` shows the reasons. \
+             Fix the cause, then run `outboxd events retry ID`."
+        );
         assert_eq!(first[3], "  !  Publishing is paused: Until 2027-01-15T08:01:00.000Z.");
         assert!(text.contains("nats       not connected since 2027-01-15T08:00:00.000Z, connection refused"), "{text}");
         assert!(text.contains("paused     until 2027-01-15T08:01:00.000Z"), "{text}");

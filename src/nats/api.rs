@@ -206,8 +206,8 @@ impl Api {
     fn no_responders(&self, what: &'static str) -> RequestError {
         let why = match self.prefix.as_str() {
             DEFAULT_PREFIX => {
-                "no JetStream: it is disabled for this account or on the server (a full disk disables it until the \
-                 server restarts)"
+                "no JetStream: the server was started without -js, the account has no JetStream, or a full disk has \
+                 disabled it until the server restarts"
                     .into()
             }
             _ => format!(

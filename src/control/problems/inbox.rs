@@ -64,6 +64,7 @@ pub(super) fn dead_letters(InboxCounts { dead, emptied, .. }: InboxCounts) -> De
     if emptied > 0 {
         fix += &format!("; `{}` applies those without content", suggest!(InboxReplay, "--all"));
     }
+    let detail = format!("{detail} `{list}` shows the reasons. Fix the cause, then run `{retry}`.");
     Description::new(count(dead, "inbound dead letter"), detail)
         .in_doctor(format!("{dead} waiting to be retried or discarded"), fix)
 }

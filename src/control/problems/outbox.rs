@@ -82,6 +82,7 @@ pub(super) fn events_failed(OutboxCounts { failed, held_aggregates, .. }: Outbox
     let retry = suggest!(EventsRetry, "ID");
     let discard = suggest!(EventsDiscard, "ID", "--reason", "WHY");
     let fix = format!("see the errors with `{list}`, then run `{retry}` or `{discard}`");
+    let detail = format!("{detail} `{list}` shows the reasons. Fix the cause, then run `{retry}`.");
     Description::new(&headline, detail)
         .in_list(format!("{headline}; see `{list}`"))
         .in_doctor(format!("{failed} failed, {held} blocked behind a failed event"), fix)
