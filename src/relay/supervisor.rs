@@ -229,10 +229,8 @@ impl SupervisorState {
                         );
                     }
                     LeadershipClaim::Reclaim(_) => {
-                        tracing::info!(
-                            tenant,
-                            "the schema has changed, or the database was emptied or restored; reading the outbox again"
-                        );
+                        // Usually a migration is the cause, or a table that the daemon itself has added.
+                        tracing::info!(tenant, "the schema or the outbox has changed; reading the outbox again");
                     }
                 }
                 if let Some(broker) = &self.args.broker {
