@@ -4,15 +4,15 @@ use clap::Command;
 
 pub(super) const OVERVIEW: &str = "\
 Examples:
-  outboxd dev --capture-from app.db --capture jobs     See the events of your own table
-  outboxd run --capture-from app.db --capture jobs --webhook URL     Post them to a URL
-  outboxd db init app.db                         Or use the inline setup: add the outbox to app.db
-  outboxd run --database app.db                  and publish its events to a local NATS server
+  outboxd db init app.db                         Add the outbox to an application's database
+  outboxd run --database app.db                  Publish its events to a local NATS server
+  outboxd run --database app.db --webhook URL    Post them to a URL instead
   outboxd status                                 Show the daemon's state and the backlog
   outboxd doctor                                 Diagnose problems and suggest fixes
   outboxd events list --status failed            List failed events and their errors
   outboxd events retry evt-01K6W3P8Y7            Retry a failed event
   outboxd explain 10077                          Explain an error code
+  outboxd dev --capture-from app.db --capture jobs     See the row changes of a table as events
 
 Exit codes: 0 ok, 1 failure, 2 usage, 3 partial, 69 unavailable, 70 internal, 78 configuration.
 See `outboxd explain CODE` for details.";
@@ -21,11 +21,12 @@ See `outboxd explain CODE` for details.";
 const EXAMPLES: &str = r#"
 ## run
   outboxd run
-  outboxd run --capture-from shop.db --capture orders --webhook https://example.com/events
-  outboxd run --capture-from shop.db --capture orders --read-only
+  outboxd run --database shop.db
   outboxd --config plant-a.toml run --grace 5s
   outboxd run --database shop.db --webhook https://example.com/events
   outboxd run --database shop.db --webhook https://example.com/events --webhook-secret-file secret
+  outboxd run --capture-from shop.db --capture orders --webhook https://example.com/events
+  outboxd run --capture-from shop.db --capture orders --read-only
   outboxd run --database copy.db --copy          Keep the tables of `copy init` up to date
 
 --webhook needs no configuration file. Variables such as OUTBOXD_WEBHOOK_HEADERS_FILE set the
@@ -55,7 +56,7 @@ Exits with 78 if the database has published to another stream, and with 69 if a 
 If no daemon is running, the statistics are read from the database. Without --check, the exit code
 is 0 in every state.
 --check reports the same result as /livez and fails only if a restart could help. The daemon counts
-as healthy while a destination is down, the disk is full or publishing is paused; `status` shows why.
+as healthy while a destination is down, the disk is full or publishing is paused.
 
 ## tenants list
   outboxd tenants
@@ -178,9 +179,9 @@ Exits with 0 only if every event arrived exactly once, in order and unmodified.
   outboxd version
 
 ## db init
-  outboxd db init --tenant acme                  Create a tenant's file
-  outboxd db init                                Use the configured database
   outboxd db init shop.db
+  outboxd db init                                Use the configured database
+  outboxd db init --tenant acme                  Create a tenant's file
   outboxd db init --example                      Also create the example table `assets`
 
 Your own tables are not modified. Running it again is safe and only recreates missing objects.
@@ -348,8 +349,8 @@ received. If the command is interrupted, run it again.
   outboxd inbox retry --all
   outboxd inbox retry --state waiting --all
 
-Each message is applied immediately. If it fails again, it remains a dead letter or keeps waiting, with the new
-error. A waiting event is retried only after the earlier events of its aggregate.
+Each message is applied immediately. If it fails again, it remains a dead letter or keeps waiting,
+with the new error. A waiting event is retried only after the earlier events of its aggregate.
 
 ## inbox replay
   outboxd inbox replay --type 'order.*' --dry-run
@@ -540,6 +541,12 @@ mod tests {
                 assert!(parsed.is_ok(), "{example}\n{}", parsed.err().map(|e| e.to_string()).unwrap_or_default());
             }
         }
+    }
+
+    /// clap would break a longer line, and leave its last words on a line of their own.
+    #[test]
+    fn every_line_fits_in_100_columns() {
+        assert_eq!(super::EXAMPLES.lines().find(|line| line.chars().count() > 100), None);
     }
 
     #[test]

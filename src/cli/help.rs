@@ -52,6 +52,17 @@ mod tests {
     }
 
     #[test]
+    fn global_options_follow_those_of_a_subcommand() {
+        let help = Cli::command().try_get_matches_from(["outboxd", "inbox", "retry", "--help"]).unwrap_err();
+        let help = help.to_string();
+        let (own, global) = help.split_once("Global options:").unwrap();
+        for option in ["--config", "--database", "--tenant"] {
+            assert!(global.contains(option) && !own.contains(option), "{help}");
+        }
+        assert!(own.contains("--matching"), "{help}");
+    }
+
+    #[test]
     fn every_line_fits_in_100_columns() {
         let help = Cli::command().render_help().to_string();
         assert_eq!(help.lines().find(|line| line.len() > 100), None);

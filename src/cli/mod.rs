@@ -59,22 +59,25 @@ use tenants::Scope;
 use crate::config::LoadOptions;
 use outboxd_core::suggestion::Tenants;
 
+/// The heading of the options that every subcommand has.
+const GLOBAL: &str = "Global options";
+
 /// The transactional outbox for SQLite, delivered to webhooks or NATS JetStream.
 #[derive(Debug, Parser)]
 #[command(name = "outboxd", version, after_help = examples::OVERVIEW, propagate_version = false, max_term_width = 100)]
 #[command(help_template = help::template(), mut_subcommands = examples::add)]
 pub struct Cli {
     /// Configuration file [default: $OUTBOXD_CONFIG, /etc/outboxd/config.toml or ./config.toml]
-    #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILE", value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
 
     /// Database file, or a pattern such as 'tenants/{tenant}.db'; overrides database.path and makes the
     /// configuration file optional
-    #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILE", value_hint = ValueHint::FilePath)]
     database: Option<PathBuf>,
 
     /// Work on this tenant's file, if the database path contains {tenant}
-    #[arg(long, global = true, value_name = "NAME", value_hint = ValueHint::Other)]
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "NAME", value_hint = ValueHint::Other)]
     tenant: Option<String>,
 
     #[command(subcommand)]

@@ -106,13 +106,16 @@ fn collect_commands(node: &Node, path: &str, names: &mut Names) {
         let mut words = line.split([' ', ',']).filter(|word| !word.is_empty());
         match (indent, section) {
             (0, _) if !line.is_empty() => section = line,
-            (2, title) if title.ends_with(':') && !["Options:", "Arguments:", "Examples:"].contains(&title) => {
+            (2, title)
+                if title.ends_with(':')
+                    && !["Options:", "Global options:", "Arguments:", "Examples:"].contains(&title) =>
+            {
                 if let Some(name) = words.next().filter(|name| *name != "help") {
                     names.insert(format!("command {path}{name}"));
                     collect_commands(node, &format!("{path}{name} "), names);
                 }
             }
-            (2..=6, "Options:") => {
+            (2..=6, "Options:" | "Global options:") => {
                 names.extend(words.take_while(|word| word.starts_with('-')).map(|flag| format!("flag {path}{flag}")));
             }
             _ => {}
