@@ -316,6 +316,22 @@ fn retry_of_an_overtaken_dead_letter_comes_with_a_warning() {
 }
 
 #[test]
+fn dead_letters_show_their_aggregate_or_else_their_subject() {
+    const ROWS: &str =
+        "INSERT INTO inbox_events (event_type, aggregate_type, aggregate_id, subject, payload, state, reason)
+        VALUES ('order.paid', 'order', '7', 'events.one', '', 'dead', 'a bug'),
+          ('ping', NULL, NULL, 'events.<two>', '', 'dead', 'noise')";
+    let fixture = Fixture::new();
+    application::open(&fixture.node.database()).expect("opened").execute_batch(ROWS).expect("inserted");
+    fixture.open_with_key();
+    fixture.browser.open(&format!("{}#/inbox", fixture.address));
+    fixture.browser.await_text("noise");
+    // Unlike the cell of the message's id, this kind of cell is also shown on a phone.
+    let cells = "return [...document.querySelectorAll('td.of')].map((cell) => cell.textContent).sort().join()";
+    assert_eq!(fixture.browser.run(cells), "events.<two>,order/7");
+}
+
+#[test]
 fn viewing_is_open_but_actions_require_a_key() {
     let fixture = Fixture::new();
     fixture.commit_poison();

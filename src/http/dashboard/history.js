@@ -54,6 +54,15 @@ export const RANGES = {
   day: { label: "Day", seconds: 86_400, ring: "day" },
 };
 
+/** Up to this uptime, the chart of an hour would be mostly empty. */
+const YOUNG_SECONDS = 900;
+
+/**
+ * Returns the range on which the charts open, unless the address names one.
+ * @param {{ uptime_seconds: number }} status
+ */
+export const initialRange = (status) => (status.uptime_seconds < YOUNG_SECONDS ? "5min" : "hour");
+
 /** @type {Chart[]} */
 const INBOX = [
   { title: "Applied per second", unit: "rate", series: [{ pick: (sample) => sample.applied_per_second }] },

@@ -122,6 +122,15 @@ export function actions(acts, noun, all, { confirm, redraw }) {
   );
 }
 
+/** Returns the aggregate of a dead letter, or its subject if it has none. */
+function about({ aggregate_type: type, aggregate_id: id, aggregate_version: version, subject }) {
+  if (id === null) return h("span", { class: "id" }, subject);
+  return [
+    h("span", { class: "id" }, type === null ? id : `${type}/${id}`),
+    version !== null && h("small", {}, `version ${version}`),
+  ];
+}
+
 export function inbox(root, { letters }, tools) {
   const tick = ticks(letters, (row) => row.id, tools.redraw);
   const overtaken = letters.some((row) => row.may_be_overtaken)
@@ -141,10 +150,11 @@ export function inbox(root, { letters }, tools) {
       name: "Message",
       kind: "name",
       value: (row) => [
-        h("b", {}, row.event_type ?? row.subject),
+        h("b", {}, row.event_type ?? "Unknown type"),
         h("small", { class: "id" }, row.event_id ?? "no event id"),
       ],
     },
+    { name: "About", kind: "of", value: about },
     {
       name: "Reason",
       value: (row) => [row.reason, row.may_be_overtaken && h("small", {}, "Later events may have passed it.")],

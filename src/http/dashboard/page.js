@@ -3,7 +3,7 @@
 import { captures } from "./captures.js";
 import { button, count, fill, h, instant, number, time, when } from "./dom.js";
 import * as outbox from "./events.js";
-import { RANGES } from "./history.js";
+import { initialRange, RANGES } from "./history.js";
 import * as lists from "./lists.js";
 import { overview } from "./overview.js";
 import * as requests from "./requests.js";
@@ -27,7 +27,7 @@ const MOST = 500;
 const part = ({ verb }) => (verb === "inbox_retry" ? 4 : 1000);
 
 const main = document.getElementById("main");
-const known = { status: null, span: range() ?? "hour", history: { hour: [], day: [] }, log: [], rows: first() };
+const known = { status: null, span: range(), history: { hour: [], day: [] }, log: [], rows: first() };
 
 // ---- the key of `outboxd dashboard`, for as long as this tab is open
 
@@ -133,6 +133,7 @@ function shut(error) {
 const readStatus = every(STATUS_EVERY, async () => {
   const isFirst = !known.status;
   known.status = await request("/v1/status").catch(shut);
+  known.span ??= initialRange(known.status);
   if (hasTenants() && route().view === "overview") {
     // Without a key, the status still names the tenants with a problem.
     known.worst = (await request(`/v1/tenants?limit=${tenants.PREVIEW_ROWS}`).catch(() => null))?.tenants;

@@ -37,8 +37,8 @@ fn charts_of_a_young_daemon_have_axes_and_the_chosen_range() {
     let browser = Browser::start(world.path());
     browser.open(&address);
     await_texts(&browser, ".chart:first-child .y-axis span", &["150", "100", "50", "0"]);
-    assert_eq!(browser.run(MINUTES), 60);
-    for (range, minutes) in [("Day", 1440), ("5 min", 5)] {
+    assert_eq!(browser.run(MINUTES), 5);
+    for (range, minutes) in [("Day", 1440), ("Hour", 60), ("5 min", 5)] {
         browser.click(range);
         await_texts(&browser, "[aria-pressed=true]", &[range]);
         assert_eq!(browser.run(MINUTES), minutes);
