@@ -6,7 +6,6 @@ use crate::cli::context::Context;
 use crate::cli::render::escape_control;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
-use crate::config::KeyChange;
 use crate::control::protocol::Request;
 use crate::control::{ReloadOutcome, ReloadResult};
 use outboxd_core::suggest;
@@ -42,9 +41,7 @@ impl Report for ReloadResult {
             other => format!("reload {other}: generation {generation}, digest {digest}"),
         }];
         lines.extend(message.lines().map(|line| format!("  {line}")));
-        for KeyChange { key, old, new, class } in changed {
-            lines.push(format!("  {key}: {old} -> {new} ({})", class.as_str()));
-        }
+        lines.extend(changed.iter().map(|change| format!("  {change} ({})", change.class.as_str())));
         if self.exit() == Exit::Ok {
             out.lines(lines)
         } else {
@@ -61,6 +58,7 @@ impl Report for ReloadResult {
 mod tests {
     use super::*;
     use crate::cli::report::text_of;
+    use crate::config::KeyChange;
     use crate::config::keys::ReloadClass;
 
     #[test]
@@ -78,8 +76,13 @@ mod tests {
 
     #[test]
     fn accepted_reload_shows_the_changes() {
-        let changed =
-            KeyChange { key: "relay.batch".into(), old: "512".into(), new: "64".into(), class: ReloadClass::Hot };
+        let changed = KeyChange {
+            key: "relay.batch".into(),
+            old: "512".into(),
+            new: "64".into(),
+            class: ReloadClass::Hot,
+            summary: None,
+        };
         let reloaded = ReloadResult {
             result: ReloadOutcome::Ok,
             generation: 2,

@@ -4,9 +4,10 @@ use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::keys::{Attribute, Config, ReloadClass};
+use crate::config::keys::{Attribute, Config, Handler, ReloadClass};
 use crate::config::load::LoadedConfig;
-use crate::config::tables::{REPEATED_TABLES, RepeatedTable, WEBHOOK, entries};
+use crate::config::tables::{KeyEntry, REPEATED_TABLES, RepeatedTable, WEBHOOK, entries};
+use crate::config::value::{Value, quoted};
 
 /// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,19 +20,48 @@ pub struct KeyChange {
     pub old: String,
     pub new: String,
     pub class: ReloadClass,
+    /// For a list of handlers, which of them differ. Text output has this in place of the two values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub summary: Option<String>,
 }
 
 impl KeyChange {
+    fn new(key: impl Into<String>, old: impl Into<String>, new: impl Into<String>, class: ReloadClass) -> Self {
+        Self { key: key.into(), old: old.into(), new: new.into(), class, summary: None }
+    }
+
     /// Creates a change whose values are not shown.
     fn of_content(key: String, class: ReloadClass) -> Self {
-        Self { key, old: "(old content)".into(), new: "(new content)".into(), class }
+        Self::new(key, "(old content)", "(new content)", class)
+    }
+
+    fn between(old: &KeyEntry, new: &KeyEntry) -> Self {
+        let summary = match (&old.value, &new.value) {
+            (Value::Handlers(old), Value::Handlers(new)) => Some(summarize_handlers(old, new)),
+            _ => None,
+        };
+        Self { summary, ..Self::new(&new.name, old.text(), new.text(), new.key.class) }
     }
 }
 
 impl std::fmt::Display for KeyChange {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {} -> {}", self.key, self.old, self.new)
+        match &self.summary {
+            Some(summary) => write!(f, "{}: {summary}", self.key),
+            None => write!(f, "{}: {} -> {}", self.key, self.old, self.new),
+        }
     }
+}
+
+/// Names the handlers that were added, changed or removed, by their event types.
+fn summarize_handlers(old: &[Handler], new: &[Handler]) -> String {
+    let has_type = |list: &[Handler], handler: &Handler| list.iter().any(|one| one.event_type == handler.event_type);
+    let differing = new.iter().filter(|handler| !old.contains(handler));
+    let differing = differing.map(|handler| (if has_type(old, handler) { "changed" } else { "added" }, handler));
+    let removed = old.iter().filter(|handler| !has_type(new, handler)).map(|handler| ("removed", handler));
+    let describe = |(change, handler): (&str, &Handler)| format!("{change} {}", quoted(&handler.event_type));
+    let parts = Vec::from_iter(differing.chain(removed).map(describe));
+    if parts.is_empty() { "reordered".into() } else { parts.join(", ") }
 }
 
 /// The changes that a reload would apply, in file order.
@@ -104,7 +134,7 @@ pub fn diff(running: &Config, next: &Config) -> ReloadPlan {
         let old = before.get(&new.name).filter(|old| old.value != new.value)?;
         Some(match new.key.attribute {
             Attribute::Unlogged => KeyChange::of_content(new.name, new.key.class),
-            _ => KeyChange { old: old.text(), new: new.text(), class: new.key.class, key: new.name },
+            _ => KeyChange::between(old, &new),
         })
     });
     let changed_tables = REPEATED_TABLES.into_iter().flat_map(|table| added_and_removed(table, running, next));
@@ -115,16 +145,16 @@ pub fn diff(running: &Config, next: &Config) -> ReloadPlan {
 fn added_and_removed(table: &RepeatedTable, running: &Config, next: &Config) -> Vec<KeyChange> {
     let before = table.display_names(running);
     let after = table.display_names(next);
-    let change =
-        |key: &str, old: &str, new: &str, class| KeyChange { key: key.into(), old: old.into(), new: new.into(), class };
     if table.label.is_some() {
         let removed = before.iter().filter(|name| !after.contains(name));
         let added = after.iter().filter(|name| !before.contains(name));
-        let removed = removed.map(|name| change(name, "(configured)", "(absent)", ReloadClass::Hot));
-        return removed.chain(added.map(|name| change(name, "(absent)", "(configured)", ReloadClass::Hot))).collect();
+        let removed = removed.map(|name| KeyChange::new(name, "(configured)", "(absent)", ReloadClass::Hot));
+        return removed
+            .chain(added.map(|name| KeyChange::new(name, "(absent)", "(configured)", ReloadClass::Hot)))
+            .collect();
     }
     let tables = |n: usize| format!("{n} {}", if n == 1 { "table" } else { "tables" });
     let old = tables(before.len());
     let new = tables(after.len());
-    if old == new { Vec::new() } else { vec![change(table.name, &old, &new, ReloadClass::Restart)] }
+    if old == new { Vec::new() } else { vec![KeyChange::new(table.name, old, new, ReloadClass::Restart)] }
 }

@@ -1,7 +1,7 @@
 //! The reload plan: which keys changed, and how each change is applied.
 
 use outboxd::config::keys::{KEYS, ReloadClass};
-use outboxd::config::{self, Config, LoadOptions};
+use outboxd::config::{self, Config, Handler, LoadOptions};
 use proptest::prelude::*;
 
 use super::parse;
@@ -21,13 +21,36 @@ fn plan_lists_key_old_value_new_value_and_class() {
         ("database.path: \"/srv/app/outboxd.db\" -> \"/srv/app/other.db\"", ReloadClass::Restart),
         ("nats.user: \"***\" -> \"***\"", ReloadClass::Reconnect),
         ("relay.batch: 512 -> 64", ReloadClass::Hot),
-        ("inbox.handler: [] -> [{ event_type = \"*\", apply = \"store\" }]", ReloadClass::Hot),
+        ("inbox.handler: added \"*\"", ReloadClass::Hot),
     ];
     assert_eq!(shown, expected.map(|(text, class)| (text.to_owned(), class)));
     let refusal = plan.rejection_reason().unwrap();
     assert!(refusal.contains("database.path") && !refusal.contains("relay.batch"), "{refusal}");
     assert!(plan.needs_reconnect(&["nats."]) && !plan.needs_reconnect(&["relay.", "inbox."]));
     assert!(plan.affects("relay.batch") && plan.affects("relay.") && !plan.affects("relay"));
+}
+
+#[test]
+fn changed_handlers_are_named_without_their_sql() {
+    let with_handlers = |handlers: &[(&str, &str)]| {
+        let handler = |(event_type, sql): &(&str, &str)| Handler {
+            event_type: (*event_type).into(),
+            sql: (*sql).into(),
+            ..Handler::default()
+        };
+        let mut config = Config::default();
+        config.inbox.handler = handlers.iter().map(handler).collect();
+        config
+    };
+    let old = with_handlers(&[("kept", "SELECT 1"), ("fixed", "SELECT 2"), ("gone", "SELECT 3")]);
+    let new = with_handlers(&[("kept", "SELECT 1"), ("fixed", "SELECT 4"), ("new.*", "SELECT 5")]);
+    let change = config::diff(&old, &new).changed.remove(0);
+    assert_eq!(change.to_string(), r#"inbox.handler: changed "fixed", added "new.*", removed "gone""#);
+    let json = serde_json::json!(change);
+    assert!(json["old"].to_string().contains("SELECT 2") && json["new"].to_string().contains("SELECT 4"), "{json}");
+
+    let reordered = with_handlers(&[("gone", "SELECT 3"), ("kept", "SELECT 1"), ("fixed", "SELECT 2")]);
+    assert_eq!(config::diff(&old, &reordered).changed[0].to_string(), "inbox.handler: reordered");
 }
 
 #[test]
