@@ -323,6 +323,14 @@ fn missing_leader_finding(cluster: &Cluster) -> Option<StreamFinding> {
     Some(StreamFinding::new(Severity::Fatal, "leader", &actual, "", fix))
 }
 
+/// Returns what to do about a server that has stopped storing messages without saying why.
+pub(crate) fn full_disk_advice(stream: &str) -> String {
+    format!(
+        "if the server's disk is full, free some space, restart the server, and set a limit such as \
+         `nats stream edit {stream} --max-age=30d`"
+    )
+}
+
 /// Advice on separating sites that are connected through leaf nodes.
 pub(crate) const LEAF_NODE_ADVICE: &str = "leaf nodes share subjects: give each site its own with relay.subject = \
                          \"events.{source}.{aggregate_type}.{aggregate_id}.{event}\" and stream.subjects = \

@@ -5,7 +5,9 @@ use outboxd_lab::server::ServerOptions;
 
 use super::storage::Tmpfs;
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, await_status, count_by_status, query_i64, s};
+use super::support::{
+    World, assert_delivered, await_published, await_status, count_by_status, eventually, query_i64, s,
+};
 
 #[test]
 fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
@@ -35,6 +37,10 @@ fn full_nats_disk_loses_no_events_and_counts_no_attempts() {
     let nats_lines = log.lines().filter(|line| line.contains("outboxd::nats")).count();
     assert!(nats_lines <= 12, "state changes should be logged, but not every probe: {log}");
     assert_eq!(count_by_status(&node, "failed"), 0);
+    eventually("the advice to limit the stream", s(60), || {
+        let report = node.cli(&["doctor"]).expect("run command").stdout;
+        if report.contains("nats stream edit EVENTS --max-age") { Ok(()) } else { Err(report) }
+    });
 
     std::fs::remove_file(&ballast).expect("ballast removed");
     // A nats-server that runs out of space disables JetStream until it is restarted.

@@ -139,11 +139,11 @@ async fn check_relay(
         Ok(None) => return findings.push(no_stream(config, inspector.stream_with_subjects(&settings).await)),
         Err(error) => {
             let fix = match inspector.has_permission_errors() {
-                true => PERMISSIONS_FIX,
-                false => {
-                    "enable JetStream for the server and the account (nats-server -js, or jetstream { }); restart \
-                     the server if its disk was full"
-                }
+                true => PERMISSIONS_FIX.into(),
+                false => format!(
+                    "enable JetStream for the server and the account (nats-server -js, or jetstream {{ }}); {}",
+                    stream_setup::full_disk_advice(&config.stream.name)
+                ),
             };
             return findings.push(Finding::fail("stream", error.to_string(), fix));
         }
@@ -224,7 +224,8 @@ fn check_stream(name: &str, stream: &StreamDiagnostics) -> Vec<Finding> {
     }
     let usage = format!("{name}: {} messages, {}", view.size.messages, bytes(view.size.bytes));
     let raise_limit = format!(
-        "raise the limit with `nats stream edit {name} --max-bytes=...` or `--max-msgs=...`, or purge old messages"
+        "raise the limit with `nats stream edit {name} --max-bytes=...` or `--max-msgs=...`, or let old messages \
+         expire with `--max-age=30d`"
     );
     findings.push(match (&view.full, *used) {
         (Some(full), _) => Finding::fail("stream", format!("{name}: {full}"), raise_limit),

@@ -490,7 +490,9 @@ impl PublishSession {
         self.reporter.count_ack_timeouts(expired);
         let wait = self.settings.ack_wait;
         if self.state == SessionState::Up && self.health.on_ack_timeout(now, wait) {
-            self.set_unusable(format!("nothing was acknowledged for {}", humantime::format_duration(wait)));
+            // A server that cannot write a message may only log that, and send no error.
+            let advice = stream_setup::full_disk_advice(&self.settings.stream.name);
+            self.set_unusable(format!("nothing was acknowledged for {}; {advice}", humantime::format_duration(wait)));
         }
     }
 
