@@ -20,7 +20,7 @@ const CORE_LAYERS: Layers = &[
     ("rate_limiter", &["event"]),
     ("wire", &["event"]),
     ("jetstream", &["event", "limits", "text", "wire"]),
-    ("sqlite", &["event", "limits", "platform"]),
+    ("sqlite", &["event", "limits", "platform", "suggestion"]),
     ("schema", &["event", "limits", "sqlite"]),
     ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
     ("enqueue", &["event", "outbox", "schema", "sqlite"]),

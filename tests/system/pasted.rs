@@ -58,6 +58,24 @@ fn inline_capture_page_runs_in_an_empty_directory() {
 }
 
 #[test]
+fn own_table_named_outbox_events_is_refused_with_a_way_that_works() {
+    let page = include_str!("../../docs/producing/existing.md");
+    let (_, section) = page.split_once("### A table named `outbox_events`").unwrap();
+    let mut terminal = Terminal::with_installed_programs();
+    terminal.run("nats-server -js -a 127.0.0.1 -sd nats -l nats.log &");
+    terminal.follow(section);
+    let insert = "INSERT INTO outbox_events (topic, entity, body) VALUES ('invoice.sent', 'inv-7', '{}')";
+    terminal.run(&format!("sqlite3 -cmd '.timeout 5000' app.db \"{insert}\""));
+    terminal.repeat("outboxd events list --database outboxd.db --status published", "invoice/inv-7");
+    terminal.run("sqlite3 new.db 'CREATE TABLE outbox_events (id INTEGER PRIMARY KEY, topic TEXT)'");
+    for command in ["db init", "db migrate"] {
+        let refusal = terminal.run(&format!("outboxd {command} new.db 2>&1 || true"));
+        assert!(refusal.contains("db schema --emit-table") && refusal.contains("--capture outboxd_emit"), "{refusal}");
+        assert!(!refusal.contains("WAL mode"), "{refusal}");
+    }
+}
+
+#[test]
 fn copy_page_runs_in_an_empty_directory() {
     let (single, merged) = include_str!("../../docs/copy.md").split_once("## Merging several sources").unwrap();
     let mut terminal = Terminal::with_installed_programs();

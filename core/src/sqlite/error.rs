@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::suggest;
+use crate::suggestion::Target;
 use rusqlite::ErrorCode;
 
 /// A SQLite error and the operation that caused it. Displays as SQLite's message.
@@ -107,7 +108,7 @@ pub enum StoreError {
     #[error("{} has classic outbox tables; convert them with `{migrate}`, which keeps all rows", path.display(), migrate = suggest!(DbMigrate))]
     Classic { path: PathBuf },
     /// A table has one of our names, but neither our layout nor the classic one.
-    #[error("{} has an incompatible table {table}: {why}", path.display())]
+    #[error("{} has an incompatible table {table}: {why}{}", path.display(), foreign_advice(path, table))]
     Foreign { path: PathBuf, table: String, why: String },
     #[error("{} has schema version {found}, older than this outboxd's version {known}; upgrade it with `{migrate}`", path.display(), migrate = suggest!(DbMigrate))]
     Older { path: PathBuf, found: i64, known: i64 },
@@ -154,6 +155,21 @@ pub(crate) fn upgrade_backup_path(database: &Path, version: i64) -> PathBuf {
 
 fn pid_suffix(pid: Option<i32>) -> String {
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
+}
+
+/// Returns the ways to use outboxd beside an application's own `outbox_events`, as the end of a message.
+fn foreign_advice(database: &Path, table: &str) -> String {
+    if table != "outbox_events" {
+        return String::new();
+    }
+    // In the external setup, the file is not the --database of the current command.
+    let schema = suggest!(DbSchema, "--emit-table").render(&Target::default());
+    let run = suggest!(Run, "--capture-from", database.display(), "--capture", "outboxd_emit");
+    let run = run.render(&Target::default());
+    format!(
+        ". Either rename that table, or keep it and use the external setup: create the table that `{schema}` prints, \
+         and start `{run}`. See docs/producing/existing.md#any-other-layout"
+    )
 }
 
 /// Returns advice for a database that a later release has upgraded. Mentions the backup only if it exists.

@@ -14,7 +14,7 @@ use outboxd_core::schema::migration_tools;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::suggest;
 
-fn open(path: &Path) -> Result<Connection, CliError> {
+pub(super) fn open(path: &Path) -> Result<Connection, CliError> {
     Ok(connection::open(path, Access::Read, &ConnectionSettings::default())?.conn)
 }
 

@@ -1,5 +1,7 @@
 //! `outboxd db migrate`.
 
+use std::path::Path;
+
 use serde::{Serialize, Serializer};
 
 use super::advice::{self, ApplicationAdvice};
@@ -11,7 +13,7 @@ use crate::cli::{CliError, render};
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::maintenance::classic::ConversionPlan;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
-use outboxd_core::schema::{SchemaLayout, ddl};
+use outboxd_core::schema::{self, SchemaLayout, ddl};
 use outboxd_core::sqlite::connection;
 
 pub(super) struct Migrated {
@@ -31,7 +33,7 @@ pub(super) fn migrate(
     json: JsonFlag,
 ) -> Result<Migrated, CliError> {
     let path = context.database();
-    let wal_notice = if dry_run { None } else { connection::wal_conversion_notice(path)? };
+    let wal_notice = if dry_run { None } else { wal_notice(path)? };
     let wal_notice = advice::announce(context, json, wal_notice)?;
     let progress = Progress::spinner(context, if dry_run { "plan" } else { "migrate" });
     let migration = if dry_run {
@@ -41,6 +43,15 @@ pub(super) fn migrate(
     };
     let advice = migration.plan.is_some().then(|| ApplicationAdvice::read(path)).transpose()?;
     Ok(Migrated { migration, dry_run, wal_notice, advice, shows_lock_duration: !context.is_one_of_many() })
+}
+
+/// Returns the notice of a conversion to WAL mode, unless the migration will refuse the file's tables.
+fn wal_notice(path: &Path) -> Result<Option<String>, CliError> {
+    let Some(notice) = connection::wal_conversion_notice(path)? else { return Ok(None) };
+    let conn = advice::open(path)?;
+    let layout = schema::inspect(&conn)?;
+    let will_be_refused = matches!(layout, SchemaLayout::Empty | SchemaLayout::Foreign { .. });
+    Ok((!will_be_refused).then_some(notice))
 }
 
 impl Report for Migrated {
