@@ -329,18 +329,16 @@ const SETUP_COMMANDS: [&str; 3] = ["outboxd config default > config.toml", "outb
 #[test]
 fn operations_guide_runs_from_its_configuration_to_a_delivered_event() {
     let mut operator = Operator::new();
-    let receiver = Receiver::start().expect("a receiver");
-    let config = block(&page("docs/operations.md"), "toml", "[capture]");
+    let config = block(&page("docs/operations.md"), "toml", "[database]");
     assert!(page("config.minimal.toml").trim_end().ends_with(&config), "the page shows config.minimal.toml");
-    // The page on the stream has a command too.
-    let config = config.replace("enabled = false", "").replace("https://example.com/events", &receiver.url());
     operator.write_config(&config);
     operator.run("sqlite3 shop.db 'CREATE TABLE orders (id INTEGER PRIMARY KEY)'");
     operator.run_page("docs/operations.md");
     operator.run_page("docs/operations/stream.md");
-    operator.run("sqlite3 -cmd '.timeout 30000' shop.db 'INSERT INTO orders VALUES (1)'");
-    let requests = receiver.wait_for_accepted(1, s(20)).expect("an event");
-    assert_eq!(requests[0].json()["event_type"], "orders.created");
+    let insert = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+        VALUES ('order', '1', 'order.placed', '{}')";
+    operator.run(&format!("sqlite3 -cmd '.timeout 30000' shop.db \"{insert}\""));
+    assert_eq!(operator.await_stream(1)[0].1["event_type"], "order.placed");
     operator.await_clean("");
 }
 

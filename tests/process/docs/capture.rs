@@ -21,7 +21,7 @@ impl Operator {
     }
 
     /// Waits until the stream has `count` events, and returns the source and the envelope of each.
-    fn await_stream(&self, count: usize) -> Vec<(String, Value)> {
+    pub(super) fn await_stream(&self, count: usize) -> Vec<(String, Value)> {
         let client = Client::connect(&self.nats.url()).expect("connected");
         let messages = eventually("the events in the stream", s(30), || match client.messages("EVENTS") {
             Ok(messages) if messages.len() == count => Ok(messages),
@@ -88,7 +88,7 @@ fn staging_copy_sends_none_of_productions_events() {
     let text = page("docs/capture.md");
     let receiver = Receiver::start().expect("a receiver");
     operator.run_block(&text, "mkdir staging");
-    let config = page("config.minimal.toml").replace("https://example.com/events", &receiver.url());
+    let config = block(&text, "toml", "staging").replace("https://staging.example.com/events", &receiver.url());
     std::fs::write(operator.home().join("staging/config.toml"), config).expect("written");
     operator.run_block(&text, "staging/config.toml");
     operator.run(&format!("sqlite3 -cmd '.timeout 30000' staging/shop.db \"{}\"", emit("paid.in_staging")));
