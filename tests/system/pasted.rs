@@ -27,7 +27,10 @@ fn readme_leads_from_a_clone_to_a_second_database_and_a_webhook() {
 
     terminal.follow(rest);
     terminal.run("sqlite3 -cmd '.timeout 5000' shop.db 'DELETE FROM orders'");
-    assert_eq!(receiver.wait_for_accepted(1, s(60)).unwrap()[0].json()["event_type"], "orders.deleted");
+    let requests = receiver.wait_for_accepted(2, s(60)).unwrap();
+    for event_type in ["orders.deleted", "invoice.deleted"] {
+        assert!(requests.iter().any(|request| request.json()["event_type"] == event_type), "{event_type}");
+    }
     terminal.run("outboxd config check && outboxd status");
 }
 

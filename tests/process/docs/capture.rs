@@ -243,6 +243,7 @@ fn queries_page_shows_a_document_and_then_publishes_an_order_with_its_lines() {
     });
 
     operator.change_shop("ALTER TABLE orders ADD total");
-    operator.write_config(&block(&page("README.md"), "toml", "capture.query"));
+    let script = block(&page("README.md"), "sh", "capture.query");
+    operator.write_config(script.split("TOML").nth(1).expect("a here-document").trim_start_matches('\''));
     operator.run("outboxd config check --config config.toml");
 }
