@@ -36,7 +36,7 @@ listings = {"tree": "stub v1.0.0", "metadata": json.dumps({"packages": [crate]})
 if sys.argv[1] in listings:
     print(listings[sys.argv[1]])
     sys.exit()
-assert sys.argv[1:-1] == ["install", "--locked", "--path", ".", "--root"], sys.argv
+assert sys.argv[1:-1] == ["install", "--locked", "--profile", "dist", "--path", ".", "--root"], sys.argv
 for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/reference/codes.md"]:
     assert os.path.exists(needed), needed
 assert not os.path.exists("target")
