@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use crate::support::sized;
 use outboxd_core::sqlite::connection::sidecar;
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::sqlite::guest::{Attempt, GuestReader, Obstacle};
@@ -14,7 +15,7 @@ use rusqlite::Connection;
 const WRITER: &str = include_str!("guest_reader/bank.py");
 
 /// The transactions of one writer.
-const TRANSACTIONS: u32 = 300;
+const TRANSACTIONS: u32 = sized(60, 300);
 
 /// The spill writes the database file, or the WAL, before the rollback.
 const SPILL: &str = "PRAGMA cache_size = 4; BEGIN; UPDATE accounts SET balance = balance + 9";
@@ -122,7 +123,7 @@ fn stress(journal_mode: &str, habits: &[&str]) {
     for habit in habits {
         println!("{journal_mode}, {habit}");
         let mut bank = Bank::new(journal_mode);
-        let kills = if *habit == "is-killed" { 6 } else { 0 };
+        let kills = if *habit == "is-killed" { sized(2, 6) } else { 0 };
         for seed in 0..kills {
             let mut writer = bank.start_writer(journal_mode, habit, seed);
             bank.audit_beside(&mut writer, bank.acked() + 20);
@@ -143,7 +144,7 @@ fn no_torn_or_stale_snapshot_is_kept_in_wal_mode() {
 
 #[test]
 fn no_torn_or_stale_snapshot_is_kept_with_a_journal_file() {
-    for journal_mode in ["delete", "truncate", "persist"] {
+    for journal_mode in &["delete", "truncate", "persist"][..sized(1, 3)] {
         stress(journal_mode, &["stays", "reconnects", "locks-exclusively", "is-killed"]);
     }
 }

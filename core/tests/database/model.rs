@@ -13,6 +13,7 @@ use outboxd_core::webhook::operations::discard_everywhere;
 use proptest::prelude::*;
 use rusqlite::{Connection, Transaction};
 
+use crate::support::sized;
 use crate::support::{in_transaction, new_outbox};
 
 const NOW: Millis = 1_800_000_000_000;
@@ -281,7 +282,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sized(15, 60), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn database_matches_the_model(steps in prop::collection::vec(step(), 1..60)) {

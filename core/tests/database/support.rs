@@ -7,6 +7,11 @@ use outboxd_core::sqlite::error::Result;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 use tempfile::TempDir;
 
+/// Returns the size of an input: `quick` in plain `cargo test`, and `full` with the feature of that name.
+pub(crate) const fn sized<T: Copy>(quick: T, full: T) -> T {
+    if cfg!(feature = "full") { full } else { quick }
+}
+
 /// Creates `app.db` with outboxd's tables and the source `test`, in a new directory.
 pub(crate) fn new_outbox() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();

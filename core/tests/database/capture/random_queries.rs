@@ -22,9 +22,9 @@ use super::kinds::{JOURNAL_MODES, external_file};
 use super::{TestDb, of};
 use rng::Rng;
 
-use crate::support::texts;
+use crate::support::{sized, texts};
 
-const TRANSACTIONS: usize = 200;
+const TRANSACTIONS: usize = sized(100, 200);
 
 /// This many consecutive seeds share the shapes among them.
 const GROUPS: usize = 4;

@@ -9,6 +9,7 @@ use super::kinds::Kind;
 use super::secret_names::all_tables;
 use super::secrets::{ALL_KINDS, HASH, apply, declare, declared, has_secret, sent, sent_events};
 use super::{TestDb, names, of};
+use crate::support::sized;
 
 fn pairs(kind: Kind, options: &CaptureOptions) -> TestDb {
     declared(kind, &format!("CREATE TABLE {} (id INTEGER PRIMARY KEY, name, value)", options.table), options)
@@ -232,7 +233,7 @@ fn run_twin(kind: Kind, mut options: CaptureOptions, steps: &[Step], has_intrude
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(11), ..ProptestConfig::with_cases(32) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(11), ..ProptestConfig::with_cases(sized(4, 32)) })]
 
     #[test]
     fn no_inserted_row_changes_the_events_of_another(

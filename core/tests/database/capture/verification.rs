@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::kinds::{Gap, Kind, external_file, journal_mode};
 use super::{ITEMS, TestDb, names, of, replay_events_across};
-use crate::support::texts;
+use crate::support::{sized, texts};
 
 const TABLE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, a)";
 const NO_EVENTS: [&str; 0] = [];
@@ -235,7 +235,7 @@ fn statement() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(11), ..ProptestConfig::with_cases(24) })]
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(11), ..ProptestConfig::with_cases(sized(6, 24)) })]
 
     #[test]
     fn after_any_logged_and_unlogged_statements_exactly_the_rows_that_differ_get_events(

@@ -11,7 +11,7 @@ use outboxd_core::maintenance::{self, direct};
 use rusqlite::Connection;
 
 use super::{Bank, connect};
-use crate::support::texts;
+use crate::support::{sized, texts};
 
 /// Each account as `id balance moves`.
 const ACCOUNTS: &str = "SELECT printf('%d %d %d', id, balance, moves) FROM accounts ORDER BY id";
@@ -81,7 +81,7 @@ fn stress(journal_mode: &str, habits: &[&str]) {
         println!("{journal_mode}, {habit}");
         let bank = Bank::new(journal_mode);
         let mut capture = Capture::start(&bank);
-        let kills = if *habit == "is-killed" { 3 } else { 0 };
+        let kills = if *habit == "is-killed" { sized(1, 3) } else { 0 };
         for seed in 0..kills {
             let mut writer = bank.start_writer(journal_mode, habit, seed);
             capture.follow(&bank, &mut writer, bank.acked() + 20);

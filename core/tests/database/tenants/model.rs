@@ -22,6 +22,7 @@ use rusqlite::{Connection, Transaction};
 
 use super::{HOUR, TenantFile, due, events, ready};
 use crate::publisher::{rules, up};
+use crate::support::sized;
 
 const WEBHOOK: &str = "hook";
 
@@ -161,7 +162,7 @@ fn check(due: Option<Millis>, earliest: Millis, mut acts: impl FnMut(Millis) -> 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sized(8, 32), rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
     fn tasks_are_due_exactly_when_the_relay_acts(

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::super::kinds::Kind;
 use super::super::{TestDb, of, warnings};
 use super::{KINDS, query};
-use crate::support::texts;
+use crate::support::{sized, texts};
 
 fn numbers(count: usize) -> String {
     format!("WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {count})")
@@ -310,7 +310,8 @@ fn row_of_a_table_does_not_wait_for_an_expensive_query() {
 #[test]
 fn first_pass_spreads_any_keys_over_segments_and_a_wide_change_reaches_each_document_once() {
     const LARGEST: &str = "SELECT count(*) FROM outboxd_query_reads GROUP BY segment ORDER BY 1 DESC";
-    for key in ["printf('01JD%06XZQ7VWXYM', i * 997)", "'order_' || i", "(i << 40) + 7"] {
+    let keys = ["printf('01JD%06XZQ7VWXYM', i * 997)", "'order_' || i", "(i << 40) + 7"];
+    for key in &keys[..sized(1, keys.len())] {
         let mut file = shops();
         file.run("CREATE TABLE sales (id NOT NULL PRIMARY KEY, shop INTEGER)");
         file.run(&format!("{} INSERT INTO sales SELECT {key}, 1 FROM n", numbers(1_500)));

@@ -1,6 +1,7 @@
 //! Queries whose ORDER BY leaves ties, with a random index and a random format of keys.
 
 use super::{Application, History, Rng, Shape, seeds, shape};
+use crate::support::sized;
 
 /// The type of a key, and its literal: an integer, a time in microseconds, a ULID, a UUID v7, a prefixed id and a blob.
 const KEYS: [(&str, &str); 6] = [
@@ -61,7 +62,7 @@ const SHAPES: &[Shape] = &[
 
 #[test]
 fn ties_fall_as_in_sqlite_with_any_index_and_any_keys() {
-    for seed in seeds(0..INDEXES.len()) {
+    for seed in seeds(0..sized(1, INDEXES.len())) {
         let mut rng = Rng::new(!seed as u64);
         let (key_type, key_format) = rng.pick(&KEYS);
         let storage = rng.pick(&["", "", "WITHOUT ROWID"]);
