@@ -157,6 +157,12 @@ fn explain_denial(path: &Path, required: Access, action: &str, reference: Option
                 None if required == Access::READ_OK => {
                     format!("assign it to one of that user's groups, and run `chmod g+r {shown}`")
                 }
+                None if metadata.uid() == uid => format!("allow it with `chmod u+rwX {shown}`"),
+                // The owner is probably the application, which another owner would lock out.
+                None if metadata.uid() != 0 => format!(
+                    "run outboxd as its owner, {owner} (in a container, with `--user`), or share it through a group \
+                     that both users are in"
+                ),
                 None if required == Access::EXEC_OK => {
                     format!("move the database out of it, or let every user pass through it with `chmod a+x {shown}`")
                 }

@@ -336,6 +336,8 @@ mod tests {
             let dir = FileStat { required: 0o3, ..at(path, dir_uid, dir_gid, dir_mode) };
             let fix = evaluate(&at("app.db", uid, gid, mode), &dir, &[], &daemon, &FakeAccounts).fix;
             assert!(fix.starts_with(expected), "{dir:?}, owner {uid}:{gid}: {fix}");
+            let takes_the_files = fix.contains("make outboxd the owner") || fix.contains("chown");
+            assert!(uid != SHOP || !takes_the_files, "{dir:?}: {fix}");
         }
         let tenants = evaluate_directory(at("/data", 0, 0, 0o755), true, &daemon, &FakeAccounts);
         assert!(tenants.fix.starts_with("keep the tenants in a directory"), "{tenants:?}");

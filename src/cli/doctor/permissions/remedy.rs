@@ -4,7 +4,7 @@
 //! |---|---|
 //! | The daemon's user owns everything that it cannot write | Add the owner's permissions |
 //! | The directory is the database's own, and the group is an ordinary one | Share both through that group |
-//! | Another user owns the database and can write it, and that user is not root | Run the daemon as that user |
+//! | Another user than root owns the database | Run the daemon as that user, who must first get access if it has none |
 //! | Root owns the database, and the daemon can write the directory | Give the files to the daemon's user |
 //! | Anything else | Move the database to a directory of its own |
 //!
@@ -48,9 +48,8 @@ impl<A: Accounts> Situation<'_, A> {
         }
         let owner = Credentials { uid: self.subject().uid, groups: vec![self.subject().gid] };
         let is_other_user = owner.uid != 0 && owner.uid != self.daemon.uid;
-        if is_other_user && self.entries().all(|entry| entry.permits(&owner)) {
-            let owner = self.accounts.user_name(owner.uid);
-            return format!("run the daemon as the owner, {owner}; for the service, set User={owner} in a drop-in");
+        if is_other_user {
+            return self.run_as(&owner);
         }
         if owner.uid == 0 && self.dir.permits(self.daemon) {
             let fix = format!("chown {who} {}, then restart the daemon", quoted(&self.files));
@@ -60,8 +59,22 @@ impl<A: Accounts> Situation<'_, A> {
             // Linux can refuse even root to open another user's file there (`fs.protected_regular`).
             return format!("{fix}; if a program writes the database as root, also move it to a directory of its own");
         }
+        self.move_to_directory_of(&who)
+    }
+
+    /// Returns how to run the daemon as `owner`. Taking the files from that user would lock the application out.
+    fn run_as(&self, owner: &Credentials) -> String {
+        let name = self.accounts.user_name(owner.uid);
+        let fix = format!("run the daemon as the owner, {name}; for the service, set User={name} in a drop-in");
+        if self.entries().all(|entry| entry.permits(owner)) {
+            return fix;
+        }
+        format!("{}; then {fix}", self.move_to_directory_of(&name))
+    }
+
+    fn move_to_directory_of(&self, user: &str) -> String {
         let what = if self.files.is_empty() { "the tenants" } else { "the database" };
-        format!("keep {what} in a directory that has nothing else, and make {who} the owner of it and of its files")
+        format!("keep {what} in a directory that has nothing else, and make {user} the owner of it and of its files")
     }
 
     /// Returns what to do if the database's group can write the file, but not the directory.
