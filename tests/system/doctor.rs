@@ -98,6 +98,20 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
         "as root, as the daemon's user or as the owner of the database",
     );
 
+    // Without the service's configuration, nothing tells as whom the daemon runs.
+    machine.run(&["chmod", "0750", "/var/lib/outboxd"]);
+    machine.run(&["sh", "-c", "echo 'nats.enabled = false' > /tmp/own.toml"]);
+    let as_stranger = |command: &str| {
+        let line = format!("outboxd --config /tmp/own.toml --database {DATABASE} {command}");
+        combined_output(&machine.try_run(&["runuser", "-u", "stranger", "--", "sh", "-c", &line]))
+    };
+    let report = as_stranger("doctor");
+    assert!(report.contains("not allowed to control") && !report.contains("the daemon's user stranger"), "{report}");
+    machine.run(&["chmod", "0700", "/var/lib/outboxd"]);
+    let refusal = as_stranger("db check");
+    assert!(refusal.contains("run outboxd as its owner, outboxd"), "{refusal}");
+    machine.run(&["chmod", "2770", "/var/lib/outboxd"]);
+
     machine.run(&["chmod", "0700", "/root"]);
     let elsewhere =
         ["runuser", "-u", "stranger", "--", "env", "OUTBOXD_DATABASE_PATH=/root/app.db", "outboxd", "db", "check"];

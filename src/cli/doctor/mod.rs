@@ -104,7 +104,7 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     let mut found = Vec::new();
     let daemon = daemon::query_status(context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
-    let writer = permissions::daemon_credentials(pid, loaded.as_ref().map(|l| l.path.as_path()));
+    let writer = permissions::daemon_credentials(&daemon, loaded.as_ref().map(|l| l.path.as_path()));
     let neighbours = processes::inspect(context.database(), pid);
     // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
     // to that of the database.

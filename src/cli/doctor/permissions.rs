@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use super::daemon::{self, StatusResult};
 use crate::config::{EndpointFiles, LoadedConfig};
 use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
@@ -34,13 +35,17 @@ struct FileStat {
 
 /// Returns the credentials of the running daemon. Falls back to the systemd service if `config` belongs to it, and then
 /// to the current process.
-pub(super) fn daemon_credentials(daemon: Option<u32>, config: Option<&Path>) -> Credentials {
+///
+/// A daemon that has not answered may run as anyone. It counts as root, so that no check advises giving the caller access.
+pub(super) fn daemon_credentials(daemon: &StatusResult, config: Option<&Path>) -> Credentials {
+    let pid = daemon::status(daemon).and_then(|status| status.pid);
+    let own_credentials = || match daemon {
+        Ok(_) => platform::process_credentials(std::process::id()),
+        Err(_) => Some(Credentials { uid: 0, groups: Vec::new() }),
+    };
     let service_credentials =
         || config.filter(|path| path.starts_with("/etc/outboxd")).and_then(|_| service_credentials());
-    let credentials = daemon
-        .and_then(platform::process_credentials)
-        .or_else(service_credentials)
-        .or_else(|| platform::process_credentials(std::process::id()));
+    let credentials = pid.and_then(platform::process_credentials).or_else(service_credentials).or_else(own_credentials);
     credentials.unwrap_or_else(|| Credentials { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
 }
 

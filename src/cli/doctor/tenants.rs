@@ -49,7 +49,7 @@ pub(super) fn doctor(
     let daemon = daemon::query_status(context);
     let running = daemon::status(&daemon);
     let pid = running.and_then(|status| status.pid);
-    let writer = permissions::daemon_credentials(pid, loaded.map(|loaded| loaded.path.as_path()));
+    let writer = permissions::daemon_credentials(&daemon, loaded.map(|loaded| loaded.path.as_path()));
 
     let mut found = TenantFindings::worst_first();
     let mut sources = Sources::default();
