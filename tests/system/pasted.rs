@@ -70,11 +70,14 @@ fn own_table_named_outbox_events_is_refused_with_a_way_that_works() {
     let insert = "INSERT INTO outbox_events (topic, entity, body) VALUES ('invoice.sent', 'inv-7', '{}')";
     terminal.run(&format!("sqlite3 -cmd '.timeout 5000' app.db \"{insert}\""));
     terminal.repeat("outboxd events list --database outboxd.db --status published", "invoice/inv-7");
+    let plan = terminal.run("outboxd db uninstall --database outboxd.db");
+    let kept = Vec::from_iter(plan.lines().filter(|line| line.contains("uses outboxd_emit")));
+    assert!(kept.len() == 1 && kept[0].contains("outbox_events_forward"), "{plan}");
     terminal.run("sqlite3 new.db 'CREATE TABLE outbox_events (id INTEGER PRIMARY KEY, topic TEXT)'");
     for command in ["db init", "db migrate"] {
         let refusal = terminal.run(&format!("outboxd {command} new.db 2>&1 || true"));
         assert!(refusal.contains("db schema --emit-table") && refusal.contains("--capture outboxd_emit"), "{refusal}");
-        assert!(!refusal.contains("WAL mode"), "{refusal}");
+        assert!(refusal.contains("trigger") && !refusal.contains("WAL mode"), "{refusal}");
     }
 }
 

@@ -183,7 +183,7 @@ fn plan_log_only(conn: &Connection, path: &Path, force: bool) -> Result<Option<U
         let uninstall = suggest!(DbUninstall, "--database", outbox.display());
         format!("the outbox {} captures this file; run `{uninstall}` instead, or use --force", outbox.display())
     });
-    let keeps = Vec::from_iter(keep_emit_table(conn, path)?);
+    let keeps = keep_emit_table(conn, path)?;
     Ok(Some(UninstallPlan { removes, keeps, blockers: Vec::from_iter(blocker), ..UninstallPlan::default() }))
 }
 
@@ -198,15 +198,25 @@ fn uninstall_log(plan: UninstallPlan, path: &Path, execute: bool) -> Result<Unin
     Ok(UninstallPlan { done: true, ..plan })
 }
 
-fn keep_emit_table(application: &Connection, path: &Path) -> Result<Option<String>> {
-    let describe = || {
-        format!(
-            "{} in {}: the table belongs to the application, and a new outbox would send the table's rows",
-            emit_table::NAME,
-            path.display()
-        )
-    };
-    Ok(emit_table::exists(application)?.then(describe))
+/// Describes the emit table, and the application's triggers that keep filling it.
+fn keep_emit_table(application: &Connection, path: &Path) -> Result<Vec<String>> {
+    if !emit_table::exists(application)? {
+        return Ok(Vec::new());
+    }
+    let table = emit_table::NAME;
+    let path = path.display();
+    let mut keeps = vec![format!(
+        "{table} in {path}: the table belongs to the application, and a new outbox would send the table's rows"
+    )];
+    for (kind, name, on_table, sql) in dependents::application_objects(application)? {
+        if kind == "trigger" && !on_table.eq_ignore_ascii_case(table) && mentions(&sql, table) {
+            keeps.push(format!(
+                "the trigger {name} in {path}: it uses {table}, whose rows nothing sends any more; drop the trigger \
+                 unless you set up a new outbox"
+            ));
+        }
+    }
+    Ok(keeps)
 }
 
 fn remove_log(mut writer: GuestWriter) -> Result<()> {

@@ -168,7 +168,7 @@ fn foreign_advice(database: &Path, table: &str) -> String {
     let run = run.render(&Target::default());
     format!(
         ". Either rename that table, or keep it and use the external setup: create the table that `{schema}` prints, \
-         and start `{run}`. See docs/producing/existing.md#any-other-layout"
+         add a trigger that forwards your rows to it, and start `{run}`. See docs/producing/existing.md#any-other-layout"
     )
 }
 
