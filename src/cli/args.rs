@@ -58,7 +58,7 @@ pub(super) enum Command {
     /// List, test and remove webhooks, and show their requests
     #[command(subcommand)]
     Webhook(WebhookCommand),
-    /// Inspect, retry and discard inbound dead letters
+    /// Inspect, retry and discard dead letters and waiting events, and replay the stream
     #[command(subcommand)]
     Inbox(InboxCommand),
     /// List and backfill captured tables, and manage inline captures

@@ -185,7 +185,7 @@ Exits with 0 only if every event arrived exactly once, in order and unmodified.
   outboxd db init --example                      Also create the example table `assets`
 
 Your own tables are not modified. Running it again is safe and only recreates missing objects.
-No other command creates a missing database.
+In the inline setup, `run` does not create a missing database.
 
 ## db migrate
   outboxd db migrate --dry-run                   Show the plan and how long writers would wait

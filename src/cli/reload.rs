@@ -41,7 +41,8 @@ impl Report for ReloadResult {
             other => format!("reload {other}: generation {generation}, digest {digest}"),
         }];
         lines.extend(message.lines().map(|line| format!("  {line}")));
-        lines.extend(changed.iter().map(|change| format!("  {change} ({})", change.class.as_str())));
+        let outcome = if *result == ReloadOutcome::Rejected { "not applied: " } else { "" };
+        lines.extend(changed.iter().map(|change| format!("  {outcome}{change} ({})", change.class.as_str())));
         if self.exit() == Exit::Ok {
             out.lines(lines)
         } else {
@@ -91,5 +92,7 @@ mod tests {
             ..ReloadResult::default()
         };
         assert_eq!(text_of(&reloaded), "reload ok: generation 2, digest ab\n  relay.batch: 512 -> 64 (hot)\n");
+        let rejected = text_of(&ReloadResult { result: ReloadOutcome::Rejected, ..reloaded });
+        assert!(rejected.contains("not applied: relay.batch"), "{rejected}");
     }
 }

@@ -253,7 +253,7 @@ impl StateReporter {
         outage.resumed_at = None;
         if !outage.logged.contains(&line) && outage.logged.len() < MAX_LOGGED_REASONS {
             if reason == STOPPED {
-                tracing::info!(target: "outboxd::nats", "{line}");
+                tracing::debug!(target: "outboxd::nats", "{line}");
             } else {
                 tracing::warn!(target: "outboxd::nats", "{line}");
             }
