@@ -329,6 +329,7 @@ fn dead_letters_show_their_aggregate_or_else_their_subject() {
     // Unlike the cell of the message's id, this kind of cell is also shown on a phone.
     let cells = "return [...document.querySelectorAll('td.of')].map((cell) => cell.textContent).sort().join()";
     assert_eq!(fixture.browser.run(cells), "events.<two>,order/7");
+    assert_eq!(fixture.browser.run("return document.querySelector('tbody').textContent.includes('null')"), false);
 }
 
 #[test]

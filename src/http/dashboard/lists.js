@@ -163,7 +163,7 @@ export function inbox(root, { letters }, tools) {
     {
       name: "Received",
       kind: "when",
-      value: (row) => [time(row.received_at), h("small", {}, `${row.stream} ${row.stream_seq}`)],
+      value: (row) => [time(row.received_at), row.stream && h("small", {}, `${row.stream} ${row.stream_seq}`)],
     },
   ];
   const lead = `Inbound messages that could not be applied. Fix the cause, then retry.${overtaken}`;
