@@ -98,7 +98,7 @@ fn unauthorized_user_and_old_sqlite_are_reported() {
         "as root, as the daemon's user or as the owner of the database",
     );
 
-    // Without the service's configuration, nothing tells as whom the daemon runs.
+    // Without the service's configuration, the daemon's user is unknown.
     machine.run(&["chmod", "0750", "/var/lib/outboxd"]);
     machine.run(&["sh", "-c", "echo 'nats.enabled = false' > /tmp/own.toml"]);
     let as_stranger = |command: &str| {
