@@ -2,8 +2,8 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`] and [`passed`] have
-//! scenarios of their own, for the releases that have those features.
+//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`], [`passed`] and [`replays`]
+//! have scenarios of their own, for the releases that have those features.
 
 mod captures;
 mod custom_events;
@@ -12,6 +12,7 @@ mod external;
 mod interface;
 mod passed;
 mod queries;
+mod replays;
 mod scenario;
 mod secrets;
 mod shop;
@@ -29,8 +30,16 @@ use self::scenario::publish;
 use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 7] =
-    [("1b53c8f", 5), ("bc4fd0f", 1), ("666941e", 6), ("0cc00bf", 6), ("4ad82a2", 6), ("aae8e8c", 6), ("c20059a", 6)];
+const RELEASES: [(&str, i64); 8] = [
+    ("1b53c8f", 5),
+    ("bc4fd0f", 1),
+    ("666941e", 6),
+    ("0cc00bf", 6),
+    ("4ad82a2", 6),
+    ("aae8e8c", 6),
+    ("c20059a", 6),
+    ("19870a5", 6),
+];
 
 /// The releases without webhooks and tenants, and those with them.
 const EARLY_RELEASES: &[(&str, i64)] = RELEASES.split_at(2).0;
@@ -47,6 +56,9 @@ const QUERY_RELEASES: &[(&str, i64)] = RELEASES.split_at(5).1;
 
 /// The releases whose inbox records what it has passed in earlier streams.
 const PASSED_RELEASES: &[(&str, i64)] = RELEASES.split_at(6).1;
+
+/// The releases with `inbox replay`.
+const REPLAY_RELEASES: &[(&str, i64)] = RELEASES.split_at(7).1;
 
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
@@ -65,6 +77,7 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
         custom_events::PART => EMIT_TABLE_RELEASES,
         queries::PART | secrets::PART => QUERY_RELEASES,
         passed::PART => PASSED_RELEASES,
+        replays::PART => REPLAY_RELEASES,
         _ => LATER_RELEASES,
     };
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
