@@ -200,6 +200,8 @@ pub struct Delivery {
     pub stream_created: Arc<str>,
     /// The sequence of the previously delivered message. No message that matches the consumer was skipped in between.
     pub previous_seq: u64,
+    /// The timestamp of the last message of the session's previous batch, which may not have been applied.
+    pub previous_stored_at: Option<i64>,
     /// Whether the consumer receives every message of the stream. If so, a gap means that the stream dropped a message.
     pub unfiltered: bool,
     pub backlog: Backlog,

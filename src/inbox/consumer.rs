@@ -197,9 +197,26 @@ impl ConsumerState {
     }
 
     fn on_inbound(&mut self, delivery: Delivery) {
-        let Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt } = delivery;
+        let Delivery {
+            stream,
+            stream_created,
+            previous_seq,
+            previous_stored_at,
+            unfiltered,
+            backlog,
+            messages,
+            receipt,
+        } = delivery;
         let messages = Arc::new(messages);
-        let batch = InboundBatch { stream, stream_created, previous_seq, is_unfiltered: unfiltered, backlog, messages };
+        let batch = InboundBatch {
+            stream,
+            stream_created,
+            previous_seq,
+            previous_stored_at,
+            is_unfiltered: unfiltered,
+            backlog,
+            messages,
+        };
         self.step(ConsumerInput::Batch(batch, receipt));
     }
 

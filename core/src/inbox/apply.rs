@@ -57,6 +57,8 @@ pub struct InboundBatch {
     pub stream_created: Arc<str>,
     /// The stream sequence of the message that was delivered before this batch.
     pub previous_seq: u64,
+    /// The timestamp of the last message of the session's previous batch, which may not have been applied.
+    pub previous_stored_at: Option<i64>,
     /// Whether the consumer receives every message of the stream. If so, a gap in the sequences means that the stream
     /// dropped messages.
     pub is_unfiltered: bool,

@@ -74,6 +74,8 @@ pub(super) struct PullSession<'a> {
     batch_size: BatchSize,
     /// When the inbox began its current batch.
     batch_started: Instant,
+    /// The timestamp of the last message that was passed to the inbox.
+    last_stored_at: Option<i64>,
     /// The batch ID and deadline of each ack that the server has not confirmed yet.
     confirmations: VecDeque<(u64, Instant)>,
     /// Whether the status shows the inbox as connected.
@@ -125,6 +127,7 @@ impl<'a> PullSession<'a> {
             batches: BatchBuffer::new(),
             batch_size: BatchSize::new(context.settings.inbox.batch),
             batch_started: now,
+            last_stored_at: None,
             confirmations: VecDeque::new(),
             flows: false,
             paused: false,
@@ -354,10 +357,12 @@ impl<'a> PullSession<'a> {
             let (messages, receipt) = self.batches.take_batch(batch);
             let ready = &mut self.ready;
             let last = messages.iter().map(|message| message.stream_seq).fold(ready.after, u64::max);
+            let last_stored_at = messages.last().map(|message| message.stored_at);
             self.context.sink.deliver(Delivery {
                 stream: Arc::clone(&ready.stream),
                 stream_created: Arc::clone(&ready.stream_created),
                 previous_seq: std::mem::replace(&mut ready.after, last),
+                previous_stored_at: std::mem::replace(&mut self.last_stored_at, last_stored_at),
                 unfiltered: ready.covers_stream,
                 backlog: ready.backlog,
                 messages,

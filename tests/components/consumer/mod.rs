@@ -128,10 +128,27 @@ impl DeliverySink for AckDroppingSink {
             return self.inner.deliver(delivery);
         }
         let (sender, receiver) = mpsc::unbounded_channel();
-        let Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt: original } =
-            delivery;
+        let Delivery {
+            stream,
+            stream_created,
+            previous_seq,
+            previous_stored_at,
+            unfiltered,
+            backlog,
+            messages,
+            receipt: original,
+        } = delivery;
         let receipt = DeliveryReceipt::new(0, sender);
-        self.inner.deliver(Delivery { stream, stream_created, previous_seq, unfiltered, backlog, messages, receipt });
+        self.inner.deliver(Delivery {
+            stream,
+            stream_created,
+            previous_seq,
+            previous_stored_at,
+            unfiltered,
+            backlog,
+            messages,
+            receipt,
+        });
         self.receivers.lock().unwrap().push(receiver);
         // The session sees the batch as lost, although it is committed.
         drop(original);

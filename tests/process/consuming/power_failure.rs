@@ -123,7 +123,20 @@ fn inbox_behind_a_leaf_node_skips_nothing_after_a_power_failure_at_the_hub() {
 /// The batch is committed only after the next session has checked the stream.
 #[test]
 fn batch_that_waits_for_the_database_during_a_power_failure_hides_no_event() {
-    let mut site = Site::start(RetentionPolicy::Limits);
+    assert_late_commit_hides_no_event(Site::start(RetentionPolicy::Limits));
+}
+
+/// The reused sequence is a batch of its own, so the next batch seems to continue from the position.
+#[test]
+fn batch_behind_one_with_a_reused_sequence_hides_no_event() {
+    let world = World::new();
+    let link = Proxy::start(world.nats.port());
+    let mut node = consumer(&world);
+    node.set("nats.urls", vec![link.url()]).set("inbox.batch", 1);
+    assert_late_commit_hides_no_event(Site::start_with(world, node, link, RetentionPolicy::Limits));
+}
+
+fn assert_late_commit_hides_no_event(mut site: Site) {
     site.synced = SavedStore::take(&mut site.world, "synced later");
     let application = open(&site.node);
     application.execute_batch("BEGIN IMMEDIATE").expect("take write lock");
@@ -134,6 +147,8 @@ fn batch_that_waits_for_the_database_during_a_power_failure_hides_no_event() {
     site.link.reset();
     await_in("the next session", 2.., s(60), || site.node.log().matches("inbox: pulling").count());
     site.publish(9);
+    let delivered = || consumer_position(&site.world).map_or(0, |(delivered, _)| delivered);
+    await_in("the new deliveries", 22.., s(60), delivered);
     application.execute_batch("ROLLBACK").expect("release write lock");
     site.assert_applied(30);
 }

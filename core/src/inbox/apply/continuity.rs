@@ -7,7 +7,8 @@
 //! - A batch of the previous session can commit after the check, if the database was locked.
 //!
 //! In both cases a new message arrives with a processed sequence, and would be taken for a redelivery. Refusing the batch
-//! ends the session, and the next one finds where the loss begins.
+//! ends the session, and the next one finds where the loss begins. The batches that the session has already delivered
+//! are refused too, although their sequences may continue from the position.
 
 use std::ops::Range;
 
@@ -25,6 +26,11 @@ pub(super) fn check(durable: &str, recorded: &InboxPosition, batch: &InboundBatc
         return Err(StoreError::Conflict(format!(
             "the durable consumer {durable} is at sequence {acked} in the database, but this batch of messages \
              continues from {previous}"
+        )));
+    }
+    if range.start == 0 && follows_unseen_message(recorded.last_seen, batch) {
+        return Err(StoreError::Conflict(format!(
+            "the durable consumer {durable} has not processed the message that was delivered before this batch"
         )));
     }
     if let Some(seq) = find_reused_sequence(recorded, &batch.messages[range]) {
@@ -50,6 +56,10 @@ pub(super) fn check_cursor(replay: &Replay, batch: &InboundBatch, start: usize) 
 /// Returns the highest sequence that was delivered before the message at index `start`.
 fn previous_seq(batch: &InboundBatch, start: usize) -> u64 {
     batch.messages[..start].iter().map(|message| message.stream_seq).fold(batch.previous_seq, u64::max)
+}
+
+fn follows_unseen_message(last_seen: MessageMarker, batch: &InboundBatch) -> bool {
+    last_seen.stream_seq > 0 && batch.previous_stored_at.is_some_and(|stored_at| stored_at > last_seen.stored_at)
 }
 
 /// Returns the first processed sequence whose message was stored after the last message that the consumer has seen.

@@ -85,6 +85,7 @@ impl Fixture {
             stream: "EVENTS".into(),
             stream_created: "t1".into(),
             previous_seq,
+            previous_stored_at: None,
             is_unfiltered: false,
             backlog: Backlog::default(),
             messages,

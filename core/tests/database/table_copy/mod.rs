@@ -208,6 +208,7 @@ impl Receiver {
             stream: "EVENTS".into(),
             stream_created: "t".into(),
             previous_seq: self.seq,
+            previous_stored_at: None,
             is_unfiltered: true,
             messages: Arc::new(
                 numbered.map(|(message, stream_seq)| InboundMessage { stream_seq, ..message.clone() }).collect(),

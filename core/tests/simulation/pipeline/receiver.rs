@@ -51,6 +51,8 @@ struct Session {
     backlog: Backlog,
     /// The last sequence that was delivered. `None` until the start is recorded.
     delivered: Option<u64>,
+    /// The timestamp of the last message that was delivered.
+    last_stored_at: Option<i64>,
 }
 
 pub(super) fn create_database(seed: u64) -> Database {
@@ -141,7 +143,7 @@ impl Simulator {
         let Start { progress, reason, .. } = self.decide_start(stream, recorded.as_ref());
         let backlog = Backlog { first_seq: stream.first_seq(), last_seq: stream.last_seq };
         let stream_created = stream.created.as_str().into();
-        self.receiver.session = Some(Session { id, stream_created, backlog, delivered: None });
+        self.receiver.session = Some(Session { id, stream_created, backlog, delivered: None, last_stored_at: None });
         let after = progress.position.acked_seq;
         if recorded.as_ref() != Some(&progress) {
             let written = self.inbox.write(|tx| position::write_progress(tx, &self.receiver.inbox, &progress));
@@ -196,12 +198,13 @@ impl Simulator {
         let next = stream.from(previous_seq + 1).take(self.rng.pick(&[1, 3, 16]));
         let messages = Vec::from_iter(next.map(|message| message.inbound.clone()));
         let sequences = Vec::from_iter(messages.iter().map(|message| message.stream_seq));
-        let Some(last) = sequences.last() else { return };
-        session.delivered = Some(*last);
+        let Some(last) = messages.last() else { return };
+        session.delivered = Some(last.stream_seq);
         let batch = InboundBatch {
             stream: STREAM.into(),
             stream_created: session.stream_created.clone(),
             previous_seq,
+            previous_stored_at: session.last_stored_at.replace(last.stored_at),
             is_unfiltered: true,
             backlog: session.backlog,
             messages: Arc::new(messages),

@@ -105,6 +105,7 @@ impl SessionSetup<'_> {
             stream: self.settings.inbox.stream.as_str().into(),
             stream_created: stream.created.as_str().into(),
             previous_seq,
+            previous_stored_at: None,
             unfiltered: stream.is_covered_by(&self.settings.inbox.filter_subjects),
             backlog: stream.backlog(),
             messages,

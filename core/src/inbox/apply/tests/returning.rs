@@ -138,6 +138,7 @@ impl Site {
             stream: "EVENTS".into(),
             stream_created: self.stream.created.as_str().into(),
             previous_seq,
+            previous_stored_at: None,
             is_unfiltered: self.is_unfiltered,
             backlog,
             messages: Arc::new(messages),
@@ -353,6 +354,26 @@ fn event_that_was_rolled_back_ahead_of_the_consumer_is_applied() {
         }
         site.refill("c");
         assert_eq!(site.consume(), "c");
+    }
+}
+
+#[test]
+fn batch_behind_a_refused_one_is_refused_and_a_batch_behind_a_redelivery_is_not() {
+    for is_rolled_back in [false, true] {
+        let mut site = having_passed("ab");
+        if is_rolled_back {
+            site.roll_back(1, MINUTE);
+            site.publish("x");
+        }
+        site.publish("y");
+        let batch = InboundBatch {
+            stream_created: site.stream.created.as_str().into(),
+            previous_stored_at: Some(site.stream.messages[1].stored_at),
+            ..site.db.batch(site.stream.messages[2..].to_vec())
+        };
+        let result = site.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..1, None, now));
+        assert_eq!(matches!(result, Err(StoreError::Conflict(_))), is_rolled_back, "{result:?}");
+        assert_eq!(site.consume(), if is_rolled_back { "xy" } else { "" });
     }
 }
 
