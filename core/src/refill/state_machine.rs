@@ -9,6 +9,7 @@
 //! 4. Look for a [hole](super::holes) below each end that the stream has lost.
 //! 5. Record the stream.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -347,6 +348,7 @@ impl LossCheck {
         if needs_oldest && !self.head.ends_before(highest) {
             probes.extend(acks.last().cloned());
         }
+        probes.extend(sharing_a_sequence(acks));
         probes
     }
 
@@ -551,4 +553,11 @@ impl LossCheck {
         let kind = if may_be_consumed { LossKind::MaybeConsumed } else { LossKind::Certain };
         CheckEffect::Finish(Ok(CheckReport { lost: self.lost.clone(), kind, failure }))
     }
+}
+
+/// Returns the acks at the highest sequence that was given twice. The stream has lost all of them but one.
+fn sharing_a_sequence(acks: &[Ack]) -> impl Iterator<Item = Ack> {
+    let mut seen = HashSet::new();
+    let reused = acks.iter().map(|ack| ack.stream_seq).filter(|seq| !seen.insert(*seq)).max();
+    acks.iter().filter(move |ack| Some(ack.stream_seq) == reused).cloned()
 }
