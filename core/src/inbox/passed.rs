@@ -224,14 +224,19 @@ impl Passed {
 
     /// Returns whether the consumer has passed a place, or was told to begin after it. `carrier` is the message that
     /// names the place, in the stream that was created at `stream_created`.
-    pub(super) fn has_place(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> bool {
-        self.ranges.iter().any(|range| range.has_place(place))
-            || self.beginning.as_ref().is_some_and(|beginning| beginning.follows(place, stream_created, carrier))
+    pub(super) fn judge_place(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> PlaceStatus {
+        if self.beginning.as_ref().is_some_and(|beginning| beginning.follows(place, stream_created, carrier)) {
+            return PlaceStatus::Passed;
+        }
+        let status = self.ranges.iter().map(|range| range.judge_place(place)).max().unwrap_or(PlaceStatus::NotPassed);
+        // Another program may have applied such an event, so a missing dedupe record proves nothing.
+        let precedes_start = self.skipped_range().is_some_and(|range| range.has_sequence_of(place));
+        if status == PlaceStatus::Doubtful && precedes_start { PlaceStatus::Passed } else { status }
     }
 
-    /// Returns whether the consumer had passed later messages before this one appeared, as when a store returns.
-    pub(super) fn has_later_message(&self, message: MessageMarker) -> bool {
-        self.ranges.iter().any(|range| range.last.stored_at > message.stored_at)
+    /// Returns whether the consumer had reached the time of this message before it appeared, as when a store returns.
+    pub(super) fn has_reached_time_of(&self, message: MessageMarker) -> bool {
+        self.ranges.iter().any(|range| range.last.stored_at >= message.stored_at)
     }
 
     /// Returns whether the consumer has passed this very message before.

@@ -44,7 +44,7 @@ impl<'a> BatchProgress<'a> {
     pub(super) fn has_returned(&mut self, message: &InboundMessage) -> Result<bool> {
         let marker = MessageMarker::of(message);
         let is_refill = message.headers.contains(first_stored::HEADER);
-        Ok(is_refill || self.may_be_old(marker) && self.passed()?.has_later_message(marker))
+        Ok(is_refill || self.may_be_old(marker) && self.passed()?.has_reached_time_of(marker))
     }
 
     /// Returns whether a restore of the database has undone the message's effect.
@@ -79,9 +79,11 @@ impl<'a> BatchProgress<'a> {
             self.passed()?.trail.add_gap(acked + 1..=next_kept - 1);
             self.has_changed = true;
         }
-        // A rollback ends the session, so the first message after a rollback is in the backlog or follows it.
+        // A rollback ends the session, so the first message after a rollback is in the backlog or follows it. A
+        // backup can contain a rollback too.
+        let may_follow_rollback = acked <= batch.backlog.last_seq || self.may_be_old(message);
         let last_seen = self.last_seen;
-        if acked <= batch.backlog.last_seq && passed::is_pause(last_seen, message) {
+        if may_follow_rollback && passed::is_pause(last_seen, message) {
             let trail = &mut self.passed()?.trail;
             trail.add_marker(last_seen);
             trail.add_marker(message);
