@@ -33,9 +33,11 @@ use crate::inbox::dedupe::dedupe_key;
 use crate::inbox::dedupe_records::DedupeRecords;
 use crate::inbox::earlier_durables::{EarlierDurables, Verdict};
 use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::expiry::ExpiryHorizon;
 use crate::inbox::fingerprint::Fingerprint;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, HttpHandler};
 use crate::inbox::inboxes::Inbox;
+use crate::inbox::passed::PlaceStatus;
 use crate::inbox::replay::{self, Replay};
 use crate::inbox::skipped::{self, SkippedCounts};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker, RECHECK_INTERVAL};
@@ -140,10 +142,12 @@ pub fn apply(
             continue;
         }
         let marker = MessageMarker::of(message);
+        let place = progress.judge_places(message)?;
         let facts = LiveFacts {
             earlier_durables: earlier.judge(message),
             has_passed_message: progress.has_passed_message(marker)?,
-            has_passed_place: progress.has_passed_place(message)?,
+            has_passed_place: place == PlaceStatus::Passed,
+            is_doubtful_and_old: place == PlaceStatus::Doubtful && job.may_have_expired(message)?,
             is_dead_before_upgrade: dead.contains(message),
             has_returned_given_up: progress.has_returned(message)? && job.is_message_given_up(message)?,
         };
@@ -344,6 +348,10 @@ impl<'a> ApplyJob<'a> {
 
     fn record_timestamp(&self) -> &str {
         self.replay_timestamp.as_ref().unwrap_or(&self.timestamp)
+    }
+
+    fn may_have_expired(&self, message: &InboundMessage) -> Result<bool> {
+        Ok(ExpiryHorizon::read(self.tx, self.inbox, self.now)?.may_have_expired(message))
     }
 
     fn is_over_budget(&self) -> bool {

@@ -15,6 +15,7 @@ pub mod deliveries;
 pub mod earlier_durables;
 pub mod endpoint;
 pub(crate) mod enforcement;
+mod expiry;
 pub mod fingerprint;
 pub(crate) mod given_up;
 pub mod handlers;

@@ -6,8 +6,8 @@
 //! - Its sender publishes it again, with the [places](crate::jetstream::first_stored) at which it was stored before.
 //! - The original message returns, with its sequence and timestamp, because a store or a backup has come back.
 //!
-//! A wrong skip loses an event, so whatever is unknown or forgotten here counts as not passed. All times are those of
-//! the server.
+//! A wrong skip loses an event, so whatever is unknown or forgotten here does not count as passed. For a
+//! [doubtful](PlaceStatus::Doubtful) place, the event's dedupe record decides. All times are those of the server.
 
 mod trail;
 
@@ -95,12 +95,23 @@ impl Prehistory {
     }
 }
 
+/// Whether a consumer has passed a place. Of several findings, the greatest holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PlaceStatus {
+    NotPassed,
+    /// The consumer has passed the place's sequence, but may have seen another message there.
+    Doubtful,
+    Passed,
+}
+
 impl PassedRange {
-    fn has_place(&self, place: &StoredPlace) -> bool {
-        place.stream_created == self.stream_created
-            && place.stream_seq <= self.last.stream_seq
-            && place.acked_at <= self.acked_until
-            && self.trail.admits_place(place)
+    fn has_sequence_of(&self, place: &StoredPlace) -> bool {
+        place.stream_created == self.stream_created && place.stream_seq <= self.last.stream_seq
+    }
+
+    fn judge_place(&self, place: &StoredPlace) -> PlaceStatus {
+        let is_within = self.has_sequence_of(place) && place.acked_at <= self.acked_until;
+        if is_within { self.trail.judge_place(place) } else { PlaceStatus::NotPassed }
     }
 
     /// Returns whether this is one of the range's own messages, in the same stream or in one restored from its backup.
@@ -172,11 +183,14 @@ impl Passed {
         if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
+    /// Returns the range after which the consumer was told to begin. It has not seen the last message of that range.
+    fn skipped_range(&self) -> Option<&PassedRange> {
+        self.ranges.first().filter(|range| range.last == stored_by(range.last.stream_seq, millis(range.last)))
+    }
+
     /// Returns the events from before the consumer began. `is_only_new` says whether `inbox.deliver` is `new`.
     pub(super) fn prehistory(&self, stream_created: &str, is_only_new: bool) -> Prehistory {
-        // A consumer that is told where to begin has not seen the last message of its first range.
-        let is_skipped = |range: &&PassedRange| range.last == stored_by(range.last.stream_seq, millis(range.last));
-        match (self.ranges.first().filter(is_skipped), &self.beginning) {
+        match (self.skipped_range(), &self.beginning) {
             (Some(range), _) if range.stream_created == stream_created && !range.is_rolled_back => {
                 Prehistory::Sequences(range.last.stream_seq)
             }

@@ -5,7 +5,7 @@ use rusqlite::Transaction;
 
 use super::InboundBatch;
 use crate::event::{Millis, time};
-use crate::inbox::passed::{self, Passed};
+use crate::inbox::passed::{self, Passed, PlaceStatus};
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
@@ -59,14 +59,15 @@ impl<'a> BatchProgress<'a> {
     }
 
     /// Returns whether the message was published again, and the consumer has passed one of its earlier places.
-    pub(super) fn has_passed_place(&mut self, message: &InboundMessage) -> Result<bool> {
+    pub(super) fn judge_places(&mut self, message: &InboundMessage) -> Result<PlaceStatus> {
         if !message.headers.contains(first_stored::HEADER) {
-            return Ok(false);
+            return Ok(PlaceStatus::NotPassed);
         }
         let batch = self.batch;
         let passed = self.passed()?;
         let carrier = MessageMarker::of(message);
-        Ok(first_stored::read(&message.headers).any(|place| passed.has_place(&place, &batch.stream_created, carrier)))
+        let judge = |place| passed.judge_place(&place, &batch.stream_created, carrier);
+        Ok(first_stored::read(&message.headers).map(judge).max().unwrap_or(PlaceStatus::NotPassed))
     }
 
     /// Moves from the sequence `acked` to the next message.

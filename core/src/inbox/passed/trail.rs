@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::millis;
+use super::{ACK_SLACK, PlaceStatus, millis};
 use crate::event::Millis;
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored::StoredPlace;
@@ -21,6 +21,9 @@ pub(in crate::inbox) struct Trail {
     /// The messages on both sides of the latest pauses, ascending. A stream may have been rolled back during a pause.
     /// A consumer that was behind does not notice that, and passes the new messages instead of the lost ones.
     markers: Vec<MessageMarker>,
+    /// Set once markers were dropped for lack of room: from this sequence and until this time, pauses are unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    forgotten: Option<MessageMarker>,
 }
 
 /// Returns whether the server may have restarted between two consecutive messages.
@@ -48,25 +51,38 @@ impl Trail {
         }
         self.markers.push(marker);
         if self.markers.len() > limits::INBOX_TRAIL {
-            self.markers.remove(0);
+            let oldest = self.markers.remove(0);
+            let forgotten = self.forgotten.get_or_insert(oldest);
+            forgotten.stored_at = forgotten.stored_at.max(self.markers[0].stored_at);
         }
     }
 
     /// Forgets what came after `last_kept`.
     pub(super) fn truncate(&mut self, last_kept: u64) {
         self.markers.retain(|marker| marker.stream_seq <= last_kept);
+        self.forgotten.take_if(|forgotten| forgotten.stream_seq > last_kept);
         self.gaps.retain(|gap| *gap.start() <= last_kept);
         if let Some(last) = self.gaps.last_mut() {
             *last = *last.start()..=last_kept.min(*last.end());
         }
     }
 
-    /// Returns whether the consumer may have seen the message of this place.
-    pub(super) fn admits_place(&self, place: &StoredPlace) -> bool {
+    /// Returns whether the consumer has seen the message of a place that is before its position.
+    pub(super) fn judge_place(&self, place: &StoredPlace) -> PlaceStatus {
         let has_replaced_it = |marker: &MessageMarker| {
             marker.stream_seq <= place.stream_seq && millis(*marker) - SHORTEST_OUTAGE > place.acked_at
         };
-        !self.has_gap_at(place.stream_seq) && !self.markers.iter().any(has_replaced_it)
+        // Either the ack was recorded late, or it is from a store that has stood in for this one during a pause.
+        let is_much_older = |marker: &MessageMarker| {
+            marker.stream_seq >= place.stream_seq && millis(*marker) + ACK_SLACK < place.acked_at
+        };
+        if self.has_gap_at(place.stream_seq) || self.markers.iter().any(has_replaced_it) {
+            PlaceStatus::NotPassed
+        } else if self.forgotten.as_ref().is_some_and(has_replaced_it) || self.markers.iter().any(is_much_older) {
+            PlaceStatus::Doubtful
+        } else {
+            PlaceStatus::Passed
+        }
     }
 
     /// Returns whether the consumer may have seen this message.

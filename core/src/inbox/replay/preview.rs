@@ -30,7 +30,7 @@ use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 pub use forecast::{Forecast, HandlerForecast, SideEffect};
-use records::RecordSummary;
+pub(in crate::inbox) use records::RecordSummary;
 pub use refusal::Refusal;
 pub use stream_head::StreamHead;
 

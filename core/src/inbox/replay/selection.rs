@@ -71,7 +71,7 @@ impl fmt::Display for Selection {
 
 /// Returns the earlier of the event's own time and the time at which the stream stored the message. The stored time
 /// alone would make an event that was sent again look young.
-pub(super) fn event_time(message: &InboundMessage) -> Millis {
+pub(in crate::inbox) fn event_time(message: &InboundMessage) -> Millis {
     let stored_at = passed::millis(MessageMarker::of(message));
     own_time(message).map_or(stored_at, |own| own.min(stored_at))
 }

@@ -7,6 +7,7 @@ use crate::jetstream::first_stored::{self, StoredPlace};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;
+const DAY: Millis = 24 * 60 * MINUTE;
 const ALL: StartPolicy = StartPolicy { is_only_new: false, server_position: None };
 const NEW: StartPolicy = StartPolicy { is_only_new: true, server_position: None };
 
@@ -83,6 +84,34 @@ impl Site {
         self.now += outage;
         self.stream.last_seq = last_seq;
         self.stream.messages.retain(|message| message.stream_seq <= last_seq);
+    }
+
+    /// Reads a backlog with so many pauses that the trail forgets all earlier markers.
+    fn consume_slow_backlog(&mut self) {
+        for id in ('α'..).take(limits::INBOX_TRAIL + 2) {
+            self.now += MINUTE;
+            self.store(named(0, &id.to_string(), "asset.updated", "other", 1));
+        }
+        self.consume();
+    }
+
+    fn set_retention(&mut self, days: u64) {
+        let dedupe_retention = Duration::from_hours(24 * days);
+        self.configure(InboxSettings { dedupe_retention, ..self.db.inbox.settings.clone() });
+    }
+
+    /// Moves the clocks of the server and of the inbox.
+    fn wait(&mut self, duration: Millis) {
+        self.now += duration;
+        self.db.now = self.now;
+    }
+
+    /// Deletes all dedupe records, as retention does. Version 0.1.1 did not note that.
+    fn expire_records(&mut self, is_noted: bool) {
+        self.db.conn.execute("DELETE FROM processed_events", []).unwrap();
+        if is_noted {
+            crate::schema::meta::INBOX_PRUNED_UNTIL.set(&self.db.conn, self.db.now).unwrap();
+        }
     }
 
     /// Makes the time of every ack useless, as it is after a crash of the sender.
@@ -332,6 +361,26 @@ fn rollback_during_a_session_refuses_the_batch_and_a_redelivery_does_not() {
 }
 
 #[test]
+fn batch_behind_a_refused_one_is_refused_and_a_batch_behind_a_redelivery_is_not() {
+    for is_rolled_back in [false, true] {
+        let mut site = having_passed("ab");
+        if is_rolled_back {
+            site.roll_back(1, MINUTE);
+            site.publish("x");
+        }
+        site.publish("y");
+        let batch = InboundBatch {
+            stream_created: site.stream.created.as_str().into(),
+            previous_stored_at: Some(site.stream.messages[1].stored_at),
+            ..site.db.batch(site.stream.messages[2..].to_vec())
+        };
+        let result = site.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..1, None, now));
+        assert_eq!(matches!(result, Err(StoreError::Conflict(_))), is_rolled_back, "{result:?}");
+        assert_eq!(site.consume(), if is_rolled_back { "xy" } else { "" });
+    }
+}
+
+#[test]
 fn refill_of_a_lost_end_brings_only_what_was_not_passed() {
     let mut site = having_passed("abc");
     site.publish("d");
@@ -358,23 +407,88 @@ fn event_that_was_rolled_back_ahead_of_the_consumer_is_applied() {
 }
 
 #[test]
-fn batch_behind_a_refused_one_is_refused_and_a_batch_behind_a_redelivery_is_not() {
-    for is_rolled_back in [false, true] {
-        let mut site = having_passed("ab");
-        if is_rolled_back {
-            site.roll_back(1, MINUTE);
-            site.publish("x");
+fn event_that_was_rolled_back_ahead_of_the_consumer_is_applied_after_its_marker_is_forgotten() {
+    for retention_days in [0, 7] {
+        for last_kept in [None, Some(5), Some(30)] {
+            let mut site = having_passed("");
+            site.set_retention(retention_days);
+            site.publish("a");
+            site.wait(MINUTE);
+            site.consume();
+            site.expire_records(true);
+            site.wait(10 * DAY);
+            site.publish("bCd");
+            site.roll_back(3, MINUTE);
+            site.consume_slow_backlog();
+            site.repair_table();
+            match last_kept {
+                Some(last_kept) => site.roll_back(last_kept, MINUTE),
+                None => drop(site.lose_stream()),
+            }
+            site.connect();
+            site.lose_stream();
+            site.refill("abCd");
+            assert_eq!(site.consume(), "d", "{retention_days} {last_kept:?}");
         }
-        site.publish("y");
-        let batch = InboundBatch {
-            stream_created: site.stream.created.as_str().into(),
-            previous_stored_at: Some(site.stream.messages[1].stored_at),
-            ..site.db.batch(site.stream.messages[2..].to_vec())
-        };
-        let result = site.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..1, None, now));
-        assert_eq!(matches!(result, Err(StoreError::Conflict(_))), is_rolled_back, "{result:?}");
-        assert_eq!(site.consume(), if is_rolled_back { "xy" } else { "" });
     }
+}
+
+#[test]
+fn forgotten_marker_repeats_no_event_whose_record_has_expired() {
+    for (is_noted, later_retention_days, inbox_clock_lag) in
+        [(true, 7, 0), (true, 7, MINUTE), (true, 30, 0), (true, 0, 0), (false, 7, 0), (false, 30, 0), (false, 0, 0)]
+    {
+        let mut site = having_passed("");
+        site.publish("ab");
+        site.db.now = site.now + 10 - inbox_clock_lag;
+        site.consume_slow_backlog();
+        site.expire_records(is_noted);
+        site.db.now += 7 * DAY;
+        site.set_retention(later_retention_days);
+        site.repair_table();
+        site.roll_back(0, 7 * DAY);
+        site.refill("ab");
+        assert_eq!(site.consume(), "", "{is_noted} {later_retention_days} {inbox_clock_lag}");
+    }
+}
+
+#[test]
+fn forgotten_marker_brings_nothing_from_before_deliver_new() {
+    let mut site = having_begun_after("ab");
+    site.consume_slow_backlog();
+    site.lose_stream();
+    site.refill("ab");
+    assert_eq!(site.consume(), "");
+}
+
+#[test]
+fn late_ack_repeats_nothing_and_brings_nothing_from_before_deliver_new() {
+    for has_expired in [false, true] {
+        let mut site = having_begun_after("a");
+        site.publish("bC");
+        site.delay_acks();
+        site.wait(20 * DAY);
+        site.publish("d");
+        assert_eq!(site.consume(), "bd");
+        site.repair_table();
+        if has_expired {
+            site.expire_records(true);
+        }
+        site.lose_stream();
+        site.refill("abCd");
+        assert_eq!(site.consume(), "");
+    }
+}
+
+#[test]
+fn forgotten_marker_lets_only_a_refill_reach_a_new_handler() {
+    let mut site = having_passed("ab");
+    site.consume_slow_backlog();
+    let backup = site.lose_stream();
+    site.stream.messages = backup.messages[..1].to_vec();
+    site.stream.last_seq = 1;
+    site.refill("b");
+    assert_eq!(site.consume(), "b");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-pub(super) struct RecordSummary {
+pub(in crate::inbox) struct RecordSummary {
     /// The number of events for which the inbox has a record.
     pub events: u64,
     /// The time of the newest record of any inbox.
@@ -20,7 +20,7 @@ pub(super) struct RecordSummary {
 }
 
 impl RecordSummary {
-    pub(super) fn read(conn: &Connection, inbox: &Inbox, now: Millis) -> Result<Self> {
+    pub(in crate::inbox) fn read(conn: &Connection, inbox: &Inbox, now: Millis) -> Result<Self> {
         // A key with a tab is that of no event. The name of an inbox has no slash.
         const SQL: &str = concat!(
             "WITH prefixes (prefix) AS (
