@@ -66,6 +66,7 @@ struct StreamSimulation;
 
 impl Simulation for StreamSimulation {
     type Invariant = Invariant;
+    type Exception = std::convert::Infallible;
     type Bug = InjectedBug;
     type Fault = Fault;
     type Effect = EffectKind;
@@ -84,7 +85,12 @@ impl Simulation for StreamSimulation {
         world.bug = bug;
         world.trace = traced.then(Vec::new);
         world.run_to_end();
-        Outcome { violation: world.oracle.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
+        Outcome {
+            violation: world.oracle.violation,
+            excused: Vec::new(),
+            injected: world.injected,
+            trace: world.trace.unwrap_or_default(),
+        }
     }
 }
 

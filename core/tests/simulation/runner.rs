@@ -30,6 +30,8 @@ impl From<u64> for Scenario {
 /// The result of one run.
 pub(crate) struct Outcome<S: Simulation> {
     pub(crate) violation: Option<Violation<S::Invariant>>,
+    /// For each event that an exception has excused, the invariant that it would have violated.
+    pub(crate) excused: Vec<(S::Exception, S::Invariant)>,
     /// The injected faults, each with its effect, or `None` if it was injected between effects.
     pub(crate) injected: Vec<(S::Fault, Option<S::Effect>)>,
     /// Empty unless tracing is enabled.
@@ -41,9 +43,24 @@ pub(crate) type Failure<S> = (u64, Violation<<S as Simulation>::Invariant>);
 /// How often each fault was injected at each kind of effect, or between effects (`None`).
 type Coverage<S> = BTreeMap<(<S as Simulation>::Fault, Option<<S as Simulation>::Effect>), u64>;
 
+/// The results of a range of seeds.
+struct Summary<S: Simulation> {
+    failure: Option<Failure<S>>,
+    coverage: Coverage<S>,
+    excused: Vec<(S::Exception, S::Invariant)>,
+}
+
+impl<S: Simulation> Summary<S> {
+    fn new() -> Self {
+        Self { failure: None, coverage: BTreeMap::new(), excused: Vec::new() }
+    }
+}
+
 /// A simulation that is fully determined by a [`Scenario`].
 pub(crate) trait Simulation: Sized {
     type Invariant: Copy + Debug + Eq + Send + 'static;
+    /// A stated limit of the invariants, whose uses are counted.
+    type Exception: Copy + Debug + Eq + Send + 'static;
     type Bug: Copy + Debug + Sync + 'static;
     type Fault: Copy + Debug + Ord + Send + 'static;
     /// A kind of effect at which a fault can be injected.
@@ -53,6 +70,7 @@ pub(crate) trait Simulation: Sized {
     const OPTION: &str;
     /// Every bug that can be injected, with the invariant that it violates.
     const BUGS: &[(Self::Bug, Self::Invariant)];
+    const EXCEPTIONS: &[Self::Exception] = &[];
     const FAULTS: &[Self::Fault];
     const EFFECTS: &[Self::Effect];
 
@@ -96,35 +114,37 @@ fn failure_report<S: Simulation>((seed, violation): Failure<S>) -> String {
     )
 }
 
-/// Runs a range of seeds on all cores. Returns the first failure and the fault coverage.
-fn run_seeds<S: Simulation>(seeds: Range<u64>, bug: Option<S::Bug>) -> (Option<Failure<S>>, Coverage<S>) {
+/// Runs a range of seeds on all cores, until one fails.
+fn run_seeds<S: Simulation>(seeds: Range<u64>, bug: Option<S::Bug>) -> Summary<S> {
     let next = AtomicU64::new(seeds.start);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let worker = || {
-        let mut failed = None;
-        let mut coverage = Coverage::<S>::new();
-        while failed.is_none() {
+        let mut summary = Summary::<S>::new();
+        while summary.failure.is_none() {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= seeds.end {
                 break;
             }
             let outcome = S::run(&seed.into(), bug, false);
-            outcome.injected.iter().for_each(|pair| *coverage.entry(*pair).or_default() += 1);
+            outcome.injected.iter().for_each(|pair| *summary.coverage.entry(*pair).or_default() += 1);
+            summary.excused.extend(outcome.excused);
             if let Some(violation) = outcome.violation {
                 // Stop the other workers.
                 next.store(seeds.end, Ordering::Relaxed);
-                failed = Some((seed, violation));
+                summary.failure = Some((seed, violation));
             }
         }
-        (failed, coverage)
+        summary
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(worker)).collect();
-        let mut all = (None, Coverage::<S>::new());
+        let mut all = Summary::<S>::new();
         for thread in threads {
-            let (failed, coverage) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            all.0 = all.0.into_iter().chain(failed).min_by_key(|(seed, _)| *seed);
-            coverage.into_iter().for_each(|(pair, count)| *all.1.entry(pair).or_default() += count);
+            let Summary { failure, coverage, excused } =
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            all.excused.extend(excused);
+            all.failure = all.failure.into_iter().chain(failure).min_by_key(|(seed, _)| *seed);
+            coverage.into_iter().for_each(|(pair, count)| *all.coverage.entry(pair).or_default() += count);
         }
         all
     })
@@ -143,10 +163,26 @@ fn coverage_table<S: Simulation>(coverage: &Coverage<S>) -> String {
     text
 }
 
+/// Prints how many events each exception has excused from each invariant.
+fn print_excused<S: Simulation>(excused: &[(S::Exception, S::Invariant)]) {
+    if !S::EXCEPTIONS.is_empty() {
+        println!("\n{:18}excused events", "exception");
+    }
+    for exception in S::EXCEPTIONS {
+        let mut counts = BTreeMap::<String, u64>::new();
+        for (_, invariant) in excused.iter().filter(|(used, _)| used == exception) {
+            *counts.entry(format!("{invariant:?}")).or_default() += 1;
+        }
+        let counts = Vec::from_iter(counts.iter().map(|(invariant, count)| format!("{count} from {invariant}")));
+        let counts = if counts.is_empty() { "0".into() } else { counts.join(", ") };
+        println!("{:18}{counts}", format!("{exception:?}"));
+    }
+}
+
 /// Prints how many seeds it takes to detect each injected bug.
 fn find_injected_bugs<S: Simulation>(seeds: u64) {
     for (bug, invariant) in S::BUGS {
-        let found = match run_seeds::<S>(1..seeds + 1, Some(*bug)).0 {
+        let found = match run_seeds::<S>(1..seeds + 1, Some(*bug)).failure {
             Some((seed, violation)) if violation.invariant == *invariant => format!("{seed:>6}"),
             Some((seed, violation)) => format!("{seed:>6}, detected as {violation:?}"),
             None => format!("not detected in {seeds} seeds"),
@@ -165,7 +201,9 @@ pub(crate) fn run_command<S: Simulation>(arguments: &[String]) {
         let parse = |text: &String| lease::parse_ranges(text).into_iter().flat_map(usize::try_from).collect();
         let outcome = S::run(&Scenario { seed, only: value("--only").map(parse) }, None, true);
         let verdict = outcome.violation.map_or("all invariants hold".into(), |violation| format!("{violation:?}"));
-        return println!("{}\n\nseed {seed}: {verdict}", outcome.trace.join("\n"));
+        println!("{}", outcome.trace.join("\n"));
+        print_excused::<S>(&outcome.excused);
+        return println!("\nseed {seed}: {verdict}");
     }
     let first = number("--from").unwrap_or(1);
     let count = number("--seeds").unwrap_or(10_000);
@@ -173,9 +211,10 @@ pub(crate) fn run_command<S: Simulation>(arguments: &[String]) {
         return find_injected_bugs::<S>(count);
     }
     let start = std::time::Instant::now();
-    let (failed, coverage) = run_seeds::<S>(first..first + count, None);
+    let Summary { failure, coverage, excused } = run_seeds::<S>(first..first + count, None);
     println!("{}", coverage_table::<S>(&coverage));
-    if let Some(failure) = failed {
+    print_excused::<S>(&excused);
+    if let Some(failure) = failure {
         println!("\n{}", failure_report::<S>(failure));
         std::process::exit(1);
     }
@@ -183,7 +222,7 @@ pub(crate) fn run_command<S: Simulation>(arguments: &[String]) {
 }
 
 pub(crate) fn assert_invariants_hold<S: Simulation>(seeds: Range<u64>) {
-    if let Some(failure) = run_seeds::<S>(seeds, None).0 {
+    if let Some(failure) = run_seeds::<S>(seeds, None).failure {
         panic!("{}", failure_report::<S>(failure));
     }
 }
@@ -200,6 +239,7 @@ pub(crate) fn assert_deterministic<S: Simulation>(seeds: Range<u64>) {
 
 /// Asserts that the first seed that fails with the bug violates this invariant.
 pub(crate) fn assert_detected<S: Simulation>(bug: S::Bug, invariant: S::Invariant, seeds: Range<u64>) {
-    let (seed, violation) = run_seeds::<S>(seeds, Some(bug)).0.unwrap_or_else(|| panic!("{bug:?} was not detected"));
+    let (seed, violation) =
+        run_seeds::<S>(seeds, Some(bug)).failure.unwrap_or_else(|| panic!("{bug:?} was not detected"));
     assert_eq!(violation.invariant, invariant, "{bug:?} in seed {seed}: {}", violation.detail);
 }

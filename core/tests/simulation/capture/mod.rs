@@ -38,6 +38,7 @@ pub(crate) struct CaptureSimulation;
 
 impl Simulation for CaptureSimulation {
     type Invariant = Invariant;
+    type Exception = std::convert::Infallible;
     type Bug = InjectedBug;
     type Fault = Action;
     type Effect = Moment;
@@ -59,7 +60,12 @@ impl Simulation for CaptureSimulation {
         }
         let mut world = Simulator::new(plan, bug, traced);
         world.run_to_end(scenario);
-        Outcome { violation: world.oracle.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
+        Outcome {
+            violation: world.oracle.violation,
+            excused: Vec::new(),
+            injected: world.injected,
+            trace: world.trace.unwrap_or_default(),
+        }
     }
 }
 

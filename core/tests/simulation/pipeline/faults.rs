@@ -7,7 +7,7 @@ use super::super::rng::Rng;
 use super::server::{Restore, Stream};
 use super::simulator::{NOBODY, Simulator};
 
-pub(super) const MAX_CLOCK_CHANGE: Millis = 5_000;
+const MAX_CLOCK_CHANGE: Millis = 5_000;
 /// The shortest restart of the server.
 pub(super) const MIN_DOWNTIME: Millis = 200;
 
@@ -102,9 +102,8 @@ impl Simulator {
                 self.disconnect();
             }
             Fault::ChangeClock => {
-                self.restart_server(rng.between(MIN_DOWNTIME, 3_000));
-                self.server.clock_skew += rng.between(-MAX_CLOCK_CHANGE, MAX_CLOCK_CHANGE);
-                self.oracle.on_clock_change(self.now);
+                let downtime = rng.between(MIN_DOWNTIME, 3_000);
+                self.change_clock(rng.between(-MAX_CLOCK_CHANGE, MAX_CLOCK_CHANGE), downtime);
             }
             Fault::PublishForeign => self.publish_foreign(rng.between(1, 4)),
             Fault::Disconnect => {
@@ -146,9 +145,17 @@ impl Simulator {
         self.end_session();
     }
 
+    pub(super) fn change_clock(&mut self, change: Millis, downtime: Millis) {
+        self.restart_server(downtime);
+        self.oracle.on_clock_change(self.server_time(), change, self.now);
+        self.server.clock_skew += change;
+        self.log(|| format!("server: the clock moves by {change} ms"));
+    }
+
     /// Removes the stream with its consumer, and keeps a copy that can return.
     pub(super) fn remove_stream(&mut self) {
         let is_complete = self.server.restore.take().is_none();
+        self.oracle.on_loss(0);
         let removed = self.server.stream.take();
         self.server.former_stores.extend(removed.filter(|_| is_complete));
         self.end_session();
@@ -185,6 +192,7 @@ impl Simulator {
         if let Some(stream) = &mut self.server.stream {
             self.server.former_stores.push(stream.clone());
             stream.cut_off(count);
+            self.oracle.on_loss(stream.last_seq);
         }
     }
 

@@ -157,6 +157,7 @@ impl Simulator {
         if self.sender.client.capabilities.as_ref().is_some_and(|expected| expected.created != stream.created) {
             self.oracle.on_replaced_during_check();
         }
+        self.oracle.on_ids_read(stream, sequences);
         let read = |seq: &u64| Some((*seq, stream.messages.get(seq)?.msg_id.clone()));
         CheckInput::IdsRead(sequences.iter().filter_map(read).collect())
     }

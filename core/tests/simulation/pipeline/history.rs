@@ -18,14 +18,24 @@ pub(super) struct EventCopy {
     pub(super) stored_at: Millis,
     /// The stream to which the copy was published.
     pub(super) stored_in: String,
-    /// Whether the copy is older than that stream, because the server's clock was set back.
-    pub(super) predates_stream: bool,
+    /// The copy's time on the server's clock.
+    pub(super) server_time: Millis,
+    /// Whether the server's clock had been set back, and had not yet left its earlier times behind.
+    pub(super) repeats_time: bool,
+    /// Whether the server's clock was changed before the sender converted the time of the lost ack to that clock.
+    pub(super) has_shifted_place: bool,
+    /// How often the stream had been removed or cut off before.
+    pub(super) earlier_losses: usize,
+    /// Whether the stream has lacked the copy at some time.
+    pub(super) was_absent: bool,
+    /// Whether the copy's stream had replaced another one while the sender's connection stayed up.
+    pub(super) is_unchecked: bool,
     /// Whether the event had been requeued before.
     pub(super) is_refill: bool,
     /// Whether the copy has been in a restored stream, or a stream has replaced another one while the sender was
     /// publishing the copy or checking for its loss.
     pub(super) has_changed_stream: bool,
-    /// Whether the copy was stored right after a rollback, and the receiver has had no session in its stream since.
+    /// Whether the copy was stored after a rollback, and the receiver has had no session from then until its loss.
     pub(super) follows_unnoticed_rollback: bool,
     /// When the sender first recorded this copy as the event's ack.
     pub(super) recorded_at: Option<Millis>,
@@ -54,6 +64,8 @@ pub(super) struct Event {
     pub(super) is_overtaken: bool,
     /// Whether a power failure has left the event's sequence empty.
     pub(super) is_in_hole: bool,
+    /// Whether a check has found its highest ack at an empty sequence while the stream lacked this event.
+    pub(super) was_hidden: bool,
     /// Whether a loss has been reported since the ack was recorded.
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.

@@ -14,12 +14,14 @@
 //! | `gate` | the check for lost events, which holds the connection back from the publisher |
 //! | `receiver` | the receiving daemon, which performs the consumer's effects |
 //! | `replays` | the replays of the receiver, and their invariants |
-//! | `oracle` | the invariants and their exceptions |
+//! | `oracle` | the invariants |
+//! | `exceptions` | the limits of the invariants |
 //! | `history` | what the oracle knows about each event |
 //! | `injected_bugs` | deliberate bugs that the simulation must detect |
 //! | `regressions` | scripted runs for the bugs that seeds have found |
 
 mod client;
+mod exceptions;
 mod faults;
 mod gate;
 mod history;
@@ -35,6 +37,7 @@ mod server;
 mod simulator;
 
 use super::runner::{Outcome, Scenario, Simulation};
+use exceptions::Exception;
 use faults::Fault;
 use injected_bugs::InjectedBug;
 use oracle::Invariant;
@@ -45,12 +48,14 @@ pub(crate) struct PipelineSimulation;
 
 impl Simulation for PipelineSimulation {
     type Invariant = Invariant;
+    type Exception = Exception;
     type Bug = InjectedBug;
     type Fault = Fault;
     type Effect = EffectKind;
 
     const OPTION: &str = "--pipeline";
     const BUGS: &[(InjectedBug, Invariant)] = InjectedBug::ALL;
+    const EXCEPTIONS: &[Exception] = Exception::ALL;
     const FAULTS: &[Fault] = Fault::ALL;
     const EFFECTS: &[EffectKind] = EffectKind::ALL;
 

@@ -1,24 +1,22 @@
-//! The invariants. Each exception is a comment that starts with "Exception".
+//! The invariants. [`exceptions`] says when an event may violate one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::event::{Millis, time};
+use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::Disposition;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::{LeasedUpdate, RowUpdate};
 use outboxd_core::outbox::lost_events::{Loss, Remedy, Requeued};
 
 use super::super::runner::Violation;
-use super::faults::{MAX_CLOCK_CHANGE, MIN_DOWNTIME};
+use super::super::simulator::START_TIME;
+use super::exceptions::{self, ACK_SLACK, CLOCK_ERROR, Exception};
 use super::history::{CopyId, Event, EventCopy};
 use super::plan::Settings;
 use super::replays::ExpectedReplay;
-use super::server::Stream;
+use super::server::{NANOS_PER_MILLI, Stream};
 
-/// The receiver attributes a place to a message if the ack was recorded within this time.
-const ACK_SLACK: Millis = 2_000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Invariant {
     /// The stream never has an event twice.
     StoredOnce,
@@ -36,7 +34,7 @@ pub(crate) enum Invariant {
     PassedOver,
     /// In the end, the receiver has applied or passed over every event that the stream has.
     Applied,
-    /// In the end, the stream has every event, or else a refill was not allowed and a loss was reported.
+    /// In the end, the stream has every event that it has not removed as consumed.
     Refilled,
     /// A replay runs only selected events, and no discarded one.
     Selected,
@@ -46,19 +44,29 @@ pub(crate) enum Invariant {
 
 pub(super) struct Oracle {
     pub(super) violation: Option<Violation<Invariant>>,
-    settings: Settings,
+    pub(super) settings: Settings,
     /// Event `eN` has `seq` N, and index N - 1.
     pub(super) events: Vec<Event>,
     /// The index of each copy's event.
     pub(super) copies: BTreeMap<CopyId, usize>,
     pub(super) replay: ExpectedReplay,
-    /// When the server's clock was changed.
-    clock_changes: Vec<Millis>,
+    /// The exceptions that were needed, each with the index of its event.
+    pub(super) excused: BTreeSet<(Exception, Invariant, usize)>,
+    /// When the server's clock was last changed.
+    pub(super) clock_changed_at: Option<Millis>,
+    /// The latest time that the server's clock has shown before it was set back.
+    clock_set_back_from: Option<Millis>,
     /// When the stream was cut off, or an earlier store has returned.
-    rollbacks: Vec<Millis>,
+    pub(super) rollbacks: Vec<Millis>,
+    /// How often the stream was removed or cut off.
+    pub(super) losses: usize,
+    /// The sequences that the receiver has reached, each with its time on the server's clock.
+    pub(super) positions: Vec<(u64, Millis)>,
+    /// The sequence after which a receiver with `deliver = "new"` has begun.
+    pub(super) began_after: u64,
     is_column_excluded: bool,
     /// The stream of the receiver's latest session.
-    session_stream: String,
+    pub(super) session_stream: String,
     has_session_begun_during_restore: bool,
     has_session_since_rollback: bool,
 }
@@ -77,8 +85,13 @@ impl Oracle {
             events: Vec::new(),
             copies: BTreeMap::new(),
             replay: ExpectedReplay::default(),
-            clock_changes: Vec::new(),
+            excused: BTreeSet::new(),
+            clock_changed_at: None,
+            clock_set_back_from: None,
             rollbacks: Vec::new(),
+            losses: 0,
+            positions: Vec::new(),
+            began_after: 0,
             is_column_excluded: false,
             session_stream: String::new(),
             has_session_begun_during_restore: false,
@@ -89,6 +102,13 @@ impl Oracle {
     pub(super) fn fail(&mut self, invariant: Invariant, index: usize, problem: &str) {
         let detail = format!("e{} {problem}", index + 1);
         self.violation.get_or_insert(Violation { invariant, detail });
+    }
+
+    fn fail_unless(&mut self, exception: Option<Exception>, invariant: Invariant, index: usize, problem: &str) {
+        match exception {
+            Some(exception) => _ = self.excused.insert((exception, invariant, index)),
+            None => self.fail(invariant, index, problem),
+        }
     }
 
     /// Returns `None` for a message of another publisher.
@@ -107,8 +127,26 @@ impl Oracle {
         format!("e{}", self.events.len())
     }
 
-    pub(super) fn on_clock_change(&mut self, now: Millis) {
-        self.clock_changes.push(now);
+    /// `server_time` is the time on the server's clock before the change.
+    pub(super) fn on_clock_change(&mut self, server_time: Millis, change: Millis, now: Millis) {
+        self.clock_changed_at = Some(now);
+        if change < 0 {
+            self.clock_set_back_from = self.clock_set_back_from.max(Some(server_time));
+        }
+    }
+
+    /// Records that the stream has lost its messages after `last_kept`.
+    pub(super) fn on_loss(&mut self, last_kept: u64) {
+        self.losses += 1;
+        self.all_copies().for_each(|copy| copy.was_absent |= copy.stream_seq > last_kept);
+    }
+
+    /// Records that a check for lost events has read these sequences.
+    pub(super) fn on_ids_read(&mut self, stream: &Stream, sequences: &[u64]) {
+        let Some(highest) = sequences.last().filter(|seq| stream.is_empty_at(**seq)) else { return };
+        for event in &mut self.events {
+            event.was_hidden |= event.acked_seq.is_some_and(|seq| seq <= *highest) && !event.is_in(stream);
+        }
     }
 
     pub(super) fn on_rollback(&mut self, now: Millis) {
@@ -147,11 +185,13 @@ impl Oracle {
             stream_seq,
             stored_at: now,
             stored_in: stream.created.clone(),
-            predates_stream: time::parse(&stream.created).is_some_and(|created| message.stored_at() < created),
+            server_time: message.stored_at(),
+            repeats_time: self.clock_set_back_from.is_some_and(|time| message.stored_at() <= time + ACK_SLACK),
+            earlier_losses: self.losses,
+            is_unchecked,
             is_refill,
             has_changed_stream: is_unchecked,
-            follows_unnoticed_rollback: !self.has_session_since_rollback
-                && self.rollbacks.last().is_some_and(|at| now - at <= ACK_SLACK),
+            follows_unnoticed_rollback: !self.has_session_since_rollback,
             ..EventCopy::default()
         };
         self.events[index].copies.insert(message.inbound.stored_at, copy);
@@ -162,8 +202,11 @@ impl Oracle {
         if acked_seq.is_some() {
             self.fail(Invariant::Finished, index, "is published again although its ack is recorded");
         }
-        if stream.from(1).filter(|other| other.msg_id == message.msg_id).count() > 1 {
-            self.fail(Invariant::StoredOnce, index, "is in the stream twice");
+        for (_, first) in stream.messages.range(..stream_seq).filter(|(_, other)| other.msg_id == message.msg_id) {
+            let copies = &self.events[index].copies;
+            let second = &copies[&message.inbound.stored_at];
+            let exception = exceptions::excuse_second_copy(&copies[&first.inbound.stored_at], second);
+            self.fail_unless(exception, Invariant::StoredOnce, index, "is in the stream twice");
         }
         if must_lack_column && String::from_utf8_lossy(&message.inbound.payload).contains("phone") {
             self.fail(Invariant::Excluded, index, "is refilled with the excluded column");
@@ -182,6 +225,8 @@ impl Oracle {
             let event = &mut self.events[index];
             if let Some(copy) = event.copy_at(lost.ack.stream_seq) {
                 copy.lost_from.get_or_insert_with(|| loss.stream_created.clone());
+                let clock_skew = copy.server_time - (START_TIME + copy.stored_at);
+                copy.has_shifted_place |= (loss.clock_offset - clock_skew).abs() > CLOCK_ERROR;
             }
             if let Remedy::Correct(stream_seq) = lost.remedy {
                 event.record_ack(stream_seq, now);
@@ -205,7 +250,9 @@ impl Oracle {
     }
 
     /// Records that a receiver with `deliver = "new"` begins at the end of this stream.
-    pub(super) fn on_began_after(&mut self, stream: &Stream) {
+    pub(super) fn on_began_after(&mut self, stream: &Stream, server_time: Millis) {
+        self.began_after = stream.last_seq;
+        self.positions.push((stream.last_seq, server_time));
         for event in &mut self.events {
             event.precedes_receiver = !event.copies.is_empty();
         }
@@ -220,7 +267,7 @@ impl Oracle {
         self.session_stream.clone_from(&stream.created);
         self.has_session_begun_during_restore = is_restoring;
         self.has_session_since_rollback = true;
-        for copy in self.all_copies().filter(|copy| copy.stored_in == stream.created) {
+        for copy in self.all_copies().filter(|copy| !copy.was_absent) {
             copy.follows_unnoticed_rollback = false;
         }
         for (_, message) in stream.messages.range(..=after) {
@@ -231,6 +278,7 @@ impl Oracle {
     }
 
     pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition) {
+        self.positions.push((message.stream_seq, message.stored_at / NANOS_PER_MILLI));
         let stream = self.session_stream.clone();
         let is_during_restore = self.has_session_begun_during_restore;
         let Some(copy) = self.copy_of(message) else { return };
@@ -270,61 +318,19 @@ impl Oracle {
             self.check_replay_order(index);
         } else if !event.is_passed() {
             self.check_order(index);
-        } else if self.must_recognize(event) {
-            self.fail(Invariant::PassedOver, index, "is applied after the receiver has passed over it");
+        } else {
+            let exception = self.excuse_revival(event);
+            self.fail_unless(exception, Invariant::PassedOver, index, "is applied after the receiver has passed it");
         }
     }
 
     fn check_order(&mut self, index: usize) {
         let event = &self.events[index];
         let mut later = self.events[index + 1..].iter().filter(|later| later.aggregate == event.aggregate);
-        // Exception: later events were published while this one was lost, and then it has returned.
-        let was_left_behind = event.is_overtaken || !self.settings.allows_refill();
-        // Exception: the receiver has begun after the event, but in a stream that lacked it.
-        if later.any(|later| later.is_applied) && !was_left_behind && !event.precedes_receiver {
-            self.fail(Invariant::Ordered, index, "is applied after a later event of its aggregate");
+        if later.any(|later| later.is_applied) {
+            let exception = self.excuse_disorder(event);
+            self.fail_unless(exception, Invariant::Ordered, index, "is applied after a later event of its aggregate");
         }
-    }
-
-    /// Returns whether the receiver must recognize the last copy of an event that it has passed over.
-    fn must_recognize(&self, event: &Event) -> bool {
-        let (last, earlier) = event.handled.split_last().expect("an applied event was handled");
-        let copy = &event.copies[last];
-        if copy.is_passed || earlier.contains(last) {
-            return self.must_recognize_again(copy);
-        }
-        // Exception: another copy has a header only if it is a refill. For example, an event whose ack was never
-        // recorded is sent again without a header.
-        let mut passed = event.copies.values().filter(|other| other.is_passed);
-        copy.is_refill && (event.is_dead || passed.any(|passed| self.names_place(copy, passed)))
-    }
-
-    /// Returns whether the receiver must recognize the very copy that it has passed over.
-    fn must_recognize_again(&self, copy: &EventCopy) -> bool {
-        let was_passed_elsewhere = copy.reached_in.first() != Some(&self.session_stream);
-        // Exception: the receiver has passed the copy in a restored stream, and then the original store has returned.
-        let is_back_in_original = was_passed_elsewhere && copy.stored_in == self.session_stream;
-        // Exception: the receiver has passed the copy while one backup was restored, and now another is restored.
-        let is_restored_again = was_passed_elsewhere && copy.was_read_during_restore;
-        !is_back_in_original && !is_restored_again && self.has_steady_clock(copy)
-    }
-
-    /// Exception: times do not identify a copy if the server's clock has been changed around or after the copy's time.
-    fn has_steady_clock(&self, copy: &EventCopy) -> bool {
-        self.clock_changes.iter().all(|at| at + MAX_CLOCK_CHANGE < copy.stored_at)
-    }
-
-    /// Returns whether the header of `refill` has a place by which the receiver can recognize `passed`.
-    fn names_place(&self, refill: &EventCopy, passed: &EventCopy) -> bool {
-        // Exception: the sender has not recorded the ack, or only after a lookup or a restart.
-        let deadline = refill.stored_at.min(passed.stored_at + ACK_SLACK - 100);
-        // After a rollback, the receiver shortens the slack to half of the time until the sequences are reused.
-        let rollback = self.rollbacks.iter().find(|at| **at >= passed.stored_at);
-        let deadline = rollback.map_or(deadline, |at| deadline.min(passed.stored_at.midpoint(at + MIN_DOWNTIME)));
-        let is_recorded = passed.recorded_at.is_some_and(|at| at <= deadline);
-        // Exception: the stream was replaced twice, and either daemon has missed the stream in between.
-        let is_stream_shared = passed.lost_from.as_ref().is_some_and(|stream| passed.reached_in.contains(stream));
-        is_recorded && self.has_steady_clock(passed) && (is_stream_shared || !passed.has_changed_stream)
     }
 
     pub(super) fn check_end(&mut self, stream: Option<&Stream>) {
@@ -333,44 +339,23 @@ impl Oracle {
             let event = &self.events[index];
             if !event.is_in(stream) {
                 self.check_missing(index, stream);
-            } else if !event.is_applied && !event.is_passed() && !self.may_be_skipped(event) {
-                self.fail(Invariant::Applied, index, "is in the stream, but was never applied");
+            } else if !event.is_applied && !event.is_passed() {
+                let exception = self.excuse_skip(event);
+                self.fail_unless(exception, Invariant::Applied, index, "is in the stream, but was never applied");
             }
         }
     }
 
-    /// Returns whether the receiver may skip an event that it has not passed over. All exceptions but the first are
-    /// known losses.
-    fn may_be_skipped(&self, event: &Event) -> bool {
-        // Exception: the event is older than a receiver with `deliver = "new"`, but was lost when the receiver began.
-        let is_unwanted = event.precedes_receiver;
-        // Exception: the event has reused a sequence within two seconds of a rollback, and that stream was lost too
-        // before the receiver came back. The place then looks like that of the message which the receiver has passed.
-        let has_ambiguous_place =
-            event.was_requeued && event.copies.values().any(|copy| copy.follows_unnoticed_rollback);
-        // Exception: the server has been rolled back and has changed its clock, so a new message looks like an old one.
-        let looks_old = |copy: &EventCopy| {
-            let is_just_before = |at: &Millis| (0..=MAX_CLOCK_CHANGE).contains(&(copy.stored_at - at));
-            self.clock_changes.iter().any(is_just_before) && self.rollbacks.iter().any(is_just_before)
-        };
-        // Exception: the server's clock has been set back to before a new stream, whose messages then look restored.
-        let looks_restored = event.copies.values().any(|copy| copy.predates_stream);
-        is_unwanted || has_ambiguous_place || event.copies.values().any(looks_old) || looks_restored
-    }
-
     fn check_missing(&mut self, index: usize, stream: &Stream) {
         let event = &self.events[index];
-        // Exception: an event that was overtaken is reported instead, because a refill would break the order.
-        // Exception: an event in a hole is reported too, because its message may have been deleted on purpose.
-        let must_refill = self.settings.allows_refill() && !event.is_overtaken && !event.is_in_hole;
-        let Some(acked_seq) = event.acked_seq.filter(|_| !must_refill) else {
-            return self.fail(Invariant::Refilled, index, "is not in the stream");
-        };
-        // Exception: a work queue has consumed the event, or another message that has reused its sequence.
-        let is_empty = acked_seq <= stream.last_seq && !stream.messages.contains_key(&acked_seq);
-        let looks_consumed = self.settings.is_work_queue && is_empty;
-        if !event.is_reported && !looks_consumed {
-            self.fail(Invariant::Refilled, index, "is lost, and no loss was reported");
+        let was_received = event.is_applied || event.is_passed();
+        let is_empty = event.acked_seq.is_some_and(|seq| stream.is_empty_at(seq));
+        let is_consumed = self.settings.is_work_queue && was_received && is_empty;
+        if is_consumed {
+            return;
         }
+        let problem = if event.is_reported { "is not in the stream" } else { "is lost, and no loss was reported" };
+        let exception = self.excuse_loss(event, stream);
+        self.fail_unless(exception, Invariant::Refilled, index, problem);
     }
 }

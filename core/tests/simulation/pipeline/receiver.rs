@@ -150,7 +150,7 @@ impl Simulator {
             written.expect("the position is written");
         }
         if reason == StartReason::New && self.settings.is_only_new {
-            self.oracle.on_began_after(stream);
+            self.oracle.on_began_after(stream, self.server_time());
         }
         self.oracle.on_session(stream, after, self.server.restore.is_some());
         self.corrupt_replay();

@@ -3,11 +3,14 @@
 
 use outboxd_core::event::Millis;
 
-use super::plan::EventKind::{self, Ordinary, Unhandled};
+use super::exceptions::Exception;
+use super::oracle::Invariant;
+use super::plan::EventKind::{self, Failing, Ordinary, Unhandled};
 use super::plan::{SeedPlan, Settings};
 use super::server::Stream;
 use super::simulator::Simulator;
 
+const MINUTE: Millis = 60_000;
 const DOWNTIME: Millis = 1_000;
 /// Long enough for both daemons to reconnect and to finish their work.
 const SETTLE_TIME: Millis = 4_000;
@@ -15,14 +18,21 @@ const SETTLE_TIME: Millis = 4_000;
 const DEFAULTS: Settings =
     Settings { is_work_queue: false, may_refill: true, is_only_new: false, receiver_starts_at: 0, clock_skew: 0 };
 
-/// Runs a script with several timings, and checks the invariants.
+/// Runs a script with several timings, and checks the invariants. No exception may be needed, except for a loss that
+/// is not refilled.
 fn run(settings: Settings, script: impl Fn(&mut Simulator)) {
+    run_with_exceptions(settings, &[], script);
+}
+
+fn run_with_exceptions(settings: Settings, expected: &[(Exception, Invariant)], script: impl Fn(&mut Simulator)) {
     for seed in 1..=3 {
         let mut simulator = Simulator::new(&SeedPlan { seed, settings, steps: Vec::new() }, None, true);
         simulator.run_for(SETTLE_TIME);
         script(&mut simulator);
-        let outcome = simulator.run_to_end();
+        let mut outcome = simulator.run_to_end();
         assert_eq!(outcome.violation, None, "{}", outcome.trace.join("\n"));
+        outcome.excused.retain(|(_, invariant)| *invariant != Invariant::Refilled);
+        assert_eq!(outcome.excused, expected, "{}", outcome.trace.join("\n"));
     }
 }
 
@@ -161,4 +171,85 @@ fn messages_that_were_passed_in_a_restored_stream_are_recognized_in_the_next_res
             simulator.restore(simulator.backup(), 900);
         });
     }
+}
+
+#[test]
+fn loss_behind_an_unchecked_event_is_refilled_after_a_second_restore() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let backup = simulator.backup();
+        simulator.write_events(&[2], Ordinary);
+        simulator.restore(backup, 5);
+        simulator.run_for(100);
+        simulator.write_event(3, Ordinary);
+        simulator.write_event(4, Ordinary);
+        while simulator.oracle.events.iter().any(|event| event.acked_seq.is_none()) {
+            simulator.run_for(1);
+        }
+        simulator.crash_sender(2 * MINUTE);
+        simulator.run_for(MINUTE);
+        simulator.restore(simulator.backup(), 5);
+    });
+}
+
+#[test]
+fn event_of_a_store_that_the_receiver_never_saw_is_applied() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        let store = simulator.backup();
+        simulator.crash_receiver(2 * MINUTE);
+        simulator.cut_off(1, DOWNTIME);
+        simulator.crash_sender(DOWNTIME);
+        simulator.write_events(&[3], Ordinary);
+        simulator.run_for(MINUTE);
+        simulator.crash_sender(3 * MINUTE);
+        simulator.return_store(store, DOWNTIME);
+        simulator.run_for(MINUTE);
+        simulator.publish_foreign(2);
+        simulator.run_for(MINUTE);
+        simulator.cut_off(1, DOWNTIME);
+    });
+}
+
+#[test]
+fn rollback_in_a_backup_that_is_read_during_its_restore_hides_no_event() {
+    run(Settings { may_refill: false, receiver_starts_at: MINUTE, ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        let original = simulator.backup();
+        simulator.cut_off(1, DOWNTIME);
+        simulator.write_events(&[3], Ordinary);
+        simulator.run_for(MINUTE - simulator.now);
+        simulator.restore(simulator.backup(), 1_500);
+        simulator.run_for(MINUTE);
+        simulator.restore(original, 5);
+    });
+}
+
+#[test]
+fn dead_letter_at_the_position_is_recognized_in_a_backup_after_the_clock_was_set_back() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.change_clock(-MINUTE, DOWNTIME);
+        simulator.write_events(&[2], Failing);
+        simulator.run_for(MINUTE);
+        simulator.restore(simulator.backup(), 1_500);
+    });
+}
+
+#[test]
+fn changed_clock_excuses_only_the_event_whose_place_it_has_shifted() {
+    run_with_exceptions(DEFAULTS, &[(Exception::ChangedClock, Invariant::Applied)], |simulator| {
+        simulator.crash_receiver(2 * SETTLE_TIME);
+        simulator.write_events(&[1], Ordinary);
+        simulator.crash_sender(MINUTE);
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(1);
+        simulator.run_for(2 * SETTLE_TIME);
+        simulator.remove_stream();
+        simulator.change_clock(SETTLE_TIME + 2 * DOWNTIME, DOWNTIME);
+        simulator.write_events(&[2], Ordinary);
+        simulator.run_for(MINUTE);
+        assert_eq!(simulator.oracle.excuse_skip(&simulator.oracle.events[1]), None);
+    });
 }

@@ -43,6 +43,10 @@ impl Stream {
         self.messages.keys().next().copied().unwrap_or(self.last_seq + 1)
     }
 
+    pub(super) fn is_empty_at(&self, seq: u64) -> bool {
+        seq <= self.last_seq && !self.messages.contains_key(&seq)
+    }
+
     pub(super) fn from(&self, seq: u64) -> impl Iterator<Item = &Message> {
         self.messages.range(seq..).map(|(_, message)| message)
     }

@@ -105,7 +105,13 @@ impl Simulator {
             assert_eq!(self.running_replay(), None, "the replay never ends");
             self.oracle.check_end(self.server.stream.as_ref());
         }
-        Outcome { violation: self.oracle.violation, injected: self.injected, trace: self.trace.unwrap_or_default() }
+        let excused = self.oracle.excused.iter().map(|(exception, invariant, _)| (*exception, *invariant)).collect();
+        Outcome {
+            violation: self.oracle.violation,
+            excused,
+            injected: self.injected,
+            trace: self.trace.unwrap_or_default(),
+        }
     }
 
     fn take_step(&mut self, action: Action) {

@@ -24,6 +24,7 @@ pub(crate) struct TenantSimulation;
 
 impl Simulation for TenantSimulation {
     type Invariant = Invariant;
+    type Exception = std::convert::Infallible;
     type Bug = InjectedBug;
     type Fault = Action;
     type Effect = TenantPhase;
@@ -40,7 +41,12 @@ impl Simulation for TenantSimulation {
     fn run(scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Outcome<Self> {
         let mut world = Simulator::new(SeedPlan::new(scenario.seed), scenario, bug, traced);
         world.run_to_end();
-        Outcome { violation: world.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
+        Outcome {
+            violation: world.violation,
+            excused: Vec::new(),
+            injected: world.injected,
+            trace: world.trace.unwrap_or_default(),
+        }
     }
 }
 

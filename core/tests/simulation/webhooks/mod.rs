@@ -45,6 +45,7 @@ pub(crate) struct WebhookSimulation;
 
 impl Simulation for WebhookSimulation {
     type Invariant = Invariant;
+    type Exception = std::convert::Infallible;
     type Bug = InjectedBug;
     type Fault = Fault;
     type Effect = FaultPoint;
@@ -61,7 +62,12 @@ impl Simulation for WebhookSimulation {
     fn run(scenario: &Scenario, bug: Option<InjectedBug>, traced: bool) -> Outcome<Self> {
         let mut world = Simulator::new(SeedPlan::new(scenario.seed), scenario, bug, traced);
         world.run_to_end();
-        Outcome { violation: world.oracle.violation, injected: world.injected, trace: world.trace.unwrap_or_default() }
+        Outcome {
+            violation: world.oracle.violation,
+            excused: Vec::new(),
+            injected: world.injected,
+            trace: world.trace.unwrap_or_default(),
+        }
     }
 }
 

@@ -1,0 +1,175 @@
+//! The exceptions to the invariants. `docs/internals/guarantees.md` states the same limits.
+//!
+//! An exception excuses one event, because of what has happened to the copies of that event. No exception lets an event
+//! take effect twice.
+//!
+//! | exception | skipped | stored twice | applied although passed | out of order | not refilled |
+//! |---|---|---|---|---|---|
+//! | `ChangedClock` | yes | | yes | | |
+//! | `ReusedSequence` | yes | | | | |
+//! | `UnrecordedAck` | | yes | yes | | |
+//! | `UncheckedStream` | | yes | yes | yes | reported |
+//! | `RepeatedLoss` | | | yes | | |
+//! | `EmptySequence` | | | | | reported, except in a work queue |
+//! | `RefillOff` | | | | yes | reported |
+//! | `BeforeBeginning` | yes | | | yes | |
+
+use outboxd_core::event::Millis;
+
+use super::faults::MIN_DOWNTIME;
+use super::history::{Event, EventCopy};
+use super::oracle::Oracle;
+use super::server::Stream;
+
+/// The receiver attributes a place to a message if the ack was recorded within this time.
+pub(super) const ACK_SLACK: Millis = 2_000;
+/// How far the sender's estimate of a steady clock can be off.
+pub(super) const CLOCK_ERROR: Millis = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Exception {
+    /// The server's clock was changed, so times do not identify a copy.
+    ChangedClock,
+    /// A copy has reused a sequence, and was lost before the receiver noticed that. The sequence is from before the
+    /// receiver began, or was reused within [`ACK_SLACK`] of a message that the receiver has passed.
+    ReusedSequence,
+    /// The sender has recorded the ack of a copy late, or never.
+    UnrecordedAck,
+    /// The stream was replaced while the sender's connection stayed up, or twice while a daemon was away.
+    UncheckedStream,
+    /// A copy has returned after the stream was replaced or rolled back more than once.
+    RepeatedLoss,
+    /// A lost sequence is empty, as if its message had been consumed or deleted.
+    EmptySequence,
+    /// The stream is a work queue, or `stream.refill` is false.
+    RefillOff,
+    /// The event is older than a receiver with `deliver = "new"`, but was lost when the receiver began.
+    BeforeBeginning,
+}
+
+impl Exception {
+    pub(super) const ALL: &[Self] = &[
+        Self::ChangedClock,
+        Self::ReusedSequence,
+        Self::UnrecordedAck,
+        Self::UncheckedStream,
+        Self::RepeatedLoss,
+        Self::EmptySequence,
+        Self::RefillOff,
+        Self::BeforeBeginning,
+    ];
+}
+
+/// Returns the first exception whose condition holds.
+fn first_of<const N: usize>(candidates: [(bool, Exception); N]) -> Option<Exception> {
+    candidates.into_iter().find_map(|(holds, exception)| holds.then_some(exception))
+}
+
+/// Returns why a stream that has `first` may store `second`.
+pub(super) fn excuse_second_copy(first: &EventCopy, second: &EventCopy) -> Option<Exception> {
+    first_of([
+        (first.was_absent && second.is_unchecked, Exception::UncheckedStream),
+        (first.was_absent && first.recorded_at.is_none() && second.is_refill, Exception::UnrecordedAck),
+    ])
+}
+
+impl Oracle {
+    /// Returns why the receiver may skip an event that it has not passed over.
+    pub(super) fn excuse_skip(&self, event: &Event) -> Option<Exception> {
+        let copies = || event.copies.values();
+        let looks_old = self.losses > 0 && copies().any(|copy| copy.repeats_time);
+        // Only a refill names the places of the other copies.
+        let has_read_refill = copies().any(|copy| copy.is_refill && !copy.reached_in.is_empty());
+        let has_shifted_place = has_read_refill && copies().any(|copy| copy.has_shifted_place);
+        let has_ambiguous_place = has_read_refill && copies().any(|copy| self.has_ambiguous_place(copy));
+        first_of([
+            (event.precedes_receiver, Exception::BeforeBeginning),
+            (looks_old || has_shifted_place, Exception::ChangedClock),
+            (has_ambiguous_place, Exception::ReusedSequence),
+        ])
+    }
+
+    /// Returns whether a lost copy's place looks like that of an earlier message, which the receiver has passed.
+    fn has_ambiguous_place(&self, copy: &EventCopy) -> bool {
+        let is_just_before = |(seq, time): &(u64, Millis)| {
+            *seq >= copy.stream_seq && (1..=ACK_SLACK + CLOCK_ERROR).contains(&(copy.server_time - time))
+        };
+        let is_unnoticed = copy.is_unchecked || copy.follows_unnoticed_rollback;
+        let looks_passed = copy.stream_seq <= self.began_after || self.positions.iter().any(is_just_before);
+        copy.lost_from.is_some() && is_unnoticed && looks_passed
+    }
+
+    /// Returns why an event may take effect after a later event of its aggregate.
+    pub(super) fn excuse_disorder(&self, event: &Event) -> Option<Exception> {
+        first_of([
+            (!self.settings.allows_refill(), Exception::RefillOff),
+            (event.is_overtaken, Exception::UncheckedStream),
+            (event.precedes_receiver, Exception::BeforeBeginning),
+        ])
+    }
+
+    /// Returns why the receiver may fail to recognize the last copy of an event that it has passed over.
+    pub(super) fn excuse_revival(&self, event: &Event) -> Option<Exception> {
+        let (last, earlier) = event.handled.split_last().expect("an applied event was handled");
+        let copy = &event.copies[last];
+        if copy.is_passed || earlier.contains(last) {
+            return self.excuse_unrecognized_copy(copy);
+        }
+        if !copy.is_refill {
+            // Only a refill has the header. The other copy was sent in place of this one, or the reverse.
+            return Some(if copy.was_absent { Exception::RepeatedLoss } else { Exception::UnrecordedAck });
+        }
+        if event.is_dead {
+            return None;
+        }
+        // Every passed copy needs an exception, and `None` is less than any.
+        let passed = event.copies.values().filter(|other| other.is_passed);
+        passed.map(|passed| self.excuse_unrecognized_place(copy, passed)).min().flatten()
+    }
+
+    /// Returns why the receiver may fail to recognize the very copy that it has passed over.
+    fn excuse_unrecognized_copy(&self, copy: &EventCopy) -> Option<Exception> {
+        let is_back_in_original = copy.was_absent && copy.stored_in == self.session_stream;
+        let was_passed_elsewhere = copy.reached_in.first() != Some(&self.session_stream);
+        let is_restored_again = was_passed_elsewhere && copy.was_read_during_restore;
+        // A store that returns with the receiver's last message is recognized.
+        let has_lost_track = was_passed_elsewhere || self.losses - copy.earlier_losses > 2;
+        first_of([
+            (!self.has_steady_clock(copy), Exception::ChangedClock),
+            (is_back_in_original && has_lost_track || is_restored_again, Exception::RepeatedLoss),
+        ])
+    }
+
+    /// Returns why the header of `refill` may lack a place by which the receiver can recognize `passed`.
+    fn excuse_unrecognized_place(&self, refill: &EventCopy, passed: &EventCopy) -> Option<Exception> {
+        let deadline = refill.stored_at.min(passed.stored_at + ACK_SLACK - 100);
+        // After a rollback, the receiver shortens the slack to half of the time until the sequences are reused.
+        let rollback = self.rollbacks.iter().find(|at| **at >= passed.stored_at);
+        let deadline = rollback.map_or(deadline, |at| deadline.min(passed.stored_at.midpoint(at + MIN_DOWNTIME)));
+        let is_recorded = passed.recorded_at.is_some_and(|at| at <= deadline);
+        let is_stream_shared = passed.lost_from.as_ref().is_some_and(|stream| passed.reached_in.contains(stream));
+        first_of([
+            (!is_recorded, Exception::UnrecordedAck),
+            (!self.has_steady_clock(passed), Exception::ChangedClock),
+            (passed.has_changed_stream && !is_stream_shared, Exception::UncheckedStream),
+        ])
+    }
+
+    fn has_steady_clock(&self, copy: &EventCopy) -> bool {
+        !copy.repeats_time && self.clock_changed_at.is_none_or(|at| at < copy.stored_at)
+    }
+
+    /// Returns why the stream may lack an event in the end.
+    pub(super) fn excuse_loss(&self, event: &Event, stream: &Stream) -> Option<Exception> {
+        let acked_seq = event.acked_seq?;
+        if event.is_reported {
+            return first_of([
+                (!self.settings.allows_refill(), Exception::RefillOff),
+                (event.is_overtaken, Exception::UncheckedStream),
+                (event.is_in_hole, Exception::EmptySequence),
+            ]);
+        }
+        let looks_consumed = stream.is_empty_at(acked_seq) || event.was_hidden;
+        (self.settings.is_work_queue && looks_consumed).then_some(Exception::EmptySequence)
+    }
+}
