@@ -105,12 +105,16 @@ pub(crate) enum PlaceStatus {
 }
 
 impl PassedRange {
-    fn has_sequence_of(&self, place: &StoredPlace) -> bool {
-        place.stream_created == self.stream_created && place.stream_seq <= self.last.stream_seq
+    /// Allows for an ack that was recorded late, and for a stream that was restored from a backup of this one.
+    fn may_have_place(&self, place: &StoredPlace) -> bool {
+        let is_related = place.stream_created == self.stream_created || place.acked_at <= self.acked_until;
+        is_related && place.stream_seq <= self.last.stream_seq
     }
 
     fn judge_place(&self, place: &StoredPlace) -> PlaceStatus {
-        let is_within = self.has_sequence_of(place) && place.acked_at <= self.acked_until;
+        let is_within = place.stream_created == self.stream_created
+            && place.stream_seq <= self.last.stream_seq
+            && place.acked_at <= self.acked_until;
         if is_within { self.trail.judge_place(place) } else { PlaceStatus::NotPassed }
     }
 
@@ -244,7 +248,7 @@ impl Passed {
         }
         let status = self.ranges.iter().map(|range| range.judge_place(place)).max().unwrap_or(PlaceStatus::NotPassed);
         // Another program may have applied such an event, so a missing dedupe record proves nothing.
-        let precedes_start = self.skipped_range().is_some_and(|range| range.has_sequence_of(place));
+        let precedes_start = self.skipped_range().is_some_and(|range| range.may_have_place(place));
         if status == PlaceStatus::Doubtful && precedes_start { PlaceStatus::Passed } else { status }
     }
 

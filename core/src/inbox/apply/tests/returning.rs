@@ -462,6 +462,22 @@ fn forgotten_marker_brings_nothing_from_before_deliver_new() {
 }
 
 #[test]
+fn forgotten_marker_brings_nothing_that_an_adopted_consumer_had_read_before_a_restore() {
+    let mut site = Site::new(StartPolicy { server_position: Some(2), ..ALL });
+    site.add_handler();
+    site.publish("ab");
+    site.consume_slow_backlog();
+    let backup = site.lose_stream();
+    site.stream = Stream { created: site.stream.created.clone(), ..backup };
+    site.consume();
+    // The sender attributes its acks to the stream that it has checked last.
+    site.places.iter_mut().for_each(|(_, place)| place.stream_created.clone_from(&site.stream.created));
+    site.lose_stream();
+    site.refill("ab");
+    assert_eq!(site.consume(), "");
+}
+
+#[test]
 fn late_ack_repeats_nothing_and_brings_nothing_from_before_deliver_new() {
     for has_expired in [false, true] {
         let mut site = having_begun_after("a");
