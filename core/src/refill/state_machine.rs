@@ -349,6 +349,12 @@ impl LossCheck {
             probes.extend(acks.last().cloned());
         }
         probes.extend(sharing_a_sequence(acks));
+        // An older backup and the events that were published after its restore can surround the lost events.
+        let is_replaced = self.outbox.previous.is_some() && !self.is_same_stream();
+        let may_hide_loss = is_replaced && !self.head.ends_before(highest);
+        if may_hide_loss && !self.settings.is_tenant {
+            probes.extend_from_slice(acks);
+        }
         probes
     }
 
