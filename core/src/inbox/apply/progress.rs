@@ -81,8 +81,9 @@ impl<'a> BatchProgress<'a> {
             self.has_changed = true;
         }
         // A rollback ends the session, so the first message after a rollback is in the backlog or follows it. A
-        // backup can contain a rollback too.
-        let may_follow_rollback = acked <= batch.backlog.last_seq || self.may_be_old(message);
+        // backup can contain a rollback too, and its end is one.
+        let may_follow_rollback =
+            acked <= batch.backlog.last_seq || passed::is_restored(self.last_seen, self.stream_created);
         let last_seen = self.last_seen;
         if may_follow_rollback && passed::is_pause(last_seen, message) {
             let trail = &mut self.passed()?.trail;

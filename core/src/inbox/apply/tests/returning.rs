@@ -743,6 +743,23 @@ fn new_messages_after_an_old_backup_are_applied() {
 }
 
 #[test]
+fn event_that_a_backup_lacks_is_applied_although_its_ack_is_attributed_to_the_restored_stream() {
+    let mut site = having_passed("");
+    site.publish("ab");
+    let backup = site.lose_stream();
+    site.connect();
+    let backlog = site.backlog();
+    site.stream.messages = backup.messages[..1].to_vec();
+    site.stream.last_seq = 1;
+    site.publish("x");
+    assert_eq!(site.pull(backlog), "ax");
+    site.places[1].1.stream_created.clone_from(&site.stream.created);
+    site.lose_stream();
+    site.refill("abx");
+    assert_eq!(site.consume(), "b");
+}
+
+#[test]
 fn backup_of_another_stream_is_applied() {
     let mut site = having_passed("a");
     let original = site.lose_stream();
