@@ -1,4 +1,4 @@
-//! A replay that is under way continues after an upgrade, and an interrupted one is still reported.
+//! A replay that is in progress continues after an upgrade, and an interrupted one is still reported.
 
 use std::path::Path;
 

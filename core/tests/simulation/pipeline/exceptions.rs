@@ -3,7 +3,7 @@
 //! An exception excuses one event, because of what has happened to the copies of that event. No exception lets an event
 //! take effect twice.
 //!
-//! | exception | skipped | stored twice | applied although passed | out of order | not refilled |
+//! | exception | skipped or late | stored twice | applied although passed | out of order | not refilled |
 //! |---|---|---|---|---|---|
 //! | `ChangedClock` | yes | | yes | | |
 //! | `ReusedSequence` | yes | | | | |
@@ -99,13 +99,15 @@ impl Oracle {
         copy.lost_from.is_some() && is_unnoticed && looks_passed
     }
 
-    /// Returns why an event may take effect after a later event of its aggregate.
+    /// Returns why an event may take effect after a later event of its aggregate. An event that was skipped does so if
+    /// another copy returns.
     pub(super) fn excuse_disorder(&self, event: &Event) -> Option<Exception> {
         first_of([
             (!self.settings.allows_refill(), Exception::RefillOff),
             (event.is_overtaken, Exception::UncheckedStream),
             (event.precedes_receiver, Exception::BeforeBeginning),
         ])
+        .or_else(|| self.excuse_skip(event).filter(|_| event.was_skipped))
     }
 
     /// Returns why the receiver may fail to recognize the last copy of an event that it has passed over.
@@ -129,14 +131,15 @@ impl Oracle {
 
     /// Returns why the receiver may fail to recognize the very copy that it has passed over.
     fn excuse_unrecognized_copy(&self, copy: &EventCopy) -> Option<Exception> {
-        let is_back_in_original = copy.was_absent && copy.stored_in == self.session_stream;
+        let was_passed_in_successor = copy.reached_in.first().is_some_and(|stream| *stream > self.session_stream);
+        let is_in_former_store = copy.was_absent && (copy.stored_in == self.session_stream || was_passed_in_successor);
         let was_passed_elsewhere = copy.reached_in.first() != Some(&self.session_stream);
         let is_restored_again = was_passed_elsewhere && copy.was_read_during_restore;
         // A store that returns with the receiver's last message is recognized.
         let has_lost_track = was_passed_elsewhere || self.losses - copy.earlier_losses > 2;
         first_of([
             (!self.has_steady_clock(copy), Exception::ChangedClock),
-            (is_back_in_original && has_lost_track || is_restored_again, Exception::RepeatedLoss),
+            (is_in_former_store && has_lost_track || is_restored_again, Exception::RepeatedLoss),
         ])
     }
 

@@ -70,6 +70,8 @@ pub(super) struct Event {
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.
     pub(super) precedes_receiver: bool,
+    /// Whether the receiver has taken a copy for a duplicate before it had handled any.
+    pub(super) was_skipped: bool,
     pub(super) is_dead: bool,
     pub(super) is_discarded: bool,
     pub(super) is_applied: bool,

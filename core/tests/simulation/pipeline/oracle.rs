@@ -285,7 +285,10 @@ impl Oracle {
         copy.was_read_during_restore |= is_during_restore && copy.reached_in.is_empty();
         copy.reached_in.push(stream);
         match disposition {
-            Disposition::Duplicate => {}
+            Disposition::Duplicate => {
+                let event = &mut self.events[self.copies[&message.stored_at]];
+                event.was_skipped |= event.handled.is_empty();
+            }
             // An injected bug empties the messages that it skips.
             Disposition::Skipped => copy.is_passed |= !message.payload.is_empty(),
             _ => self.events[self.copies[&message.stored_at]].handled.push(message.stored_at),

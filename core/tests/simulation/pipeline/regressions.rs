@@ -46,6 +46,14 @@ impl Simulator {
         self.run_for(SETTLE_TIME);
     }
 
+    fn await_acks(&mut self) {
+        let deadline = self.now + SETTLE_TIME;
+        while self.oracle.events.iter().any(|event| event.acked_seq.is_none()) {
+            assert!(self.now < deadline, "an ack is not recorded");
+            self.run_for(1);
+        }
+    }
+
     fn backup(&self) -> Stream {
         self.server.stream.clone().expect("the stream exists")
     }
@@ -181,14 +189,27 @@ fn loss_behind_an_unchecked_event_is_refilled_after_a_second_restore() {
         simulator.write_events(&[2], Ordinary);
         simulator.restore(backup, 5);
         simulator.run_for(100);
+        simulator.publish_foreign(1);
         simulator.write_event(3, Ordinary);
-        simulator.write_event(4, Ordinary);
-        while simulator.oracle.events.iter().any(|event| event.acked_seq.is_none()) {
-            simulator.run_for(1);
-        }
+        simulator.await_acks();
         simulator.crash_sender(2 * MINUTE);
         simulator.run_for(MINUTE);
         simulator.restore(simulator.backup(), 5);
+    });
+}
+
+#[test]
+fn ack_of_an_unchecked_stream_is_probed_although_it_is_recorded_with_a_higher_one() {
+    run(DEFAULTS, |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.write_event(2, Ordinary);
+        simulator.run_for(40);
+        let store = simulator.backup();
+        simulator.remove_stream();
+        simulator.server.create_stream(simulator.server_time());
+        simulator.write_event(3, Ordinary);
+        simulator.await_acks();
+        simulator.return_store(store, DOWNTIME);
     });
 }
 
