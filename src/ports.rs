@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, watch};
 
 use outboxd_core::erase::related::{References, RelatedRows};
 use outboxd_core::event::{AggregateKey, Millis, Seq};
-use outboxd_core::inbox::replay::{Interruption, Replay};
-use outboxd_core::inbox::start::Progress;
+use outboxd_core::inbox::rules::start::Progress;
+use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{AckAction, Backlog};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;

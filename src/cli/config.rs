@@ -11,7 +11,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, capture, context};
 use crate::config::{self, Apply, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::sql;
+use outboxd_core::inbox::handlers::sql;
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::separate_wal;

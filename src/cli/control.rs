@@ -21,7 +21,7 @@ use crate::limits;
 use outboxd_core::capture::inline::sidecar;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inboxes;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::maintenance::upgrade;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::connection::{self, ConnectionSettings, Synchronous};

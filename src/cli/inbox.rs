@@ -18,8 +18,8 @@ use crate::control::protocol::{Request, to_json};
 use crate::telemetry::humanize::count;
 pub(super) use args::InboxCommand;
 use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState};
-use outboxd_core::inbox::messages::{self, MessageDetails, MessageSummary};
-use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingId};
+use outboxd_core::inbox::commands::browse::{WaitingGroups, WaitingId};
+use outboxd_core::inbox::store::messages::{self, MessageDetails, MessageSummary};
 use outboxd_core::maintenance::direct::open;
 use outboxd_core::webhook::settings::matches_event_type;
 

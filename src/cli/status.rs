@@ -28,7 +28,7 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::report::describe_failure;
 use outboxd_core::capture::external::emit::report::EmitBacklog;
 use outboxd_core::capture::inline::health;
-use outboxd_core::inbox::replay::ReplayStatus;
+use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_core::sqlite::error::StoreError;

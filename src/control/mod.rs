@@ -43,7 +43,7 @@ use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus,
 use operate::Outcome;
 use outboxd_core::capture::inline::sidecar;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::inboxes::Inboxes;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
 use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::{StoreError, chain};

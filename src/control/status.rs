@@ -22,7 +22,7 @@ use crate::telemetry::shared_status::{
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::{Millis, time};
-use outboxd_core::inbox::waiting::browse::WaitingTotals;
+use outboxd_core::inbox::commands::browse::WaitingTotals;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,

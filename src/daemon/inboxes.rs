@@ -13,8 +13,8 @@ use crate::nats::consume::{JetStreamSource, PullSettings};
 use crate::telemetry::shared_status::ConsumerStatus;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::sql::{self, HandlerProblem};
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
+use outboxd_core::inbox::handlers::sql::{self, HandlerProblem};
 use outboxd_core::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.

@@ -20,7 +20,7 @@ use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessSta
 use outboxd_core::capture::external::admin::query_check::{self, Refusal};
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inboxes;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_core::sqlite::error::chain;
 

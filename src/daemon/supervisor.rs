@@ -24,7 +24,7 @@ use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
 use outboxd_core::backoff::doubled;
-use outboxd_core::inbox::inboxes::Inbox;
+use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::publisher::settings::RelaySettings;
 

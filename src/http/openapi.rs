@@ -18,8 +18,8 @@ use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
 use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
-use outboxd_core::inbox::messages::MessageSummary;
-use outboxd_core::inbox::waiting::browse::{WaitingGroups, WaitingRow};
+use outboxd_core::inbox::commands::browse::{WaitingGroups, WaitingRow};
+use outboxd_core::inbox::store::messages::MessageSummary;
 use outboxd_core::outbox::audit::AuditEntry;
 use outboxd_core::reports::browse::{EventCounts, EventPayload};
 

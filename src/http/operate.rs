@@ -24,7 +24,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::webhook::removal::{self, RemovalStep};
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.

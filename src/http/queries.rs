@@ -19,7 +19,7 @@ use crate::limits;
 use crate::telemetry::recent_log::{self, LogLine};
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::event::{Millis, Seq, time};
-use outboxd_core::inbox::messages::{self, MessageSummary};
+use outboxd_core::inbox::store::messages::{self, MessageSummary};
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::outbox::audit::AuditEntry;
 use outboxd_core::outbox::submit::SubjectRule;

@@ -9,8 +9,8 @@ use crate::http::problem::bad_request;
 use crate::http::queries::{path_param, query_params, read, row_limit};
 use crate::http::response::JsonResult;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::waiting::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
+use outboxd_core::inbox::commands::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::browse::EventPayload;
 
 /// The query parameters of the list and of the counts. An event must match all of them.

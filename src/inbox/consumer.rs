@@ -30,13 +30,13 @@ use crate::telemetry::shared_status::ConsumerStatus;
 use commit_log::CommitLog;
 pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
-use outboxd_core::inbox::apply::{ApplyResult, InboundBatch};
+use outboxd_core::inbox::apply::{ApplyResult, InboundBatch, session};
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
-use outboxd_core::inbox::inboxes::Inbox;
-use outboxd_core::inbox::replay::{Interruption, Replay};
-use outboxd_core::inbox::start::Progress;
-use outboxd_core::inbox::waiting::WaitingSummary;
-use outboxd_core::inbox::{earlier_durables, position};
+use outboxd_core::inbox::handlers::inboxes::Inbox;
+use outboxd_core::inbox::rules::start::Progress;
+use outboxd_core::inbox::store::replay::{Interruption, Replay};
+use outboxd_core::inbox::store::waiting::WaitingSummary;
+use outboxd_core::inbox::store::{earlier_durables, position};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 /// Describes the effect of too many waiting events, for the log and the status.
@@ -260,7 +260,7 @@ impl ConsumerState {
             let durable = inbox.settings.durable.clone();
             let job = move |tx: &rusqlite::Transaction<'_>| {
                 let predecessor = earlier_durables::unnamed_predecessor(tx, &inbox.settings)?;
-                position::write_progress(tx, &inbox, &progress)?;
+                session::write_progress(tx, &inbox, &progress)?;
                 Ok(predecessor)
             };
             let written = writer.write(JobKind::Apply, job).await;
@@ -282,7 +282,7 @@ impl ConsumerState {
         let writer = self.args.context.writer.clone();
         let inbox = Arc::clone(&self.args.inbox);
         if inbox.settings.is_copy() {
-            let job = move |tx: &rusqlite::Transaction<'_>| position::record_loss(tx, &inbox);
+            let job = move |tx: &rusqlite::Transaction<'_>| session::record_loss(tx, &inbox);
             tokio::spawn(async move { writer.write(JobKind::Apply, job).await });
         }
     }

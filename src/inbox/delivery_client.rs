@@ -11,8 +11,8 @@ use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource
 use crate::limits;
 use outboxd_core::event::Millis;
 use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
-use outboxd_core::inbox::endpoint::{DeliveryResult, SentEvent};
-use outboxd_core::inbox::fingerprint::Fingerprint;
+use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, SentEvent};
+use outboxd_core::inbox::rules::fingerprint::Fingerprint;
 use outboxd_core::inbox::types::HttpTarget;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::webhook::request::FORWARDED;

@@ -21,7 +21,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::limits;
 use crate::nats::connect::PermissionErrors;
 use crate::nats::permissions::PermissionError;
-use outboxd_core::inbox::raw_headers;
+use outboxd_core::inbox::consumer::raw_headers;
 use outboxd_core::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 use outboxd_core::jetstream::inbound::InboundMessage;
 

@@ -24,7 +24,7 @@ use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup::{self, StreamView};
 use outboxd_core::event::Millis;
 use outboxd_core::event::time;
-use outboxd_core::inbox::start::{Progress, StreamReads};
+use outboxd_core::inbox::rules::start::{Progress, StreamReads};
 use outboxd_core::jetstream::ack_validation::is_foreign_domain;
 use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
 

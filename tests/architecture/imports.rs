@@ -85,6 +85,17 @@ const EXTERNAL_ORDER: Order = &[
     &["reader"],
 ];
 
+const INBOX_ORDER: Order = &[&["types"], &["rules"], &["store"], &["handlers"], &["apply"], &["commands", "consumer"]];
+
+const INBOX_STORE_ORDER: Order = &[
+    &["columns", "dedupe_table", "given_up", "position", "quota", "skipped"],
+    &["dedupe_records", "replay", "waiting"],
+    &["messages", "record_summary"],
+    &["expiry"],
+    &["earlier_durables"],
+    &["given_up_index"],
+];
+
 /// External crates that only the listed files and directories may use.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("async_nats", &["src/nats"]),
@@ -214,6 +225,13 @@ fn capture_imports_go_one_way() {
     let sources = sources("core/src/capture");
     assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture"], CAPTURE_ORDER)));
     assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture", "external"], EXTERNAL_ORDER)));
+}
+
+#[test]
+fn inbox_imports_go_one_way() {
+    let sources = sources("core/src/inbox");
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["inbox"], INBOX_ORDER)));
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["inbox", "store"], INBOX_STORE_ORDER)));
 }
 
 #[test]

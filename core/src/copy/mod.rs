@@ -31,7 +31,7 @@ use rusqlite::Connection;
 
 use crate::capture::Captures;
 use crate::capture::published::{PublishedTable, PublishedTables};
-use crate::inbox::routes::HandlerRoutes;
+use crate::inbox::rules::routes::HandlerRoutes;
 use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use crate::schema::dependents;
 use crate::sqlite::definition::{ColumnDefinition, TableDefinition};

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
 use crate::event::AggregateKey;
-use crate::inbox::messages;
+use crate::inbox::store::columns;
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step};
@@ -69,7 +69,7 @@ impl Discard {
             None => contains(&self.aggregate_type, &self.aggregate_id),
             Some(DiscardedMessage { aggregate_type: Some(kind), aggregate_id: Some(id), .. }) => contains(&kind, &id),
             Some(DiscardedMessage { headers_json, payload, .. }) => {
-                let headers = messages::parse_headers(headers_json.as_deref());
+                let headers = columns::parse_headers(headers_json.as_deref());
                 let message = InboundMessage { headers, payload: payload.into(), ..InboundMessage::default() };
                 inbound::owner(&message, aggregates).is_some()
             }

@@ -13,8 +13,7 @@ use crate::copy::handler;
 use crate::event::AggregateKey;
 use crate::event::headers::percent_decode;
 use crate::inbound::identity::{InboundEvent, identify};
-use crate::inbox::waiting;
-use crate::inbox::{given_up, messages};
+use crate::inbox::store::{columns, given_up, waiting};
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
@@ -26,7 +25,7 @@ const REDUCED: &str = "its data was erased, except for the key";
 /// The endings of the event types that ask a receiver to remove data.
 const DELETION_VERBS: [&str; 6] = ["deleted", "removed", "erased", "purged", "anonymized", "anonymised"];
 
-/// The columns of an [`InboundRow`], starting with those that [`messages::read_message`] expects.
+/// The columns of an [`InboundRow`], starting with those that [`columns::read_message`] expects.
 const STORED: &str = "SELECT stream_seq, subject, headers_json, CAST(payload AS BLOB), id, state = 'done',
     aggregate_type, aggregate_id FROM inbox_events";
 /// A lane consists of the source, the aggregate's type and its ID, except for a displaced row.
@@ -83,7 +82,7 @@ impl InboundRow {
     fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(Self {
             id: row.get(4)?,
-            message: messages::read_message(row)?,
+            message: columns::read_message(row)?,
             is_processed: row.get(5)?,
             aggregate: rows::key(row, 6)?,
         })

@@ -14,9 +14,11 @@
 
 mod continuity;
 mod dead_letters;
+pub(crate) mod evidence;
 mod progress;
 mod replayed;
 mod route;
+pub mod session;
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -27,22 +29,21 @@ use rusqlite::{Connection, Transaction};
 
 use crate::event::{Millis, time};
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
-use crate::inbox::admission::{self, Admission, Arrival, LiveFacts, SkipReason};
-use crate::inbox::copier::{CopyNotice, CopyTransaction, Gap};
-use crate::inbox::dedupe::dedupe_key;
-use crate::inbox::dedupe_records::DedupeRecords;
-use crate::inbox::earlier_durables::{EarlierDurables, Verdict};
-use crate::inbox::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::expiry::ExpiryHorizon;
-use crate::inbox::fingerprint::Fingerprint;
+use crate::inbox::handlers::copier::{CopyNotice, CopyTransaction, Gap};
+use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
+use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, HttpHandler};
-use crate::inbox::inboxes::Inbox;
-use crate::inbox::passed::PlaceStatus;
-use crate::inbox::replay::{self, Replay};
-use crate::inbox::skipped::{self, SkippedCounts};
+use crate::inbox::rules::admission::{self, Admission, Arrival, LiveFacts, SkipReason, Verdict};
+use crate::inbox::rules::fingerprint::{Fingerprint, aggregate_key};
+use crate::inbox::rules::passed::PlaceStatus;
+use crate::inbox::store::dedupe_records::DedupeRecords;
+use crate::inbox::store::earlier_durables::EarlierDurables;
+use crate::inbox::store::expiry::ExpiryHorizon;
+use crate::inbox::store::replay::{self, Replay};
+use crate::inbox::store::skipped::{self, SkippedCounts};
+use crate::inbox::store::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
+use crate::inbox::store::{dedupe_table, messages, position};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker, RECHECK_INTERVAL};
-use crate::inbox::waiting::{self, WaitState, WaitingEvent, WaitingSummary};
-use crate::inbox::{dedupe_table, messages, position};
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::{generation, repeats};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -79,7 +80,7 @@ pub struct ApplyResult {
     pub unmatched_types: BTreeSet<String>,
     /// The first event that changed nothing.
     pub first_stale: Option<StaleEvent>,
-    /// The number of messages that were skipped because an [earlier durable](crate::inbox::earlier_durables) may have
+    /// The number of messages that were skipped because an [earlier durable](crate::inbox::store::earlier_durables) may have
     /// applied them.
     pub expired: u64,
     pub skipped: SkippedCounts,
@@ -297,7 +298,7 @@ pub(crate) struct ApplyJob<'a> {
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
-    /// The events that are [listed](crate::inbox::given_up::listed) as given up. They are read for the first event that
+    /// The events that are [listed](crate::inbox::store::given_up::listed) as given up. They are read for the first event that
     /// was published again.
     listed: Option<HashSet<Fingerprint>>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
@@ -323,7 +324,7 @@ impl<'a> ApplyJob<'a> {
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
         let has_waiting = waiting::exists(tx, inbox.name(), None)?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
-        let replay = replay::read_running(tx, inbox)?;
+        let replay = replay::read_running(tx, &inbox.settings)?;
         let copies = inbox.copier.begin(tx, &inbox.settings)?;
         Ok(Self {
             tx,
@@ -351,7 +352,7 @@ impl<'a> ApplyJob<'a> {
     }
 
     fn may_have_expired(&self, message: &InboundMessage) -> Result<bool> {
-        Ok(ExpiryHorizon::read(self.tx, self.inbox, self.now)?.may_have_expired(message))
+        Ok(ExpiryHorizon::read(self.tx, &self.inbox.settings, self.now)?.may_have_expired(message))
     }
 
     fn is_over_budget(&self) -> bool {
@@ -443,7 +444,7 @@ impl<'a> ApplyJob<'a> {
         row: Option<(i64, u32)>,
         known: Option<std::result::Result<(), &str>>,
     ) -> Result<Disposition> {
-        let aggregate = event.ok().and_then(waiting::aggregate_key);
+        let aggregate = event.ok().and_then(aggregate_key);
         let result = match event {
             Err(_) if is_delete_marker(message) => Ok(Disposition::Skipped),
             Err(cause) => Ok(Disposition::Dead(cause.clone())),
@@ -460,7 +461,7 @@ impl<'a> ApplyJob<'a> {
                 ))),
                 Route::Run(_) if row.is_none() && self.must_wait(aggregate.as_deref())? => {
                     // The record may have expired by the time that the event has its turn.
-                    if self.dedupe.contains(&self.inbox.dedupe_key(event, dedupe_key))? {
+                    if self.dedupe.contains(&self.inbox.dedupe_key(event))? {
                         return Ok(Disposition::Duplicate);
                     }
                     let reason = waiting::BEHIND.to_owned();
@@ -562,7 +563,7 @@ impl<'a> ApplyJob<'a> {
         handler: &dyn Handler,
     ) -> Result<HandlerResult> {
         self.enforcement.set(handler.enforcement())?;
-        let key = self.inbox.dedupe_key(event, dedupe_key);
+        let key = self.inbox.dedupe_key(event);
         let needs_savepoint = !handler.is_single_statement() || self.has_triggers;
         if needs_savepoint {
             self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
@@ -645,7 +646,8 @@ impl<'a> ApplyJob<'a> {
     /// Writes the dedupe record. Returns `false` if the event is a duplicate.
     fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
         // The new record is kept even if an older one exists, because the two are equivalent.
-        Ok(self.dedupe.insert(key, self.record_timestamp())? && !self.dedupe.has_older_format(self.inbox, event)?)
+        Ok(self.dedupe.insert(key, self.record_timestamp())?
+            && !self.dedupe.has_older_format(&self.inbox.settings, event)?)
     }
 }
 

@@ -17,8 +17,12 @@
 //! The state can be lost at any time, because a new session starts from the position in the database.
 
 mod active_batch;
+pub mod deliveries;
+pub mod endpoint;
 mod job;
+pub mod raw_headers;
 mod retries;
+pub mod version_tracker;
 
 use std::collections::VecDeque;
 use std::time::Duration;

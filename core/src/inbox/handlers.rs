@@ -7,6 +7,11 @@
 //! [`HandlerError`] distinguishes failures caused by the event from a missing part of the schema and from errors of the
 //! database.
 
+pub mod copier;
+pub(crate) mod enforcement;
+pub mod inboxes;
+pub mod sql;
+
 use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
@@ -14,10 +19,10 @@ use rusqlite::{Connection, Transaction};
 use crate::event::Millis;
 use crate::example::assets::AssetData;
 use crate::inbound::identity::{EventBody, InboundEvent};
-use crate::inbox::copier::{Copier, CopyTransaction};
-use crate::inbox::enforcement::Enforcement;
+use crate::inbox::handlers::copier::{Copier, CopyTransaction};
+use crate::inbox::handlers::enforcement::Enforcement;
+use crate::inbox::store::messages::{self, Received};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
-use crate::inbox::{messages, sql};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::schema::{self, ddl};
@@ -135,6 +140,13 @@ pub struct HandlerContext<'a> {
     /// The same in the stored form.
     pub timestamp: &'a str,
     pub(crate) copies: &'a dyn CopyTransaction,
+}
+
+impl HandlerContext<'_> {
+    pub(crate) fn received(&self) -> Received<'_> {
+        let Self { settings, stream, message, timestamp, .. } = self;
+        Received { durable: &settings.durable, stream, message, timestamp }
+    }
 }
 
 /// Applies inbound events.
@@ -275,8 +287,8 @@ impl Handler for StoreHandler {
         let payload = context.message.payload_for(event);
         let trimmed = (payload.len() < context.message.payload.len())
             .then(|| InboundMessage { payload, ..context.message.clone() });
-        let context = HandlerContext { message: trimmed.as_ref().unwrap_or(context.message), ..*context };
-        messages::insert(tx, &context, Some(event), None, false)?;
+        let received = Received { message: trimmed.as_ref().unwrap_or(context.message), ..context.received() };
+        messages::insert(tx, received, Some(event), None, false)?;
         Ok(Disposition::Stored)
     }
 

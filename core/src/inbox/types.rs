@@ -97,7 +97,7 @@ pub enum HandlerAction {
 
 impl HandlerAction {
     /// Returns a hash of the kind of action and of its SQL.
-    pub(super) fn digest(&self) -> u64 {
+    pub(crate) fn digest(&self) -> u64 {
         let statements = if let Self::Sql { statements, .. } = self { statements.as_str() } else { "" };
         XxHash64::oneshot(0, [self.name(), statements].join("\0").as_bytes())
     }

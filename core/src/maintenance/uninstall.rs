@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use crate::capture::Captures;
 use crate::capture::external::admin::{prune, read_only, report};
 use crate::capture::external::{LOG_TABLE, application};
-use crate::inbox::replay::{self, Replay};
+use crate::inbox::store::replay::{self, Replay};
 use crate::maintenance::retention::own_records;
 use crate::maintenance::{self, upgrade};
 use crate::schema::dependents::{self, Dependents};

@@ -6,8 +6,8 @@ use rusqlite::Connection;
 
 use crate::capture;
 use crate::event::{Millis, Seq, time};
-use crate::inbox::position;
-use crate::inbox::start::Progress;
+use crate::inbox::rules::start::Progress;
+use crate::inbox::store::position;
 use crate::outbox::reconcile;
 use crate::outbox::replay::{self, OutboxRecord};
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};

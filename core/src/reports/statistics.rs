@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::copy::handler::status::CopyStatus;
 use crate::event::Millis;
-use crate::inbox::messages;
-use crate::inbox::replay::{self, ReplayStatus};
-use crate::inbox::skipped::{self, SkippedCounts};
-use crate::inbox::waiting::browse::{self as waiting, WaitingTotals};
+use crate::inbox::commands::browse::{self as waiting, WaitingTotals};
+use crate::inbox::store::messages;
+use crate::inbox::store::replay::{self, ReplayStatus};
+use crate::inbox::store::skipped::{self, SkippedCounts};
 use crate::outbox::commit_times::age_columns;
 use crate::outbox::rows::{integer, key, timestamp};
 use crate::outbox::{lease, pause};

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use outboxd_core::inbound::identity::{EventBody, identify};
-use outboxd_core::inbox::sql;
+use outboxd_core::inbox::handlers::sql;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::maintenance;
 use rusqlite::Connection;

@@ -16,7 +16,7 @@ use crate::nats::consume::PullSettings;
 use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
-use outboxd_core::inbox::start::Progress;
+use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::jetstream::subject::SubjectFields;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;

@@ -6,7 +6,7 @@ use crate::cli::render::duration;
 use crate::control::problems::LATE_SECONDS;
 use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::waiting::browse::{self, WaitCause, WaitingFilter, WaitingGroup, WaitingGroups};
+use outboxd_core::inbox::commands::browse::{self, WaitCause, WaitingFilter, WaitingGroup, WaitingGroups};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::DatabaseDiagnostics;

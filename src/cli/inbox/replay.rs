@@ -14,10 +14,11 @@ use crate::control::protocol::Request;
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::history::HistoryError;
 use crate::nats::inspector::Inspector;
-use outboxd_core::inbox::inboxes::{Inbox, Inboxes};
-use outboxd_core::inbox::replay::preview::{Preview, Refusal, ReplayPlan};
-use outboxd_core::inbox::replay::selection::Selection;
-use outboxd_core::inbox::replay::{self, ReplayStatus};
+use outboxd_core::inbox::commands::replay;
+use outboxd_core::inbox::commands::replay::preview::{Preview, Refusal, ReplayPlan};
+use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
+use outboxd_core::inbox::rules::selection::Selection;
+use outboxd_core::inbox::store::replay::{ReplayStatus, list as list_replays};
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
 use report::{CancelReport, ReplayReport};
@@ -126,7 +127,7 @@ fn cancel(
     options: &ReplayOptions,
 ) -> Result<CancelReport, CliError> {
     // The inbox of a replay may have been removed from the configuration.
-    let inbox = match (options.inbox.as_deref(), replay::list(conn)?.as_slice()) {
+    let inbox = match (options.inbox.as_deref(), list_replays(conn)?.as_slice()) {
         (Some(durable), _) if replay::to_cancel(conn, inboxes, durable)?.is_some() => durable.to_owned(),
         (None, [only]) if inboxes.is_empty() => only.durable.clone(),
         (name, _) => choose(context, inboxes, name)?.0.durable.clone(),

@@ -12,8 +12,10 @@ use crate::cli::report::{Output, Report};
 use crate::control::operate::series;
 use crate::control::protocol::Request;
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::waiting::browse::{self, WaitingDetails, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
+use outboxd_core::inbox::commands::browse::{
+    self, WaitingDetails, WaitingFilter, WaitingGroups, WaitingId, WaitingRow,
+};
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
 

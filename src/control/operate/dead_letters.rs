@@ -9,8 +9,9 @@ use crate::control::protocol;
 use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::messages;
+use outboxd_core::inbox::commands::dead_letters;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
+use outboxd_core::inbox::store::messages;
 use outboxd_core::outbox::{audit, operations};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
@@ -26,7 +27,7 @@ pub(super) fn retry(
         return Err(StoreError::NotFound(why.into()));
     }
     let retry_one = |id| {
-        let retried = messages::retry(tx, inboxes, id, now)?;
+        let retried = dead_letters::retry(tx, inboxes, id, now)?;
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
@@ -39,7 +40,7 @@ pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &s
             tx,
             actor,
             RowOutcome::new(id, RowState::Discarded, reason),
-            &messages::discard(tx, &TableCopier, id)?,
+            &dead_letters::discard(tx, &TableCopier, id)?,
         )
     })
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::outcome::{OutcomeKind, RemovalProgress, RowOutcome};
 use crate::control::protocol::{Fault, Request, WebhookAction};
-use outboxd_core::inbox::waiting::browse::WaitingId;
+use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::webhook::removal::RemovalStep;
 

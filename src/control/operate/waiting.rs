@@ -9,9 +9,9 @@ use super::{RowOutcome, RowState};
 use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::waiting::browse::WaitingId;
-use outboxd_core::inbox::waiting::operations;
+use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_core::inbox::commands::waiting;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::limits::INBOX_TRANSACTION_TIME;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
@@ -33,7 +33,7 @@ pub(super) fn retry(
     now: Millis,
 ) -> Result<Vec<RowOutcome>> {
     let retry_one = |id: WaitingId| {
-        let (state, detail) = operations::retry(tx, inboxes, id, now)?;
+        let (state, detail) = waiting::retry(tx, inboxes, id, now)?;
         let row = RowOutcome::new(id, state.into(), detail);
         if row.state == RowState::Gone { Ok(row) } else { audit_retry(tx, actor, row) }
     };
@@ -52,7 +52,7 @@ pub(super) fn discard(
     now: Millis,
 ) -> Result<Vec<RowOutcome>> {
     let discard_one = |id: WaitingId| {
-        let message = operations::discard(tx, inboxes, &TableCopier, id, now)?;
+        let message = waiting::discard(tx, inboxes, &TableCopier, id, now)?;
         audit_discard(tx, actor, RowOutcome::new(id, RowState::Discarded, reason), &message)
     };
     ids.iter().map(|id| or_left(*id, discard_one(*id))).collect()
@@ -63,6 +63,6 @@ pub(super) fn discard(
 /// # Errors
 /// Fails if the database cannot be read.
 pub(crate) fn dry_run(conn: &Connection, ids: &[WaitingId], state: RowState) -> Result<Vec<RowOutcome>> {
-    let check = |id| operations::require(conn, id).map(|()| RowOutcome::new(id, state, RowOutcome::DRY_RUN));
+    let check = |id| waiting::require(conn, id).map(|()| RowOutcome::new(id, state, RowOutcome::DRY_RUN));
     ids.iter().map(|id| or_left(*id, check(*id))).collect()
 }

@@ -3,7 +3,7 @@
 use super::description::Description;
 use crate::telemetry::humanize::{count, count_with, shortlist};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
-use outboxd_core::inbox::replay::ReplayStatus;
+use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::reports::statistics::InboxCounts;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;

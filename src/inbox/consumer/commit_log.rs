@@ -8,8 +8,8 @@ use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
 use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
+use outboxd_core::inbox::consumer::version_tracker::VersionTracker;
 use outboxd_core::inbox::types::Disposition;
-use outboxd_core::inbox::version_tracker::VersionTracker;
 use outboxd_core::{limits, suggest, text};
 
 /// What earlier transactions have shown.

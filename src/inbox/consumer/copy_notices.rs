@@ -1,6 +1,6 @@
 //! Writes what the table handlers have noticed to the daemon's log.
 
-use outboxd_core::inbox::copier::CopyNotice;
+use outboxd_core::inbox::handlers::copier::CopyNotice;
 use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
 

@@ -17,9 +17,9 @@ use outboxd_core::event::{Millis, time};
 use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::apply::{self, CompletedDelivery};
 use outboxd_core::inbox::consumer::ConsumerInput;
-use outboxd_core::inbox::endpoint::{DeliveryResult, EndpointState};
-use outboxd_core::inbox::fingerprint::Fingerprint;
-use outboxd_core::inbox::inboxes::Inbox;
+use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, EndpointState};
+use outboxd_core::inbox::handlers::inboxes::Inbox;
+use outboxd_core::inbox::rules::fingerprint::Fingerprint;
 use outboxd_core::sqlite::error::{Result, chain};
 
 /// How many results may wait for the writer before new deliveries are suspended.

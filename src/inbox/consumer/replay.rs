@@ -6,7 +6,7 @@ use ractor::RpcReplyPort;
 
 use super::ConsumerState;
 use crate::database::writer::JobKind;
-use outboxd_core::inbox::replay::{self, Interruption, Replay, ReplayCounts};
+use outboxd_core::inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
 use outboxd_core::sqlite::error::{Result, chain};
 use outboxd_core::suggest;
 
@@ -37,7 +37,7 @@ impl ConsumerState {
             if running.await?.is_none() {
                 return Ok(None);
             }
-            let job = move |tx: &rusqlite::Transaction<'_>| replay::resume(tx, &inbox, obstacle);
+            let job = move |tx: &rusqlite::Transaction<'_>| replay::resume(tx, &inbox.settings, obstacle);
             match writer.write(JobKind::Apply, job).await? {
                 Some(replay) if replay.interruption.is_some() => {
                     log_end(&replay);
@@ -55,7 +55,7 @@ impl ConsumerState {
     fn running_replay(&self) -> impl Future<Output = Result<Option<Replay>>> + use<> {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
-        async move { store.read(move |conn| replay::read_running(conn, &inbox)).await }
+        async move { store.read(move |conn| replay::read_running(conn, &inbox.settings)).await }
     }
 }
 

@@ -30,7 +30,7 @@ use crate::nats::permissions::PermissionError;
 use crate::nats::reconnect::SessionEnd;
 use crate::ports::Delivery;
 use crate::telemetry::shared_status::ConsumerState;
-use outboxd_core::inbox::deliveries;
+use outboxd_core::inbox::consumer::deliveries;
 use outboxd_core::inbox::types::AckAction;
 use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
 use requests::PullRequests;

@@ -28,9 +28,9 @@ use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::telemetry::shared_status::ConsumerState;
-use outboxd_core::inbox::deliveries::DeliveryTracker;
-use outboxd_core::inbox::replay::{Interruption, Replay};
-use outboxd_core::inbox::start::StreamReads;
+use outboxd_core::inbox::consumer::deliveries::DeliveryTracker;
+use outboxd_core::inbox::rules::start::StreamReads;
+use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{Backlog, MessageMarker};
 
 /// How long to wait for the results of open batches after the connection was lost.

@@ -28,7 +28,7 @@ use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inbox;
+use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::maintenance;
 use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;

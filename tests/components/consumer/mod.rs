@@ -16,8 +16,8 @@ use fixture::*;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use outboxd::ports::{Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource};
-use outboxd_core::inbox::replay::{Interruption, Replay};
-use outboxd_core::inbox::start::Progress;
+use outboxd_core::inbox::rules::start::Progress;
+use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use tokio::sync::mpsc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

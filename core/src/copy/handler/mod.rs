@@ -19,7 +19,7 @@
 //! states that the source never had, and must not react to them:
 //!
 //! - Foreign keys are off. A cascade at the source has an event for each row that it changed.
-//! - Triggers are off by default, for the same reason. See [`crate::inbox::enforcement`] for the exceptions.
+//! - Triggers are off by default, for the same reason. See [`crate::inbox::handlers::enforcement`] for the exceptions.
 //! - A row is identified by its exact key, whatever the collation, as its aggregate is.
 //! - A row whose new state violates a unique constraint is *displaced*: its previous state leaves the table, and the
 //!   new one is kept aside and retried. The row's next event replaces or deletes what was kept.
@@ -64,7 +64,7 @@ use rusqlite::{Connection, Transaction};
 use crate::capture::Image;
 use crate::event::headers::{AFTER_GAP, ERASED, RESYNC};
 use crate::inbound::identity::InboundEvent;
-use crate::inbox::enforcement::Enforcement;
+use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
 use crate::sqlite::sql_value::SqlValue;

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::inbox::dedupe::dedupe_key;
+use crate::inbox::rules::dedupe::dedupe_key;
 use crate::jetstream::head::MessageHead;
 use crate::jetstream::inbound::InboundHeaders;
 use crate::wire::headers::HeaderSink;

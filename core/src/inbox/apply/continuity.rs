@@ -13,7 +13,7 @@
 use std::ops::Range;
 
 use super::InboundBatch;
-use crate::inbox::replay::Replay;
+use crate::inbox::store::replay::Replay;
 use crate::inbox::types::{InboxPosition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, StoreError};

@@ -2,14 +2,13 @@
 
 use super::ApplyJob;
 use crate::inbound::identity::{DeadLetterCause, InboundEvent};
-use crate::inbox::copier::Gap;
-use crate::inbox::enforcement::Enforcement;
-use crate::inbox::fingerprint::Fingerprint;
-use crate::inbox::given_up;
-use crate::inbox::messages;
-use crate::inbox::quota::RetainedContent;
+use crate::inbox::handlers::copier::Gap;
+use crate::inbox::handlers::enforcement::Enforcement;
+use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::store::quota::RetainedContent;
+use crate::inbox::store::waiting::WaitState;
+use crate::inbox::store::{given_up, messages};
 use crate::inbox::types::{Disposition, MAX_RETRY_DELAY};
-use crate::inbox::waiting::WaitState;
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
 use crate::text;
@@ -74,6 +73,6 @@ impl ApplyJob<'_> {
         let reason = text::sanitize_reason(&cause.to_string());
         // The application may have a trigger for dead letters.
         self.enforcement.set(Enforcement::FULL)?;
-        messages::insert(self.tx, &self.context(message), event, Some(&reason), is_emptied).map(Some)
+        messages::insert(self.tx, self.context(message).received(), event, Some(&reason), is_emptied).map(Some)
     }
 }

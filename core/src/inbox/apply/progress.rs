@@ -1,11 +1,12 @@
-//! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::passed) before, and
+//! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::rules::passed) before, and
 //! extends its trail.
 
 use rusqlite::Transaction;
 
 use super::InboundBatch;
 use crate::event::{Millis, time};
-use crate::inbox::passed::{self, Passed, PlaceStatus};
+use crate::inbox::rules::passed::{self, Passed, PlaceStatus};
+use crate::inbox::store::position;
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
@@ -100,14 +101,14 @@ impl<'a> BatchProgress<'a> {
         if self.has_changed
             && let Some(passed) = &self.passed
         {
-            passed.write(self.tx, self.durable)?;
+            position::write_passed(self.tx, self.durable, passed)?;
         }
         Ok(self.last_seen)
     }
 
     fn passed(&mut self) -> Result<&mut Passed> {
         if self.passed.is_none() {
-            self.passed = Some(Passed::read(self.tx, self.durable)?);
+            self.passed = Some(position::read_passed(self.tx, self.durable)?);
         }
         Ok(self.passed.get_or_insert_default())
     }

@@ -1,16 +1,16 @@
-//! Applies the batches of a [replay](crate::inbox::replay). They move its cursor instead of the position.
+//! Applies the batches of a [replay](crate::inbox::store::replay). They move its cursor instead of the position.
 
 use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Instant;
 
+use super::evidence::{Evidence, Findings};
 use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
 use crate::inbound::identity::{InboundEvent, identify};
-use crate::inbox::admission::{self, Admission, Arrival};
-use crate::inbox::dedupe::dedupe_key;
-use crate::inbox::fingerprint::Fingerprint;
-use crate::inbox::messages;
-use crate::inbox::replay::{Evidence, Findings, Interruption, REPLAYS, Replay, deferral_key};
+use crate::inbox::rules::admission::{self, Admission, Arrival};
+use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::store::messages;
+use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
 use crate::inbox::types::Disposition;
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
@@ -65,7 +65,7 @@ impl ApplyJob<'_> {
             replay.interruption = Some(Interruption::MessagesRemoved);
         }
         let is_complete = replay.cursor == replay.end && replay.interruption.is_none();
-        if is_complete { REPLAYS.of(inbox.name()).delete(tx) } else { replay.write(tx, inbox) }?;
+        if is_complete { REPLAYS.of(inbox.name()).delete(tx) } else { replay.write(tx, &inbox.settings) }?;
         if is_complete || replay.interruption.is_some() {
             self.result.ended_replay = Some(Box::new(replay));
         }
@@ -88,7 +88,8 @@ impl ApplyJob<'_> {
         let identified = identify(message);
         let selected = identified.as_ref().ok().filter(|event| replay.selection.contains(message, event));
         let Some(event) = selected.filter(|_| !is_redelivered) else { return Ok(Some(Disposition::Skipped)) };
-        if replay.expected.has_lost_handler(self.inbox, &event.event_type) {
+        let action = self.inbox.configured_action(&event.event_type);
+        if replay.expected.has_lost_handler(&self.inbox.settings, &event.event_type, action) {
             replay.interruption = Some(Interruption::HandlerRemoved);
             return Ok(None);
         }
@@ -110,7 +111,7 @@ impl ApplyJob<'_> {
         match admission::decide(Arrival::Replayed(facts)) {
             Admission::Process => {}
             // A failure must not bring the record back, or the event would count as a duplicate when it is retried.
-            Admission::ProcessAgain => self.dedupe.delete(&self.inbox.dedupe_key(event, dedupe_key))?,
+            Admission::ProcessAgain => self.dedupe.delete(&self.inbox.dedupe_key(event))?,
             Admission::Skip(reason) => {
                 replay.counts.skipped.add(reason);
                 return Ok(Disposition::Skipped);
@@ -142,7 +143,7 @@ impl ApplyJob<'_> {
 
     /// Notes that an event now has a new row, which takes the place of its earlier dead letters.
     fn record_deferral(&self, event: &InboundEvent<'_>, dead_letters: &[i64]) -> Result<()> {
-        let key = deferral_key(self.inbox, Fingerprint::of(event));
+        let key = deferral_key(&self.inbox.settings, Fingerprint::of(event));
         self.dedupe.delete(&key)?;
         self.dedupe.insert(&key, self.record_timestamp())?;
         dead_letters.iter().try_for_each(|id| messages::delete(self.tx, *id))
@@ -151,7 +152,7 @@ impl ApplyJob<'_> {
     /// Returns whether a replay has let this event wait, so that its handler may have run before.
     pub(super) fn was_replayed(&self, message: &InboundMessage) -> Result<bool> {
         Fingerprint::of_message(message)
-            .map_or(Ok(false), |event| self.dedupe.contains(&deferral_key(self.inbox, event)))
+            .map_or(Ok(false), |event| self.dedupe.contains(&deferral_key(&self.inbox.settings, event)))
     }
 }
 

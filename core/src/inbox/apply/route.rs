@@ -5,10 +5,11 @@ use std::time::Instant;
 
 use super::ApplyJob;
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
-use crate::inbox::fingerprint::Fingerprint;
+use crate::inbox::handlers::copier;
 use crate::inbox::handlers::{self, Handler};
+use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::store::given_up;
 use crate::inbox::types::{Disposition, HandlerAction, TableTarget, UnmatchedPolicy};
-use crate::inbox::{copier, given_up};
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;

@@ -13,14 +13,15 @@ use super::*;
 use crate::copy::TableCopier;
 use crate::example::assets;
 use crate::inbound::identity::DeadLetterCause;
+use crate::inbox::commands::waiting::RetryState;
+use crate::inbox::commands::{self, dead_letters};
+use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::handlers::{self, Handlers};
-use crate::inbox::inboxes::Inboxes;
+use crate::inbox::store::{messages, position};
 use crate::inbox::types::{
     HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
     UnmatchedPolicy,
 };
-use crate::inbox::waiting::operations::RetryState;
-use crate::inbox::{messages, position};
 use crate::maintenance;
 use crate::reports::statistics;
 use crate::sqlite::values::sql_seq;
@@ -71,7 +72,7 @@ impl Fixture {
             acked_seq: 0,
             last_seen: MessageMarker::default(),
         };
-        position::reset(&tx, &inbox, &position).unwrap();
+        session::reset(&tx, &inbox, &position).unwrap();
         tx.commit().unwrap();
         conn.execute_batch("CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER NOT NULL CHECK (n < 100))").unwrap();
         Self { _dir: dir, conn, inbox, now: NOW }
@@ -375,7 +376,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(messages()) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, inbox, &begin)?;
+        session::reset(tx, inbox, &begin)?;
         apply(tx, inbox, &batch, 0..4, None, now)
     });
     let expected = [Disposition::Duplicate, Disposition::Stored, Disposition::Duplicate, Disposition::Stored];
@@ -464,8 +465,8 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
     fixture.conn.execute_batch("DROP TABLE stock; CREATE TABLE stock (id TEXT PRIMARY KEY, n INTEGER)").unwrap();
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
-    messages::discard(&tx, &TableCopier, 2).unwrap();
+    assert_eq!(dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
+    dead_letters::discard(&tx, &TableCopier, 2).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.after(Duration::ZERO), [const { Disposition::Applied }; 4]);
     assert_eq!(
@@ -639,7 +640,7 @@ fn key_prefix_survives_removal_of_the_first_inbox() {
     };
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(vec![event(1, "a", 1)]) };
     let again = fixture.write(|tx, inbox, now| {
-        position::reset(tx, inbox, &begin)?;
+        session::reset(tx, inbox, &begin)?;
         apply(tx, inbox, &batch, 0..1, None, now)
     });
     assert_eq!(again.unwrap(), [Disposition::Duplicate]);
@@ -690,14 +691,14 @@ fn dead_letters_are_listed_shown_retried_and_discarded() {
     let second = rows[1].id;
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    let still = messages::retry(&tx, &inboxes, first, NOW).unwrap();
+    let still = dead_letters::retry(&tx, &inboxes, first, NOW).unwrap();
     assert_eq!(still.state, RetryState::Dead);
-    assert_eq!(messages::retry(&tx, &inboxes, second, NOW).unwrap().state, RetryState::Dead);
+    assert_eq!(dead_letters::retry(&tx, &inboxes, second, NOW).unwrap().state, RetryState::Dead);
     tx.execute_batch("DROP TABLE stock; CREATE TABLE stock (id, n)").unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, first, NOW).unwrap().state, RetryState::Done);
-    assert!(matches!(messages::retry(&tx, &inboxes, first, NOW), Err(StoreError::Refused(_))));
-    assert!(matches!(messages::discard(&tx, &TableCopier, first), Err(StoreError::Refused(_))));
-    assert_eq!(messages::discard(&tx, &TableCopier, second).unwrap().payload, "x");
+    assert_eq!(dead_letters::retry(&tx, &inboxes, first, NOW).unwrap().state, RetryState::Done);
+    assert!(matches!(dead_letters::retry(&tx, &inboxes, first, NOW), Err(StoreError::Refused(_))));
+    assert!(matches!(dead_letters::discard(&tx, &TableCopier, first), Err(StoreError::Refused(_))));
+    assert_eq!(dead_letters::discard(&tx, &TableCopier, second).unwrap().payload, "x");
     tx.commit().unwrap();
     assert_eq!(fixture.text("SELECT group_concat(id) FROM stock"), "e-a-100", "the retry applied the event");
     assert_eq!(fixture.int("SELECT processed FROM outboxd_inbox_position"), 2, "the retry is counted");
@@ -716,7 +717,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
     fixture.conn.execute("UPDATE inbox_events SET payload = ?1", [event(1, "a", 1).payload.to_vec()]).unwrap();
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
+    let retried = dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!(
         (retried.state, retried.detail.as_str()),
         (RetryState::Dead, "a newer version has already been applied; discard this message")
@@ -731,7 +732,7 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
     let tx = fixture.conn.transaction().unwrap();
-    messages::discard(&tx, &TableCopier, 1).unwrap();
+    dead_letters::discard(&tx, &TableCopier, 1).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.after(MAX_RETRY_DELAY), [], "the second dead letter needs an operator too");
     assert_eq!(fixture.text("SELECT group_concat(id || state) FROM inbox_events"), "2dead");
@@ -754,7 +755,7 @@ fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
 #[test]
 fn due_query_uses_the_index() {
     let fixture = Fixture::new(inbox_settings(&[]));
-    let plan = format!("EXPLAIN QUERY PLAN {}", crate::inbox::waiting::DUE);
+    let plan = format!("EXPLAIN QUERY PLAN {}", crate::inbox::store::waiting::DUE);
     let mut steps = fixture.conn.prepare(&plan).unwrap();
     let steps: Vec<String> = steps.query_map(("hub", NOW), |row| row.get(3)).unwrap().map(Result::unwrap).collect();
     assert!(steps.len() == 1 && steps[0].contains("INDEX outboxd_inbox_due"), "{steps:?}");
@@ -771,7 +772,7 @@ fn retry_that_changes_nothing_is_done() {
     fixture.conn.execute("UPDATE inbox_events SET payload = ?1", [event(1, "a", 1).payload.to_vec()]).unwrap();
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
+    let retried = dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap();
     assert_eq!((retried.state, retried.detail.as_str()), (RetryState::Done, "applied; there was nothing to change"));
     tx.commit().unwrap();
     assert_eq!(fixture.apply(vec![event(2, "a", 1)]), [Disposition::Duplicate], "it is recorded");
@@ -888,7 +889,7 @@ fn retried_dead_letter_is_delivered_before_the_events_it_blocked() {
     assert_eq!(fixture.events_to_post(), "");
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    let retried = messages::retry(&tx, &inboxes, 1, NOW).unwrap();
+    let retried = dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap();
     tx.commit().unwrap();
     assert_eq!(
         (retried.state, retried.detail.as_str()),
@@ -917,7 +918,7 @@ fn dead_letter_of_a_removed_inbox_moves_with_its_blocked_events() {
     fixture.apply(vec![event(3, "a", 3)]);
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(left, &Handlers::new(), &TableCopier))]);
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!(messages::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
+    assert_eq!(dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap().state, RetryState::Done);
     tx.commit().unwrap();
     for next in ["e-a-1", "e-a-2", "e-a-3"] {
         assert_eq!(fixture.events_to_post(), next);
@@ -947,7 +948,7 @@ fn empty_message_is_not_mistaken_for_an_emptied_dead_letter() {
     let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     assert!(matches!(fixture.apply(vec![raw(1, b"")])[..], [Disposition::Dead(_)]));
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
-    let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, 1, NOW).unwrap();
+    let retried = dead_letters::retry(&fixture.conn.transaction().unwrap(), &inboxes, 1, NOW).unwrap();
     assert_eq!(retried.state, RetryState::Dead);
     assert!(retried.detail.starts_with("no identity"), "{retried:?}");
 }
@@ -974,7 +975,7 @@ fn dead_letters_are_limited_in_size_and_number() {
     assert_eq!((row.subject.as_str(), row.stream_seq), ("events.x", Some(2)));
     assert!(row.reason.as_ref().unwrap().starts_with("no identity"), "{row:?}");
     let inboxes = Inboxes(vec![Arc::new(Inbox::new(fixture.inbox.settings.clone(), &Handlers::new(), &TableCopier))]);
-    let retried = messages::retry(&fixture.conn.transaction().unwrap(), &inboxes, row.id, NOW).unwrap();
+    let retried = dead_letters::retry(&fixture.conn.transaction().unwrap(), &inboxes, row.id, NOW).unwrap();
     assert_eq!(
         retried.detail,
         "its content was not stored, so it cannot be retried; it was message 2 of stream EVENTS"

@@ -7,7 +7,7 @@ use rusqlite::Transaction;
 use crate::capture;
 use crate::event::Millis;
 use crate::inbox::apply::{self, ApplyResult, CompletedDelivery, InboundBatch};
-use crate::inbox::inboxes::Inbox;
+use crate::inbox::handlers::inboxes::Inbox;
 use crate::sqlite::error::Result;
 
 /// The work of one write transaction. With a `forced_failure`, no handler runs, and the event is counted as failed.

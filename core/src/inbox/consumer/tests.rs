@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use super::ConsumerInput::{Delivered, Drain, StandBy, Start, Tick, WaitingChanged, Written};
 use super::*;
+use crate::inbox::store::waiting::WaitingSummary;
 use crate::inbox::types::Disposition;
-use crate::inbox::waiting::WaitingSummary;
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 

@@ -6,7 +6,7 @@ use crate::capture::declared::Survey;
 use crate::capture::exclusion::EXCLUSIONS;
 use crate::capture::external::restore::returned::{self, tombstone::TOMBSTONES};
 use crate::capture::external::store::{CapturedFile, Cursor};
-use crate::inbox::replay::{INTERRUPTED, REPLAYS};
+use crate::inbox::store::replay::{INTERRUPTED, REPLAYS};
 use crate::outbox::destinations;
 use crate::sqlite::error::{Result, StoreError, UnreadableRecord};
 use crate::webhook;

@@ -22,15 +22,15 @@ use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch};
+use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, session};
+use outboxd_core::inbox::commands;
+use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::{Inbox, Inboxes};
+use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
 use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
-use outboxd_core::inbox::waiting::browse::WaitingId;
-use outboxd_core::inbox::{position, waiting};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
@@ -187,7 +187,7 @@ impl Receiver {
         let start = InboxPosition { stream, stream_created, acked_seq: 0, last_seen: MessageMarker::default() };
         let site = Site::new(source, tables);
         let inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
-        site.write(|tx| position::reset(tx, &inbox, &start));
+        site.write(|tx| session::reset(tx, &inbox, &start));
         Self { site, inbox, seq: 0, now: 1_790_000_000_000 }
     }
 
@@ -242,7 +242,7 @@ impl Receiver {
                 .unwrap();
         for id in self.site.texts("SELECT id || '' FROM outboxd_inbox_waiting") {
             self.site.write(|tx| {
-                waiting::operations::discard(tx, &inboxes, &TableCopier, WaitingId(id.parse().unwrap()), self.now)
+                commands::waiting::discard(tx, &inboxes, &TableCopier, WaitingId(id.parse().unwrap()), self.now)
             });
         }
     }

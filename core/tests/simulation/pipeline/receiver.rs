@@ -7,15 +7,16 @@ use std::time::Duration;
 
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::apply::InboundBatch;
+use outboxd_core::inbox::apply::{InboundBatch, session};
+use outboxd_core::inbox::commands::dead_letters;
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inbox;
-use outboxd_core::inbox::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_core::inbox::handlers::inboxes::Inbox;
+use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_core::inbox::store::{messages, position, replay};
 use outboxd_core::inbox::types::{
     Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy, UnmatchedPolicy,
 };
-use outboxd_core::inbox::{messages, position, replay};
 use outboxd_core::outbox::audit;
 
 use super::super::daemon::{disk_full, millis};
@@ -146,7 +147,7 @@ impl Simulator {
         self.receiver.session = Some(Session { id, stream_created, backlog, delivered: None, last_stored_at: None });
         let after = progress.position.acked_seq;
         if recorded.as_ref() != Some(&progress) {
-            let written = self.inbox.write(|tx| position::write_progress(tx, &self.receiver.inbox, &progress));
+            let written = self.inbox.write(|tx| session::write_progress(tx, &self.receiver.inbox, &progress));
             written.expect("the position is written");
         }
         if reason == StartReason::New && self.settings.is_only_new {
@@ -155,7 +156,7 @@ impl Simulator {
         self.oracle.on_session(stream, after, self.server.restore.is_some());
         self.corrupt_replay();
         let resumed =
-            self.inbox.write(|tx| replay::resume(tx, &self.receiver.inbox, None)).expect("the replay is read");
+            self.inbox.write(|tx| replay::resume(tx, &self.receiver.inbox.settings, None)).expect("the replay is read");
         let after = resumed.filter(|replay| replay.interruption.is_none()).map_or(after, |replay| replay.cursor);
         self.log(|| format!("receiver: starts a session after sequence {after}: {reason:?}"));
         self.perform_soon(EffectKind::Start, id, move |simulator| {
@@ -298,7 +299,7 @@ impl Simulator {
     pub(super) fn discard_dead_letters(&mut self) {
         for dead in messages::list(self.inbox.conn(), "dead", 0, usize::MAX).expect("the dead letters") {
             let discarded = self.inbox.write(|tx| {
-                let detail = serde_json::json!({ "message": messages::discard(tx, &TableCopier, dead.id)? });
+                let detail = serde_json::json!({ "message": dead_letters::discard(tx, &TableCopier, dead.id)? });
                 audit::write(tx, "operator", "inbox discard", "", &detail.to_string())
             });
             discarded.expect("the dead letter is discarded");

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::copy::TableCopier;
 use outboxd_core::inbound::identity::identify;
+use outboxd_core::inbox::commands::replay;
+use outboxd_core::inbox::commands::replay::preview::{Preview, StreamHead};
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::inboxes::Inboxes;
-use outboxd_core::inbox::replay::preview::{Preview, StreamHead};
-use outboxd_core::inbox::replay::selection::Selection;
-use outboxd_core::inbox::replay::{self, Replay};
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
+use outboxd_core::inbox::rules::selection::Selection;
+use outboxd_core::inbox::store::replay::{Replay, read_running};
 use outboxd_core::inbox::types::Disposition;
 use outboxd_core::jetstream::inbound::InboundMessage;
 
@@ -94,7 +95,7 @@ impl Simulator {
     }
 
     pub(super) fn running_replay(&self) -> Option<Replay> {
-        replay::read_running(self.inbox.conn(), &self.receiver.inbox).expect("the replay is read")
+        read_running(self.inbox.conn(), &self.receiver.inbox.settings).expect("the replay is read")
     }
 }
 

@@ -7,9 +7,9 @@ use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
 use outboxd_core::event::time;
-use outboxd_core::inbox::replay::preview::{Forecast, HandlerForecast, ReplayPlan, SideEffect};
-use outboxd_core::inbox::replay::selection::Selection;
-use outboxd_core::inbox::replay::{ReplayStatus, SkipCounts};
+use outboxd_core::inbox::commands::replay::preview::{Forecast, HandlerForecast, ReplayPlan, SideEffect};
+use outboxd_core::inbox::rules::selection::Selection;
+use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
 use outboxd_core::suggest;
 
 #[derive(Serialize)]

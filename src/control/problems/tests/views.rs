@@ -17,7 +17,7 @@ use outboxd_core::capture::external::admin::report::{ExternalCaptures, TableVeri
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::event::Millis;
-use outboxd_core::inbox::replay::ReplayStatus;
+use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{
     CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,

@@ -1,8 +1,8 @@
 //! Tests for an inbox whose handlers have bugs, or whose settings change.
 
 use super::*;
-use crate::inbox::earlier_durables;
-use crate::inbox::start::{self, Progress, StartPolicy, StreamFacts, StreamReads};
+use crate::inbox::rules::start::{self, Progress, StartPolicy, StreamFacts, StreamReads};
+use crate::inbox::store::earlier_durables;
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const FAIL: &str = "INSERT INTO stock VALUES (:event_id, NULL)";
@@ -23,7 +23,7 @@ impl Fixture {
     pub(super) fn retry_dead_letter(&mut self, id: i64) -> String {
         let inbox = Inbox::new(self.inbox.settings.clone(), &Handlers::new(), &TableCopier);
         let tx = self.conn.transaction().unwrap();
-        let retried = messages::retry(&tx, &Inboxes(vec![Arc::new(inbox)]), id, NOW).unwrap();
+        let retried = dead_letters::retry(&tx, &Inboxes(vec![Arc::new(inbox)]), id, NOW).unwrap();
         tx.commit().unwrap();
         retried.detail
     }
@@ -164,7 +164,7 @@ impl OldStream {
         let batch =
             InboundBatch { stream_created: "t1".into(), previous_seq, messages: messages.into(), ..Default::default() };
         let tx = conn.transaction().unwrap();
-        position::write_progress(&tx, inbox, start).unwrap();
+        session::write_progress(&tx, inbox, start).unwrap();
         let result = apply(&tx, inbox, &batch, range, None, NOW).unwrap();
         tx.commit().unwrap();
         (self.0.text("SELECT coalesce(group_concat(n, ''), '') FROM stock"), result.expired)
@@ -246,7 +246,7 @@ impl Fixture {
         let batch = InboundBatch { previous_seq: 0, ..self.batch(messages) };
         let start = OldStream::start(0, StartPolicy::default());
         let dispositions = self.write(|tx, inbox, now| {
-            position::write_progress(tx, inbox, &start)?;
+            session::write_progress(tx, inbox, &start)?;
             apply(tx, inbox, &batch, 0..batch.messages.len(), None, now)
         });
         dispositions.unwrap()

@@ -1,11 +1,11 @@
 //! Tests for replays. The process tests cover their sessions.
 
 use super::*;
-use crate::inbox::replay::preview::{Preview, ReplayPlan, SideEffect, StreamHead};
-use crate::inbox::replay::selection::Selection;
-use crate::inbox::replay::{Interruption, SkipCounts};
-use crate::inbox::start::{self, StartPolicy, StreamFacts, StreamReads};
-use crate::inbox::waiting::browse::WaitingId;
+use crate::inbox::commands::browse::WaitingId;
+use crate::inbox::commands::replay::preview::{Preview, ReplayPlan, SideEffect, StreamHead};
+use crate::inbox::rules::selection::Selection;
+use crate::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
+use crate::inbox::store::replay::{Interruption, SkipCounts};
 use crate::jetstream::first_stored;
 use crate::maintenance::retention::{self, RetentionClass};
 use crate::outbox::audit;
@@ -63,7 +63,7 @@ impl Fixture {
     fn begin(&mut self, stream: &[InboundMessage], selection: Selection) -> Replay {
         let order = self.preview(stream, selection).unwrap().order.unwrap();
         let tx = self.conn.transaction().unwrap();
-        let replay = replay::begin(&tx, &self.inbox, &order, "root", self.now).unwrap();
+        let replay = commands::replay::begin(&tx, &self.inbox, &order, "root", self.now).unwrap();
         tx.commit().unwrap();
         replay
     }
@@ -100,7 +100,7 @@ impl Fixture {
 
     fn discard(&mut self, id: i64) {
         let tx = self.conn.transaction().unwrap();
-        let detail = serde_json::json!({"message": messages::discard(&tx, &TableCopier, id).unwrap()});
+        let detail = serde_json::json!({"message": dead_letters::discard(&tx, &TableCopier, id).unwrap()});
         audit::write(&tx, "root", "inbox discard", "", &detail.to_string()).unwrap();
         tx.commit().unwrap();
     }
@@ -113,7 +113,7 @@ impl Fixture {
         let mut position = position::read(&self.conn, "hub").unwrap().unwrap();
         change(&mut position);
         let tx = self.conn.transaction().unwrap();
-        position::reset(&tx, &self.inbox, &position).unwrap();
+        session::reset(&tx, &self.inbox, &position).unwrap();
         tx.commit().unwrap();
     }
 
@@ -214,7 +214,7 @@ fn dead_letters_are_applied_but_discarded_events_are_not() {
     fixture.apply(stream[5..].to_vec());
     let inboxes = fixture.inboxes();
     let tx = fixture.conn.transaction().unwrap();
-    let waiting = waiting::operations::discard(&tx, &inboxes, &TableCopier, WaitingId(1), NOW).unwrap();
+    let waiting = commands::waiting::discard(&tx, &inboxes, &TableCopier, WaitingId(1), NOW).unwrap();
     audit::write(&tx, "root", "inbox discard", "w1", &serde_json::json!({"message": waiting}).to_string()).unwrap();
     tx.commit().unwrap();
     // The records of the discards expire, and the durable is renamed.
@@ -281,7 +281,10 @@ fn cancelled_replay_leaves_the_rest_as_it_was() {
     fixture.deliver(0, &stream[..1]).unwrap();
     let inboxes = fixture.inboxes();
     let tx = fixture.conn.transaction().unwrap();
-    assert_eq!([(); 2].map(|()| replay::cancel(&tx, &inboxes, "hub", "root").unwrap().is_some()), [true, false]);
+    assert_eq!(
+        [(); 2].map(|()| commands::replay::cancel(&tx, &inboxes, "hub", "root").unwrap().is_some()),
+        [true, false]
+    );
     tx.commit().unwrap();
     fixture.deliver(1, &stream[1..]).unwrap();
     assert_eq!(fixture.replay(&stream, Selection::default()).applied, 3);
@@ -306,7 +309,7 @@ fn replay_is_interrupted_unless_the_position_is_the_same() {
         fixture.change(|settings| settings.durable = durable.into());
         fixture.reset(change);
         let tx = fixture.conn.transaction().unwrap();
-        assert_eq!(replay::resume(&tx, &fixture.inbox, None).unwrap().unwrap().interruption, expected);
+        assert_eq!(replay::resume(&tx, &fixture.inbox.settings, None).unwrap().unwrap().interruption, expected);
         tx.commit().unwrap();
         assert_eq!(fixture.prune(Millis::MAX / 1_000_000), if expected.is_some() { 2 } else { 0 });
     }
@@ -363,7 +366,7 @@ fn record_that_expires_after_the_preview_repeats_no_event() {
     let order = fixture.preview(&stream, Selection::default()).unwrap().order.unwrap();
     fixture.prune(fixture.now + 1);
     let tx = fixture.conn.transaction().unwrap();
-    replay::begin(&tx, &fixture.inbox, &order, "root", NOW).unwrap();
+    commands::replay::begin(&tx, &fixture.inbox, &order, "root", NOW).unwrap();
     tx.commit().unwrap();
     assert_eq!(fixture.deliver(0, &stream).unwrap().ended_replay.unwrap().counts.skipped.expired, 1);
     assert_eq!(fixture.take_log(), "a1");
@@ -386,7 +389,7 @@ fn incomplete_history_needs_from() {
             StreamFacts { name: "EVENTS", created: "t1", first_seq: 1, last_seq: 2, now: Some(NOW), reads: &reads };
         let progress = start::decide(None, facts, StartPolicy { is_only_new, server_position }).progress;
         let tx = fixture.conn.transaction().unwrap();
-        position::write_progress(&tx, &fixture.inbox, &progress).unwrap();
+        session::write_progress(&tx, &fixture.inbox, &progress).unwrap();
         tx.commit().unwrap();
         fixture.apply(stream[2..].to_vec());
         assert!(fixture.refusal(&stream, Selection::default()).contains("began after 2 of the selected events"));
@@ -498,7 +501,7 @@ fn narrower_filter_interrupts_a_replay_but_a_wider_one_does_not() {
         fixture.begin(&stream, again());
         fixture.change(|settings| settings.filter_subjects = vec![filter.into()]);
         let tx = fixture.conn.transaction().unwrap();
-        assert_eq!(replay::resume(&tx, &fixture.inbox, None).unwrap().unwrap().interruption, expected);
+        assert_eq!(replay::resume(&tx, &fixture.inbox.settings, None).unwrap().unwrap().interruption, expected);
     }
 }
 
@@ -537,8 +540,8 @@ fn dead_letter_cannot_be_retried_ahead_of_a_replay() {
     fixture.set_handler("*", RECORD);
     let inboxes = fixture.inboxes();
     let tx = fixture.conn.transaction().unwrap();
-    assert!(matches!(messages::retry(&tx, &inboxes, 2, NOW), Err(StoreError::Refused(_))));
-    assert_eq!(messages::retry(&tx, &inboxes, 3, NOW).unwrap().state, RetryState::Done);
+    assert!(matches!(dead_letters::retry(&tx, &inboxes, 2, NOW), Err(StoreError::Refused(_))));
+    assert_eq!(dead_letters::retry(&tx, &inboxes, 3, NOW).unwrap().state, RetryState::Done);
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Tests for events that return with a refilled, rolled-back or restored stream.
 
 use super::*;
-use crate::inbox::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
-use crate::inbox::waiting::browse::WaitingId;
+use crate::inbox::commands::browse::WaitingId;
+use crate::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
 use crate::jetstream::first_stored::{self, StoredPlace};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
@@ -138,7 +138,7 @@ impl Site {
             reads.insert(seq, found.map(MessageMarker::of));
         };
         let tx = self.db.conn.transaction().unwrap();
-        position::write_progress(&tx, &self.db.inbox, &start.progress).unwrap();
+        session::write_progress(&tx, &self.db.inbox, &start.progress).unwrap();
         tx.commit().unwrap();
         start.reason
     }
@@ -620,7 +620,7 @@ fn dead_letters_are_recognized_by_source_and_id() {
         site.configure(InboxSettings { block_on_dead, ..site.db.inbox.settings.clone() });
         site.publish("ABC");
         site.consume();
-        site.operate(|tx, _| messages::discard(tx, &TableCopier, 2));
+        site.operate(|tx, _| dead_letters::discard(tx, &TableCopier, 2));
         // An earlier release left only an entry in the audit log.
         let discard = "INSERT INTO outboxd_audit (at, actor, verb, target, detail)
             VALUES (datetime(), 'root', 'inbox discard', '3',
@@ -636,7 +636,7 @@ fn dead_letters_are_recognized_by_source_and_id() {
         assert_eq!(site.db.after(MAX_RETRY_DELAY), []);
         assert_eq!(site.dead_letters(), 1);
         let expected = if block_on_dead { "applied".into() } else { format!("applied; {}", messages::OVERTAKEN) };
-        assert_eq!(site.operate(|tx, inboxes| messages::retry(tx, inboxes, 1, NOW)).detail, expected);
+        assert_eq!(site.operate(|tx, inboxes| dead_letters::retry(tx, inboxes, 1, NOW)).detail, expected);
         site.publish("B");
         assert_eq!(site.consume(), "B", "a replay applies a discarded event");
     }
@@ -670,7 +670,7 @@ fn discarded_waiting_event_is_recognized() {
     site.configure(inbox_settings(&[("*", sql(RECORD))]));
     site.publish("A");
     site.consume();
-    site.operate(|tx, inboxes| waiting::operations::discard(tx, inboxes, &TableCopier, WaitingId(1), NOW));
+    site.operate(|tx, inboxes| commands::waiting::discard(tx, inboxes, &TableCopier, WaitingId(1), NOW));
     site.repair_table();
     site.refill("A");
     assert_eq!(site.consume(), "");
@@ -699,7 +699,7 @@ fn store_that_returns_brings_nothing_that_was_given_up_in_its_refill() {
     site.add_handler();
     site.refill("BC");
     site.consume();
-    site.operate(|tx, _| messages::discard(tx, &TableCopier, 1));
+    site.operate(|tx, _| dead_letters::discard(tx, &TableCopier, 1));
     site.repair_table();
     site.stream = original;
     assert_eq!(site.consume(), "d");

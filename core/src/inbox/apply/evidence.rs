@@ -1,0 +1,98 @@
+//! Collects what the database knows about a replayed event. The preview and the replay use the same evidence.
+
+use rusqlite::Connection;
+
+use crate::event::{Millis, time};
+use crate::inbound::identity::InboundEvent;
+use crate::inbox::handlers::copier;
+use crate::inbox::handlers::inboxes::Inbox;
+use crate::inbox::rules::admission::{HandlerKind, Record, ReplayFacts};
+use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::rules::selection::event_time;
+use crate::inbox::store::dedupe_records::DedupeRecords;
+use crate::inbox::store::given_up_index::GivenUpIndex;
+use crate::inbox::store::replay::deferral_key;
+use crate::jetstream::inbound::InboundMessage;
+use crate::sqlite::error::Result;
+
+/// What is known about one event.
+#[derive(Debug)]
+pub(in crate::inbox) struct Findings {
+    pub facts: ReplayFacts,
+    /// The ids of its dead letters.
+    pub dead_letters: Vec<i64>,
+}
+
+/// The evidence within one transaction.
+pub(in crate::inbox) struct Evidence<'a> {
+    conn: &'a Connection,
+    inbox: &'a Inbox,
+    given_up: GivenUpIndex<'a>,
+    is_again: bool,
+    old_until: String,
+    pruned_until: Option<Millis>,
+}
+
+impl<'a> Evidence<'a> {
+    /// The dedupe records up to `old_until` are old, and those up to `pruned_until` may have been deleted.
+    pub(in crate::inbox) fn read(
+        conn: &'a Connection,
+        inbox: &'a Inbox,
+        is_again: bool,
+        old_until: Millis,
+        pruned_until: Option<Millis>,
+    ) -> Result<Self> {
+        let given_up = inbox.given_up.read(conn, &inbox.settings, old_until)?;
+        let old_until = time::format_stored(old_until);
+        let pruned_until = pruned_until.filter(|until| *until > 0);
+        Ok(Self { conn, inbox, given_up, is_again, old_until, pruned_until })
+    }
+
+    pub(in crate::inbox) fn examine(
+        &self,
+        records: &DedupeRecords<'_>,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+    ) -> Result<Findings> {
+        let handler = self.handler_kind(event);
+        let facts = ReplayFacts { is_again: self.is_again, handler, ..ReplayFacts::default() };
+        let mut found = Findings { facts, dead_letters: Vec::new() };
+        if handler != HandlerKind::Other {
+            return Ok(found);
+        }
+        found.facts.record = self.record(records, event)?;
+        if found.facts.record == Record::None {
+            found.facts.may_have_expired = self.pruned_until.is_some_and(|until| event_time(message) <= until);
+        }
+        let given_up = self.given_up.find(self.conn, message, event)?;
+        found.facts.is_discarded = given_up.is_discarded;
+        found.facts.is_dead_letter = !given_up.dead_letters.is_empty();
+        found.dead_letters = given_up.dead_letters;
+        Ok(found)
+    }
+
+    fn handler_kind(&self, event: &InboundEvent<'_>) -> HandlerKind {
+        // The markers of a resync are meant for table handlers alone.
+        if self.inbox.skips_as_own(event) || copier::announced_type(event).is_some() {
+            return HandlerKind::None;
+        }
+        match self.inbox.handler(&event.event_type).filter(|handler| handler.accepts(self.conn, event)) {
+            None => HandlerKind::None,
+            Some(_) if self.inbox.table_target(&event.event_type).is_some() => HandlerKind::Table,
+            Some(_) => HandlerKind::Other,
+        }
+    }
+
+    fn record(&self, records: &DedupeRecords<'_>, event: &InboundEvent<'_>) -> Result<Record> {
+        if records.has_older_format(&self.inbox.settings, event)? {
+            return Ok(Record::Classic);
+        }
+        let record = records.classify(&self.inbox.dedupe_key(event), &self.old_until)?;
+        if record != Record::None {
+            return Ok(record);
+        }
+        let deferral =
+            records.classify(&deferral_key(&self.inbox.settings, Fingerprint::of(event)), &self.old_until)?;
+        Ok(if deferral == Record::New { Record::New } else { Record::None })
+    }
+}

@@ -1,0 +1,9 @@
+//! The inbox's decisions. They perform no I/O, and take the time as an argument.
+
+pub(crate) mod admission;
+pub(crate) mod dedupe;
+pub mod fingerprint;
+pub mod passed;
+pub(crate) mod routes;
+pub mod selection;
+pub mod start;

@@ -1,0 +1,175 @@
+//! What the earlier durable consumers of an inbox have done with the messages that a new one reads again.
+//!
+//! | An earlier durable has read the message, and | The new durable |
+//! |---|---|
+//! | its event still waits, or holds its aggregate as a dead letter | skips it |
+//! | it is a dead letter without content | processes it, in place of the dead letter |
+//! | its dedupe record may have expired | skips it |
+//! | it is any other dead letter | processes it, in place of the dead letter |
+//! | none of these | processes it, so that its dedupe record decides |
+//!
+//! The earlier durables of an inbox are those with its name and, for the inbox with unprefixed keys, all that have
+//! written such keys. Another inbox with a new name has none, and applies every event.
+
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+
+use rusqlite::{Connection, Row};
+
+use crate::event::Millis;
+use crate::inbox::rules::admission::Verdict;
+use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::rules::passed;
+use crate::inbox::store::{messages, position, waiting};
+use crate::inbox::types::{InboxPosition, InboxSettings};
+use crate::jetstream::inbound::InboundMessage;
+use crate::schema::meta;
+use crate::sqlite::error::{Result, Step};
+use crate::sqlite::statements::CachedStatements;
+use crate::sqlite::values::sql_seq;
+
+const STEP: &str = "read what the earlier durable consumers of the inbox have done";
+
+/// The condition for a position of the inbox with the name `?1`. `?2` says whether its keys are unprefixed, and `?3` is
+/// the prefix of [`meta::INBOX_NAME`].
+macro_rules! is_of_inbox {
+    () => {
+        "(durable = ?1 OR ?2 AND NOT own_ids
+            OR EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?3 || durable AND value = ?1))"
+    };
+}
+
+/// A row that an earlier durable has stored for a message. The stream may have reused the sequence since.
+#[derive(Clone, Copy, Debug)]
+enum Leftover {
+    Waiting(Option<Fingerprint>),
+    DeadLetter(i64, Option<Fingerprint>),
+    Emptied(i64),
+}
+
+/// The traces of the earlier durables in one batch.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierDurables {
+    /// For each durable, the sequences from its start to its position.
+    sequences: Vec<RangeInclusive<u64>>,
+    /// The record of a message that was stored at this time or later still exists.
+    expired_before: i64,
+    leftovers: HashMap<u64, Vec<Leftover>>,
+}
+
+impl EarlierDurables {
+    /// Reads what is needed for the messages after the position `at`, up to `last_seq`.
+    pub(crate) fn read(
+        conn: &Connection,
+        settings: &InboxSettings,
+        at: &InboxPosition,
+        last_seq: u64,
+        now: Millis,
+    ) -> Result<Self> {
+        const AHEAD: &str = concat!(
+            "SELECT durable, settled_seq FROM outboxd_inbox_position WHERE ",
+            is_of_inbox!(),
+            " AND settled_seq > ?4 AND stream_created = ?5"
+        );
+        let after = sql_seq(at.acked_seq);
+        let values =
+            (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix(), after, &at.stream_created);
+        let ahead: Vec<(String, i64)> = conn.fetch_all(AHEAD, values, |row| row.try_into()).step(STEP)?;
+        if ahead.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut earlier = Self { expired_before: expired_before(conn, settings, now)?, ..Self::default() };
+        let batch = (after, sql_seq(last_seq));
+        for (durable, position) in ahead {
+            let began_after = position::read_passed(conn, &durable)?.began_after(&at.stream_created);
+            earlier.sequences.push(began_after.saturating_add(1)..=position.unsigned_abs());
+            earlier.read_dead_letters(conn, &durable, batch)?;
+        }
+        earlier.read_waiting(conn, settings.stored_name(), batch)?;
+        Ok(earlier)
+    }
+
+    fn read_dead_letters(&mut self, conn: &Connection, durable: &str, (after, last): (i64, i64)) -> Result<()> {
+        const SQL: &str = "SELECT stream_seq, id, coalesce(source, ''), event_id, headers_json IS ?4,
+                EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE letter = inbox_events.id)
+            FROM inbox_events WHERE state = 'dead' AND durable = ?1 AND stream_seq > ?2 AND stream_seq <= ?3";
+        let read = |row: &Row<'_>| {
+            let (seq, id, source, event_id, is_emptied, holds): (i64, i64, String, Option<String>, bool, bool) =
+                row.try_into()?;
+            let event = event_id.map(|event_id| Fingerprint::new(&source, &event_id));
+            let leftover = match (is_emptied, holds) {
+                (true, _) => Leftover::Emptied(id),
+                (false, true) => Leftover::Waiting(event),
+                (false, false) => Leftover::DeadLetter(id, event),
+            };
+            Ok((seq.unsigned_abs(), leftover))
+        };
+        for (seq, leftover) in conn.fetch_all(SQL, (durable, after, last, messages::EMPTIED), read).step(STEP)? {
+            self.leftovers.entry(seq).or_default().push(leftover);
+        }
+        Ok(())
+    }
+
+    fn read_waiting(&mut self, conn: &Connection, inbox: &str, (after, last): (i64, i64)) -> Result<()> {
+        const SQL: &str =
+            "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND stream_seq > ?2 AND stream_seq <= ?3";
+        let ids: Vec<i64> = conn.fetch_all(SQL, (inbox, after, last), |row| row.get(0)).step(STEP)?;
+        for id in ids {
+            let Some(row) = waiting::get(conn, id)? else { continue };
+            let leftover = Leftover::Waiting(Fingerprint::of_message(&row.message));
+            self.leftovers.entry(row.message.stream_seq).or_default().push(leftover);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn judge(&self, message: &InboundMessage) -> Verdict {
+        if !self.sequences.iter().any(|sequences| sequences.contains(&message.stream_seq)) {
+            return Verdict::Process;
+        }
+        let is_expired = message.stored_at < self.expired_before;
+        let mut verdict = if is_expired { Verdict::Expired } else { Verdict::Process };
+        let Some(leftovers) = self.leftovers.get(&message.stream_seq) else { return verdict };
+        let event = Fingerprint::of_message(message);
+        for leftover in leftovers {
+            match *leftover {
+                Leftover::Waiting(waiting) if waiting == event => return Verdict::StillWaiting,
+                Leftover::Emptied(id) => verdict = Verdict::Replace(id),
+                Leftover::DeadLetter(id, dead) if dead == event && !is_expired => verdict = Verdict::Replace(id),
+                Leftover::Waiting(_) | Leftover::DeadLetter(..) => {}
+            }
+        }
+        verdict
+    }
+}
+
+/// Returns the server time, in nanoseconds, before which a message may have lost its dedupe record. Turning expiry off
+/// is how an operator asks for those messages.
+fn expired_before(conn: &Connection, settings: &InboxSettings, now: Millis) -> Result<i64> {
+    if settings.dedupe_retention.is_zero() {
+        return Ok(i64::MIN);
+    }
+    let retention = Millis::try_from(settings.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
+    // The setting may have been shorter.
+    let after_pruned = meta::INBOX_PRUNED_UNTIL.get(conn)?.map_or(Millis::MIN, |at| at.saturating_add(1));
+    Ok(now.saturating_sub(retention).max(after_pruned).saturating_mul(passed::NANOS_PER_MILLI))
+}
+
+/// Returns the durable whose dedupe records a new durable is about to take over, although `inbox.name` does not say so.
+pub fn unnamed_predecessor(conn: &Connection, settings: &InboxSettings) -> Result<Option<String>> {
+    const SQL: &str = "SELECT durable FROM outboxd_inbox_position WHERE NOT own_ids ORDER BY seen_at DESC";
+    let is_named = settings.name != settings.durable;
+    if is_named || !settings.has_unprefixed_keys || position::read(conn, &settings.durable)?.is_some() {
+        return Ok(None);
+    }
+    conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)
+}
+
+/// Returns the current and the earlier durables of an inbox. The first inbox also has the empty name, under which early
+/// schemas stored their dead letters.
+pub(crate) fn all_of(conn: &Connection, settings: &InboxSettings) -> Result<Vec<String>> {
+    const SQL: &str = concat!("SELECT durable FROM outboxd_inbox_position WHERE ", is_of_inbox!());
+    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix());
+    let mut durables: Vec<String> = conn.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
+    durables.extend(settings.has_unprefixed_keys.then(String::new));
+    Ok(durables)
+}
