@@ -29,7 +29,8 @@ use std::time::Duration;
 
 use crate::backoff::doubled;
 use crate::event::Millis;
-use crate::inbox::apply::{ApplyResult, CompletedDelivery, InboundBatch};
+use crate::inbox::apply::retries::CompletedDelivery;
+use crate::inbox::apply::{ApplyResult, InboundBatch};
 use crate::inbox::types::AckAction;
 use crate::sqlite::error::{Result, StoreError};
 use active_batch::{ActiveBatch, Recovery};

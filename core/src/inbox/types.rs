@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use crate::backoff::doubled;
+use crate::event::Millis;
 use crate::inbound::identity::DeadLetterCause;
 use crate::jetstream::inbound::InboundMessage;
 use crate::text;
@@ -33,8 +34,8 @@ pub enum Disposition {
     Skipped,
     /// The message became a dead letter.
     Dead(DeadLetterCause),
-    /// The message was stored to be processed later, for the given reason.
-    Waiting(String),
+    /// The message was stored to be processed later.
+    Waiting(Wait),
     /// A copied row that a unique constraint had displaced is back in its table. Its event was already counted.
     Restored,
 }
@@ -52,6 +53,38 @@ impl Disposition {
             | Disposition::Restored
             | Disposition::Waiting(_) => AckAction::Ack,
             Disposition::Dead(cause) => AckAction::Terminate { reason: text::sanitize_reason(&cause.to_string()) },
+        }
+    }
+}
+
+/// What a stored event waits for. Only the oldest event of an aggregate waits for a time or a delivery.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wait {
+    /// An earlier event of its aggregate.
+    Behind,
+    /// Its HTTP delivery.
+    Delivery,
+    /// The time of its next attempt.
+    Retry { at: Millis, reason: String },
+    /// An operator. The event is the dead letter with this id, and holds its aggregate.
+    Held { letter: i64, reason: String },
+}
+
+impl Wait {
+    pub(crate) const BEHIND: &str = "an earlier event of its aggregate is waiting";
+
+    /// Returns a retry after a delay.
+    pub(crate) fn retry(now: Millis, delay: Duration, reason: &str) -> Self {
+        let delay = Millis::try_from(delay.as_millis()).unwrap_or(Millis::MAX);
+        Self::Retry { at: now.saturating_add(delay), reason: text::sanitize_reason(reason) }
+    }
+
+    /// Returns what is in the event's way. A delivery has no obstacle.
+    pub fn reason(&self) -> Option<&str> {
+        match self {
+            Self::Behind => Some(Self::BEHIND),
+            Self::Delivery => None,
+            Self::Retry { reason, .. } | Self::Held { reason, .. } => Some(reason),
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
 use outboxd_core::event::{Millis, time};
 use outboxd_core::inbound::identity::identify;
-use outboxd_core::inbox::apply::{self, CompletedDelivery};
+use outboxd_core::inbox::apply::retries::{self, CompletedDelivery, DeliveryOutcome};
 use outboxd_core::inbox::consumer::ConsumerInput;
 use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, EndpointState};
 use outboxd_core::inbox::handlers::inboxes::Inbox;
@@ -130,7 +130,7 @@ impl ConsumerState {
         let inbox = Arc::clone(&self.args.inbox);
         let myself = self.myself.clone();
         tokio::spawn(async move {
-            let result = store.read(move |conn| apply::awaiting_delivery(conn, &inbox)).await;
+            let result = store.read(move |conn| retries::awaiting_delivery(conn, &inbox)).await;
             // The consumer may have stopped.
             let _ = myself.cast(ConsumerMsg::Prefetched(result));
         });
@@ -169,23 +169,21 @@ impl ConsumerState {
             // The delivery started before this daemon lost leadership.
             return;
         }
-        let (event, result) = match attempt {
+        let (event, outcome) = match attempt {
             DeliveryAttempt::NotPending => return self.http.endpoint.cancel(id),
             DeliveryAttempt::NoHttpHandler(event) => {
                 self.http.endpoint.cancel(id);
-                (event, None)
+                (event, DeliveryOutcome::NoHandler)
             }
             DeliveryAttempt::Sent(event, response) => {
                 let was_unavailable = self.http.endpoint.outage_reason().is_some();
                 let result = self.http.endpoint.record_result(id, response, Instant::now().into_std());
                 self.report_endpoint_state(was_unavailable);
-                if result.is_none() {
-                    return;
-                }
-                (event, result)
+                let Some(result) = result else { return };
+                (event, result.into())
             }
         };
-        self.step(ConsumerInput::Delivered(CompletedDelivery { id, event, result }));
+        self.step(ConsumerInput::Delivered(CompletedDelivery { id, event, outcome }));
     }
 
     fn report_endpoint_state(&mut self, was_unavailable: bool) {
@@ -208,7 +206,7 @@ impl ConsumerState {
 
 /// Reads a waiting event and posts it to the application.
 async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64, now: Millis) -> DeliveryAttempt {
-    let (message, failures) = match store.read(move |conn| apply::message_to_deliver(conn, id)).await {
+    let (message, failures) = match store.read(move |conn| retries::message_to_deliver(conn, id)).await {
         Ok(Some(row)) => row,
         Ok(None) => return DeliveryAttempt::NotPending,
         Err(error) => {

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
 use serde_json::{Map, json};
@@ -18,12 +19,11 @@ use super::session::CopySession;
 use crate::event::Millis;
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
-use crate::inbox::store::waiting::{self, DISPLACED_LANE, WaitState};
-use crate::inbox::types::Disposition;
+use crate::inbox::store::waiting::{self, DISPLACED_LANE, Entry};
+use crate::inbox::types::{Disposition, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
-use crate::text;
 
 /// Returns the lane in which this row waits while it is displaced.
 pub(super) fn lane(plan: &WritePlan, row: &Row<'_>) -> String {
@@ -128,12 +128,11 @@ pub(super) fn store(
     let headers = original.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")).collect();
     let message = InboundMessage { headers, payload: payload.into(), ..original.clone() };
     // The rest of the batch often resolves the conflict, so the first retry follows at once.
-    let retry_at = Some(context.now);
-    let reason = text::sanitize_reason(reason);
-    let wait = WaitState { retry_at, failures: 0, reason, dead_letter: None };
-    let inbox = context.settings.stored_name();
+    let wait = Wait::retry(context.now, Duration::ZERO, reason);
     let lane = lane(plan, row);
-    Ok(waiting::upsert(tx, inbox, None, Some(&lane), (context.stream, &message), &wait, context.now)?)
+    let inbox = context.settings.stored_name();
+    let entry = Entry { id: None, inbox, lane: Some(&lane), stream: context.stream, message: &message, failures: 0 };
+    Ok(waiting::upsert(tx, &entry, &wait, context.now)?)
 }
 
 /// Writes a displaced row back to its table. The event is blocked while the conflict lasts.

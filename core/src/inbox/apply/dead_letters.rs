@@ -1,45 +1,35 @@
 //! Stores the events that have used up their attempts, and the messages that are no events.
 
 use super::ApplyJob;
+use super::process::Candidate;
 use crate::inbound::identity::{DeadLetterCause, InboundEvent};
 use crate::inbox::handlers::copier::Gap;
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::quota::RetainedContent;
-use crate::inbox::store::waiting::WaitState;
 use crate::inbox::store::{given_up, messages};
-use crate::inbox::types::{Disposition, MAX_RETRY_DELAY};
+use crate::inbox::types::{Disposition, MAX_RETRY_DELAY, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
 use crate::text;
 
 impl ApplyJob<'_> {
-    /// Stores a dead letter that blocks its aggregate. `id` is its row if it is already waiting.
+    /// Stores a dead letter that holds its aggregate.
     ///
     /// If the quota would drop its content, the event waits instead, because the later events of its aggregate depend
     /// on it. The limits on waiting events then stop the inbox before the disk is full.
-    pub(super) fn hold(
-        &mut self,
-        message: &InboundMessage,
-        event: &InboundEvent<'_>,
-        aggregate: &str,
-        (id, failures): (Option<i64>, u32),
-        cause: &DeadLetterCause,
-    ) -> Result<Disposition> {
-        if !self.inbox.quota.has_room(self.tx, message, self.now)? {
-            let is_behind = id.is_none() && self.must_wait(Some(aggregate))?;
-            let retry_at = if is_behind { None } else { self.later(MAX_RETRY_DELAY) };
+    pub(super) fn hold(&mut self, candidate: &Candidate<'_>, cause: &DeadLetterCause) -> Result<Disposition> {
+        let failures = candidate.origin.failures();
+        if !self.inbox.quota.has_room(self.tx, candidate.message, self.now)? {
             let reason = format!("the space for dead letters is used up; {cause}");
-            return self.defer(
-                message,
-                id,
-                Some(aggregate),
-                WaitState { retry_at, failures, reason, dead_letter: None },
-            );
+            let retry = Wait::retry(self.now, MAX_RETRY_DELAY, &reason);
+            let wait = if self.is_behind(candidate)? { Wait::Behind } else { retry };
+            return self.defer(candidate, failures, wait);
         }
-        let dead_letter = self.store_dead_letter(message, Some(event), cause)?;
-        let wait = WaitState { retry_at: None, failures, reason: cause.to_string(), dead_letter };
-        self.defer(message, id, Some(aggregate), wait)?;
+        if let Some(letter) = self.store_dead_letter(candidate.message, Some(candidate.event), cause)? {
+            let reason = text::sanitize_reason(&cause.to_string());
+            self.defer(candidate, failures, Wait::Held { letter, reason })?;
+        }
         Ok(Disposition::Dead(cause.clone()))
     }
 

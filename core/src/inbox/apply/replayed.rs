@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use super::evidence::{Evidence, Findings};
+use super::process::{Attempt, Candidate, Origin};
 use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::rules::admission::{self, Admission, Arrival};
@@ -26,7 +27,7 @@ impl ApplyJob<'_> {
         mut replay: Replay,
         batch: &InboundBatch,
         range: Range<usize>,
-        forced_failure: Option<&str>,
+        attempt: Attempt<'_>,
     ) -> Result<ApplyResult> {
         continuity::check_cursor(&replay, batch, range.start)?;
         let (tx, inbox) = (self.tx, self.inbox);
@@ -45,7 +46,7 @@ impl ApplyJob<'_> {
                 replay.cursor = replay.end;
                 break;
             }
-            let Some(disposition) = self.replay_message(&mut replay, &evidence, message, forced_failure)? else {
+            let Some(disposition) = self.replay_message(&mut replay, &evidence, message, attempt)? else {
                 break;
             };
             dispositions.push(disposition);
@@ -78,7 +79,7 @@ impl ApplyJob<'_> {
         replay: &mut Replay,
         evidence: &Evidence<'_>,
         message: &InboundMessage,
-        forced_failure: Option<&str>,
+        attempt: Attempt<'_>,
     ) -> Result<Option<Disposition>> {
         if message.stored_at > replay.stored_until {
             replay.interruption = Some(Interruption::StreamChanged);
@@ -96,7 +97,7 @@ impl ApplyJob<'_> {
         if message.stream_seq <= replay.expected.until_seq {
             replay.expected.messages = replay.expected.messages.saturating_sub(1);
         }
-        self.replay_event(replay, evidence, message, event, forced_failure).map(Some)
+        self.replay_event(replay, evidence, message, event, attempt).map(Some)
     }
 
     fn replay_event(
@@ -105,7 +106,7 @@ impl ApplyJob<'_> {
         evidence: &Evidence<'_>,
         message: &InboundMessage,
         event: &InboundEvent<'_>,
-        forced_failure: Option<&str>,
+        attempt: Attempt<'_>,
     ) -> Result<Disposition> {
         let Findings { facts, dead_letters } = evidence.examine(&self.dedupe, message, event)?;
         match admission::decide(Arrival::Replayed(facts)) {
@@ -125,7 +126,8 @@ impl ApplyJob<'_> {
         for id in &dead_letters {
             self.inbox.quota.release(self.tx, *id)?;
         }
-        let disposition = self.process_event(&without_places(message), Ok(event), None, forced_failure.map(Err))?;
+        let message = without_places(message);
+        let disposition = self.process_event(Candidate::new(&message, event, Origin::Replay), attempt)?;
         replay.counts.events += 1;
         if matches!(disposition, Disposition::Waiting(_) | Disposition::Dead(_)) {
             replay.counts.deferred += 1;

@@ -9,10 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use rusqlite::Connection;
 
+use super::retries::{CompletedDelivery, DeliveryOutcome, awaiting_delivery, message_to_deliver, retry_waiting};
 use super::*;
 use crate::copy::TableCopier;
 use crate::example::assets;
-use crate::inbound::identity::DeadLetterCause;
+use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::commands::waiting::RetryState;
 use crate::inbox::commands::{self, dead_letters};
 use crate::inbox::handlers::inboxes::Inboxes;
@@ -20,10 +21,11 @@ use crate::inbox::handlers::{self, Handlers};
 use crate::inbox::store::{messages, position};
 use crate::inbox::types::{
     HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
-    UnmatchedPolicy,
+    RECHECK_INTERVAL, UnmatchedPolicy,
 };
 use crate::maintenance;
 use crate::reports::statistics;
+use crate::sqlite::error::StoreError;
 use crate::sqlite::values::sql_seq;
 
 const NOW: Millis = 1_790_000_000_000;
@@ -162,7 +164,7 @@ fn raw(seq: u64, body: &'static [u8]) -> InboundMessage {
 
 fn wait_reason(disposition: &Disposition) -> &str {
     match disposition {
-        Disposition::Waiting(reason) => reason,
+        Disposition::Waiting(wait) => wait.reason().unwrap(),
         other => panic!("expected a waiting event, got {other:?}"),
     }
 }
@@ -819,7 +821,7 @@ impl Fixture {
         let posted = [CompletedDelivery {
             id,
             event: Some(Fingerprint::new("plant", event_id)),
-            result: Some(outcome.map_err(str::to_owned)),
+            outcome: outcome.map_err(str::to_owned).into(),
         }];
         self.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap()
     }
@@ -937,8 +939,10 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
         &TableCopier,
     );
     let event = Some(Fingerprint::new("plant", "e-a-1"));
-    let posted =
-        [CompletedDelivery { id, event, result: None }, CompletedDelivery { id: 99, event, result: Some(Ok(())) }];
+    let posted = [
+        CompletedDelivery { id, event, outcome: DeliveryOutcome::NoHandler },
+        CompletedDelivery { id: 99, event, outcome: DeliveryOutcome::Accepted },
+    ];
     let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
     assert_eq!((dispositions, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
 }

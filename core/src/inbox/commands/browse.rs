@@ -14,7 +14,7 @@ use crate::event::{Millis, time};
 use crate::inbound::identity::identify;
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::store::columns;
-use crate::inbox::store::waiting::BEHIND;
+use crate::inbox::store::waiting::state::{WaitCause, events};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -66,53 +66,6 @@ impl TryFrom<String> for WaitingId {
     fn try_from(text: String) -> std::result::Result<Self, Self::Error> {
         text.parse()
     }
-}
-
-/// What an event waits for. The causes that an operator can remove come first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum WaitCause {
-    /// Its handler failed, or lacks a table or column.
-    Handler,
-    /// A dead letter blocks its aggregate.
-    DeadLetter,
-    /// An earlier event of its aggregate is waiting.
-    EarlierEvent,
-    /// It is queued for HTTP delivery.
-    Delivery,
-    /// Nothing is in its way any more.
-    Due,
-}
-
-impl WaitCause {
-    /// In the order of the `cause` column of [`events`].
-    const ALL: [Self; 5] = [Self::Handler, Self::DeadLetter, Self::EarlierEvent, Self::Delivery, Self::Due];
-
-    fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
-        row.get::<_, u8>("cause").map(|index| Self::ALL[usize::from(index)])
-    }
-}
-
-/// Returns a subquery of the waiting events, with the derived columns `event_type`, `since`, `cause` and `why`.
-///
-/// An event without a reason is due, and so is one that has reached the head of its aggregate (`retry_at = 0`) without
-/// a failure. A handler that is blocked counts no failure either, but sets a retry time.
-///
-/// A row of an earlier release has no note. Its type comes from its headers, and its age is unknown.
-fn events() -> String {
-    format!(
-        r#"(SELECT *, CASE cause WHEN 0 THEN reason WHEN 1 THEN 'a dead letter blocks its aggregate'
-                WHEN 2 THEN '{BEHIND}' WHEN 3 THEN 'queued for HTTP delivery' ELSE 'due for a retry' END AS why
-            FROM (SELECT *, json_extract(headers_json, '$.":waiting".since') AS since,
-                coalesce(json_extract(headers_json, '$.":waiting".type'), json_extract(headers_json, '$."ce-type"'), '')
-                    AS event_type,
-                CASE WHEN retry_at < 0 THEN 3
-                    WHEN retry_at = 0 AND failures = 0 THEN 4
-                    WHEN retry_at >= 0 THEN iif(reason = '', 4, 0)
-                    WHEN (inbox, lane) IN (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter IS NOT NULL)
-                    THEN 1 ELSE 2 END AS cause
-                FROM outboxd_inbox_waiting WHERE letter IS NULL))"#
-    )
 }
 
 fn age_seconds(since: Option<Millis>, now: Millis) -> Option<f64> {
@@ -349,35 +302,4 @@ pub(super) fn not_found(id: WaitingId) -> StoreError {
         "no event {id} is waiting; `{list}` shows the waiting events",
         list = suggest!(InboxList, "--state", "waiting")
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::maintenance;
-
-    #[test]
-    fn cause_does_not_depend_on_the_wording_of_the_reason() {
-        const INSERT: &str = "INSERT INTO outboxd_inbox_waiting
-            (inbox, retry_at, failures, reason, stream, stream_seq, subject, payload, bytes)
-            VALUES ('', ?1, ?2, ?3, 'EVENTS', 1, 's', x'', 0)";
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a.db");
-        maintenance::init(&path, "hub", false).unwrap();
-        let conn = Connection::open(&path).unwrap();
-        let select = format!("SELECT cause FROM {} ORDER BY id DESC", events());
-        let cause = |retry_at: Option<Millis>, failures: u32, reason: &str| {
-            conn.execute(INSERT, (retry_at, failures, reason)).unwrap();
-            conn.query_row(&select, [], WaitCause::read).unwrap()
-        };
-        for reason in [BEHIND, "no such table: log"] {
-            assert_eq!(cause(None, 0, reason), WaitCause::EarlierEvent);
-            assert_eq!(cause(Some(0), 0, reason), WaitCause::Due);
-            assert_eq!(cause(Some(0), 1, reason), WaitCause::Handler);
-            assert_eq!(cause(Some(5_000), 0, reason), WaitCause::Handler);
-            assert_eq!(cause(Some(5_000), 1, reason), WaitCause::Handler);
-        }
-        assert_eq!(cause(Some(-1), 1, ""), WaitCause::Delivery);
-        assert_eq!(cause(Some(0), 1, ""), WaitCause::Due);
-    }
 }

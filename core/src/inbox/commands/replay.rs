@@ -85,7 +85,7 @@ fn check_inbox(conn: &Connection, inbox: &Inbox) -> Result<InboxPosition> {
     if read_running(conn, &inbox.settings)?.is_some_and(|running| running.durable == *durable) {
         return Err(Refusal::AlreadyRunning { durable: durable.clone() }.into());
     }
-    if waiting::exists(conn, inbox.name(), None)? {
+    if waiting::exists(conn, inbox.name())? {
         return Err(Refusal::EventsWait.into());
     }
     position::read(conn, durable)?.ok_or_else(|| Refusal::NeverRan { durable: durable.clone() }.into())

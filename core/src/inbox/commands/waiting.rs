@@ -5,13 +5,13 @@ use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
 use crate::event::Millis;
-use crate::inbox::apply;
+use crate::inbox::apply::retries;
 use crate::inbox::commands::browse::{self, WaitingDetails, WaitingId};
 use crate::inbox::handlers::copier::{Copier, Gap};
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{given_up, waiting};
-use crate::inbox::types::Disposition;
+use crate::inbox::types::{Disposition, Wait};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
@@ -62,11 +62,11 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: WaitingId, now: Millis
         return left(format!("no handler for type {:?}", row.event_type));
     }
     let done = |detail: &str| Ok((RetryState::Done, detail.into()));
-    match apply::retry_now(tx, inbox, waiter, now)? {
-        Disposition::Waiting(reason) if reason.is_empty() => {
+    match retries::retry_now(tx, inbox, waiter, now)? {
+        Disposition::Waiting(Wait::Delivery) => {
             Ok((RetryState::Queued, "the daemon will post it to the application".into()))
         }
-        Disposition::Waiting(reason) => left(reason),
+        Disposition::Waiting(wait) => left(wait.reason().unwrap_or_default().into()),
         Disposition::Dead(cause) => Ok((RetryState::Dead, cause.to_string())),
         Disposition::Stored => done("stored"),
         Disposition::Skipped => done("skipped"),

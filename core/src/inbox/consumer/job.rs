@@ -6,7 +6,8 @@ use rusqlite::Transaction;
 
 use crate::capture;
 use crate::event::Millis;
-use crate::inbox::apply::{self, ApplyResult, CompletedDelivery, InboundBatch};
+use crate::inbox::apply::retries::{CompletedDelivery, retry_waiting};
+use crate::inbox::apply::{self, ApplyResult, InboundBatch};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::sqlite::error::Result;
 
@@ -27,7 +28,7 @@ impl ConsumerJob {
                 apply::apply(tx, inbox, batch, range.clone(), forced_failure.as_deref(), now)
             }
             Self::RetryWaiting { completed, limit, forced_failure } => {
-                apply::retry_waiting(tx, inbox, completed, *limit, forced_failure.as_deref(), now)
+                retry_waiting(tx, inbox, completed, *limit, forced_failure.as_deref(), now)
             }
         })
     }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::{ConsumerEnv, ConsumerJob, MAX_BACKOFF, is_caused_by_message};
 use crate::event::Millis;
-use crate::inbox::apply::{ApplyResult, CompletedDelivery};
+use crate::inbox::apply::ApplyResult;
+use crate::inbox::apply::retries::CompletedDelivery;
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
 use crate::sqlite::error::{StoreError, chain};
 use crate::sqlite::writes::pacer::Pacer;

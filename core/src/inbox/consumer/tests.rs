@@ -2,6 +2,7 @@ use std::sync::Arc;
 
 use super::ConsumerInput::{Delivered, Drain, StandBy, Start, Tick, WaitingChanged, Written};
 use super::*;
+use crate::inbox::apply::retries::DeliveryOutcome;
 use crate::inbox::store::waiting::WaitingSummary;
 use crate::inbox::types::Disposition;
 use crate::jetstream::inbound::InboundMessage;
@@ -83,7 +84,7 @@ fn unavailable() -> Input {
 }
 
 fn delivered(id: i64) -> Input {
-    Delivered(CompletedDelivery { id, event: None, result: Some(Ok(())) })
+    Delivered(CompletedDelivery { id, event: None, outcome: DeliveryOutcome::Accepted })
 }
 
 #[test]

@@ -80,27 +80,32 @@ pub(crate) struct GivenUpIndex<'a>(MutexGuard<'a, Option<GivenUp>>);
 
 /// How one event was given up.
 #[derive(Default)]
-pub(crate) struct Entry {
+pub(crate) struct GivenUpAs {
     pub is_discarded: bool,
     /// The ids of its dead letters.
     pub dead_letters: Vec<i64>,
 }
 
 impl GivenUpIndex<'_> {
-    pub(crate) fn find(&self, conn: &Connection, message: &InboundMessage, event: &InboundEvent<'_>) -> Result<Entry> {
-        let mut entry = Entry::default();
+    pub(crate) fn find(
+        &self,
+        conn: &Connection,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+    ) -> Result<GivenUpAs> {
+        let mut found = GivenUpAs::default();
         let has_entries = |given_up: &&GivenUp| !given_up.dead_letters.is_empty() || !given_up.discarded.is_empty();
-        let Some(given_up) = self.0.as_ref().filter(has_entries) else { return Ok(entry) };
+        let Some(given_up) = self.0.as_ref().filter(has_entries) else { return Ok(found) };
         let by_message = Identity::Message(message.stream_seq, message.subject.clone());
         for identity in [Identity::Event(Fingerprint::of(event)), by_message] {
-            entry.is_discarded |= given_up.discarded.contains(&identity);
+            found.is_discarded |= given_up.discarded.contains(&identity);
             for id in given_up.dead_letters.get(&identity).into_iter().flatten() {
                 if conn.exists("SELECT 1 FROM inbox_events WHERE id = ?1 AND state = 'dead'", [id]).step(STEP)? {
-                    entry.dead_letters.push(*id);
+                    found.dead_letters.push(*id);
                 }
             }
         }
-        Ok(entry)
+        Ok(found)
     }
 }
 

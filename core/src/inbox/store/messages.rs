@@ -190,6 +190,7 @@ fn not_found(id: i64) -> StoreError {
 
 /// A row of `inbox_events`, loaded for a retry.
 pub(crate) struct StoredMessage {
+    pub id: i64,
     pub state: String,
     pub durable: String,
     pub stream: String,
@@ -204,6 +205,7 @@ pub(crate) fn load(conn: &Connection, id: i64) -> Result<StoredMessage> {
         headers_json IS ?2 FROM inbox_events WHERE id = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         Ok(StoredMessage {
+            id,
             message: read_message(row)?,
             state: row.get(4)?,
             durable: row.get(5)?,

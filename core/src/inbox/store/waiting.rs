@@ -4,46 +4,43 @@
 //! the database because the stream's limits could delete it, and because an unacknowledged message uses up the
 //! consumer's window. [`WaitingSummary::is_full`] keeps the table from filling the disk.
 //!
-//! Only the oldest row of an aggregate has a `retry_at`, and not even that one if it represents a dead letter that
-//! blocks the aggregate (`dead_letter_id`). Removing the oldest row makes the next one due.
+//! The rows of an aggregate form a queue, in the order of their ids. Removing the oldest row makes the next one due.
+//! [`state`] says how a row stores what its event waits for.
 //!
 //! `headers_json` has one member that is not a header: `":waiting"`, with the event's type and the time since which it
 //! waits. No header name contains a colon and every release ignores a member that is an object, so files of earlier
 //! releases need no new columns.
+
+pub mod state;
 
 use rusqlite::{Connection, Transaction, params};
 
 use crate::event::Millis;
 use crate::inbound::identity::identify;
 use crate::inbox::store::columns;
-use crate::inbox::types::MAX_RETRY_DELAY;
+use crate::inbox::types::{MAX_RETRY_DELAY, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use state::{AWAITING_DELIVERY, WaitColumns};
 
 const STEP: &str = "store a waiting inbound event";
-
-/// The value of `retry_at` that marks an event as ready for HTTP delivery.
-pub(crate) const AWAITING_DELIVERY: Millis = -1;
 
 /// The start of the `lane` of a [displaced row](crate::copy::handler). No source contains this character.
 pub(crate) const DISPLACED_LANE: &str = "\u{1}";
 
-/// The reason of an event that has not been tried yet.
-pub(crate) const BEHIND: &str = "an earlier event of its aggregate is waiting";
-
-/// Why an event waits, and until when.
-#[derive(Debug)]
-pub(crate) struct WaitState {
-    /// `None` means until the previous row is removed, or until an operator resolves the dead letter.
-    pub retry_at: Option<Millis>,
-    /// How many times the event's handler has failed.
+/// An event that begins or continues to wait.
+pub(crate) struct Entry<'a> {
+    /// Its row, if it has one.
+    pub id: Option<i64>,
+    pub inbox: &'a str,
+    pub lane: Option<&'a str>,
+    pub stream: &'a str,
+    pub message: &'a InboundMessage,
+    /// How many times its handler has failed.
     pub failures: u32,
-    pub reason: String,
-    /// The id of the dead letter that the event became, if that blocks its aggregate.
-    pub dead_letter: Option<i64>,
 }
 
 /// A waiting event, loaded for processing.
@@ -98,52 +95,34 @@ pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummar
     tx.fetch_one(SQL, [inbox], read).step("count the waiting inbound events")
 }
 
-/// Returns whether the aggregate has a waiting event, or whether any event is waiting if `aggregate` is `None`.
-pub(crate) fn exists(conn: &Connection, inbox: &str, aggregate: Option<&str>) -> Result<bool> {
-    const ANY: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
-    const OF_AGGREGATE: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)";
-    let found = match aggregate {
-        None => conn.fetch_one(ANY, [inbox], |row| row.get(0)),
-        Some(aggregate) => conn.fetch_one(OF_AGGREGATE, [inbox, aggregate], |row| row.get(0)),
-    };
-    found.step("check for waiting inbound events")
+/// Returns whether any event of the inbox is waiting.
+pub(crate) fn exists(conn: &Connection, inbox: &str) -> Result<bool> {
+    const SQL: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
+    conn.fetch_one(SQL, [inbox], |row| row.get(0)).step("check for waiting inbound events")
 }
 
-/// Inserts a waiting event, or updates row `id` if given.
-pub(crate) fn upsert(
-    tx: &Transaction<'_>,
-    inbox: &str,
-    id: Option<i64>,
-    aggregate: Option<&str>,
-    (stream, message): (&str, &InboundMessage),
-    wait: &WaitState,
-    now: Millis,
-) -> Result<()> {
+/// Returns whether a lane has a row before `row`. An event without a row comes last.
+pub(crate) fn has_earlier(conn: &Connection, inbox: &str, lane: &str, row: Option<i64>) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2 AND id < ?3";
+    conn.exists(SQL, (inbox, lane, row.unwrap_or(i64::MAX))).step("check for waiting inbound events")
+}
+
+/// Inserts a waiting event, or updates its row.
+pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
          bytes)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, length(?12) + coalesce(octet_length(?11), 0))
         ON CONFLICT (id) DO UPDATE SET retry_at = excluded.retry_at, failures = excluded.failures, reason = excluded.reason,
             letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes";
+    let Entry { id, inbox, lane, stream, message, failures } = entry;
+    let WaitColumns { retry_at, reason, letter } = WaitColumns::of(wait);
     // A dead letter already stores the payload.
-    let payload: &[u8] = if wait.dead_letter.is_some() { &[] } else { &message.payload };
-    let WaitState { retry_at, failures, reason, dead_letter: dead_letter_id } = wait;
+    let payload: &[u8] = if letter.is_some() { &[] } else { &message.payload };
     let seq = sql_seq(message.stream_seq);
     let headers = headers_with_note(message, now);
-    let row = params![
-        id,
-        inbox,
-        aggregate,
-        retry_at,
-        failures,
-        reason,
-        dead_letter_id,
-        stream,
-        seq,
-        message.subject,
-        headers,
-        payload
-    ];
+    let row =
+        params![id, inbox, lane, retry_at, failures, reason, letter, stream, seq, message.subject, headers, payload];
     tx.execute_cached(SQL, row).map(drop).step(STEP)
 }
 
@@ -255,7 +234,7 @@ pub(crate) fn unblock(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<()> {
 /// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
 /// `block_on_dead` is false, unblocks all of them.
 pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
-    // The unary plus makes SQLite use the index on `dead_letter_id`, which has few entries.
+    // The unary plus makes SQLite use the index on `letter`, which has few entries.
     const SQL: &str = "SELECT letter FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL
         AND NOT (?2 AND letter IN (SELECT id FROM inbox_events WHERE state = 'dead'))";
     let dead_letter_ids: Vec<i64> =

@@ -228,7 +228,7 @@ impl Receiver {
     fn retry(&mut self) {
         self.now += MAX_RETRY_DELAY.as_millis() as Millis;
         loop {
-            let retry = |tx: &Transaction<'_>| apply::retry_waiting(tx, &self.inbox, &[], 100, None, self.now);
+            let retry = |tx: &Transaction<'_>| apply::retries::retry_waiting(tx, &self.inbox, &[], 100, None, self.now);
             let result = self.site.write(|tx| capture::inline::suppressed(tx, || retry(tx)));
             if result.dispositions.is_empty() && !result.is_sweeping {
                 return;

@@ -75,7 +75,11 @@ fn accepted_request_is_recorded_although_its_handler_is_gone() {
         fixture.apply(vec![event(1, "a", 1)]);
         let [(id, _)] = fixture.to_post()[..] else { panic!("one") };
         fixture.change(|settings| (settings.handlers, settings.unmatched) = (Vec::new(), unmatched));
-        let posted = [CompletedDelivery { id, event: Some(Fingerprint::new("plant", "e-a-1")), result: Some(Ok(())) }];
+        let posted = [CompletedDelivery {
+            id,
+            event: Some(Fingerprint::new("plant", "e-a-1")),
+            outcome: DeliveryOutcome::Accepted,
+        }];
         let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
         assert_eq!(dispositions, [Disposition::Applied]);
         assert_eq!((fixture.int("SELECT count(*) FROM processed_events"), fixture.int(WAITING)), (1, 0));
@@ -86,8 +90,11 @@ fn accepted_request_is_recorded_although_its_handler_is_gone() {
 fn result_of_a_request_is_dropped_if_a_restore_has_changed_its_row() {
     let mut fixture = Fixture::posting(false);
     fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
-    let accepted =
-        |id, event_id| CompletedDelivery { id, event: Some(Fingerprint::new("plant", event_id)), result: Some(Ok(())) };
+    let accepted = |id, event_id| CompletedDelivery {
+        id,
+        event: Some(Fingerprint::new("plant", event_id)),
+        outcome: DeliveryOutcome::Accepted,
+    };
     // The first row names another event now, and the second is behind its predecessor again.
     let posted = [accepted(1, "e-b-1"), accepted(2, "e-a-2")];
     let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
