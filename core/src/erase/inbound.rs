@@ -213,11 +213,7 @@ pub(super) fn erase_waiting(eraser: &Eraser<'_>, id: i64) -> Result<bool> {
         }
         Treatment::Delete | Treatment::DeleteByForce => {
             row.give_up(tx)?;
-            if waiting::has_predecessor(tx, id)? {
-                tx.execute_cached("DELETE FROM outboxd_inbox_waiting WHERE id = ?1", [id]).step(ERASE)?;
-            } else {
-                waiting::remove(tx, id)?;
-            }
+            waiting::remove(tx, id)?;
         }
     }
     Ok(true)

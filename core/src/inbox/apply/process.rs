@@ -85,7 +85,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// What has to be stored after an attempt.
-pub(super) enum Outcome {
+enum Outcome {
     Done(Disposition),
     Wait(Wait),
     /// The event waits, and has used up an attempt.
@@ -158,7 +158,8 @@ impl ApplyJob<'_> {
             }
         };
         if self.is_behind(candidate)? {
-            return self.queue_behind(event);
+            let is_duplicate = self.is_duplicate(event)?;
+            return Ok(if is_duplicate { Outcome::Done(Disposition::Duplicate) } else { Outcome::Wait(Wait::Behind) });
         }
         let result = match attempt {
             Attempt::Failed(reason) => Err(HandlerError::failed(reason)),
@@ -177,10 +178,9 @@ impl ApplyJob<'_> {
         }
     }
 
-    /// A duplicate does not wait, because its record may have expired by the time that it has its turn.
-    pub(super) fn queue_behind(&self, event: &InboundEvent<'_>) -> Result<Outcome> {
-        let is_duplicate = self.dedupe.contains(&self.inbox.dedupe_key(event))?;
-        Ok(if is_duplicate { Outcome::Done(Disposition::Duplicate) } else { Outcome::Wait(Wait::Behind) })
+    /// Checks the record of an event that is about to wait, because the record may expire before the event's turn.
+    pub(super) fn is_duplicate(&self, event: &InboundEvent<'_>) -> Result<bool> {
+        self.dedupe.contains(&self.inbox.dedupe_key(event))
     }
 
     /// Decides what follows from a handler's result. Failures are counted only here.

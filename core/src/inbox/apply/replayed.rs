@@ -1,11 +1,11 @@
 //! Applies the batches of a [replay](crate::inbox::store::replay). They move its cursor instead of the position.
 
-use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Instant;
 
 use super::evidence::{Evidence, Findings};
 use super::process::{Attempt, Candidate, Origin};
+use super::route::without_places;
 use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::rules::admission::{self, Admission, Arrival};
@@ -13,7 +13,6 @@ use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
 use crate::inbox::types::Disposition;
-use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::{generation, repeats};
 use crate::schema::meta;
@@ -156,13 +155,4 @@ impl ApplyJob<'_> {
         Fingerprint::of_message(message)
             .map_or(Ok(false), |event| self.dedupe.contains(&deferral_key(&self.inbox.settings, event)))
     }
-}
-
-/// Removes the header of a refill. With it, a waiting event would be dropped if the inbox had once given it up.
-fn without_places(message: &InboundMessage) -> Cow<'_, InboundMessage> {
-    if !message.headers.contains(first_stored::HEADER) {
-        return Cow::Borrowed(message);
-    }
-    let headers = message.headers.iter().filter(|(name, _)| *name != first_stored::HEADER).collect();
-    Cow::Owned(InboundMessage { headers, ..message.clone() })
 }

@@ -3,6 +3,7 @@
 use rusqlite::{Connection, Transaction};
 
 use super::process::{Attempt, Candidate, Origin};
+use super::route::without_places;
 use super::{ApplyJob, ApplyResult};
 use crate::event::Millis;
 use crate::inbound::identity::{DeadLetterCause, identify};
@@ -137,7 +138,8 @@ pub(crate) enum Obstacle {
     Stale,
 }
 
-/// Runs the current handler of a dead letter for an operator.
+/// Runs the current handler of a dead letter for an operator. A dead letter that holds its aggregate behind an earlier
+/// event becomes a waiting event instead, in the same row.
 pub(crate) fn retry_dead_letter(
     tx: &Transaction<'_>,
     inbox: &Inbox,
@@ -155,7 +157,8 @@ pub(crate) fn retry_dead_letter(
     tx.execute_batch("SAVEPOINT outboxd_letter").step(STEP)?;
     waiting::move_to_inbox(tx, letter.id, inbox.name())?;
     let origin = Origin::DeadLetter { row: waiting::find_by_dead_letter(tx, letter.id)? };
-    let candidate = Candidate::new(&letter.message, &event, origin);
+    let message = without_places(&letter.message);
+    let candidate = Candidate::new(&message, &event, origin);
     let mut job = ApplyJob::new(tx, inbox, letter.stream.as_str().into(), now)?;
     let outcome = job.try_dead_letter(&candidate, &**handler)?;
     job.finish_copies()?;
@@ -177,7 +180,16 @@ pub(crate) fn retry_dead_letter(
 impl ApplyJob<'_> {
     fn try_dead_letter(&mut self, candidate: &Candidate<'_>, handler: &dyn Handler) -> Result<LetterOutcome> {
         use LetterOutcome::{Resolved, StillDead};
-        let Candidate { message, event, .. } = *candidate;
+        let Candidate { message, event, origin, .. } = *candidate;
+        // A dead letter that does not hold its aggregate has lost its place, so its handler runs at once.
+        let is_holding = origin.row().is_some();
+        if is_holding && self.is_behind(candidate)? {
+            let disposition = match self.is_duplicate(event)? {
+                true => Disposition::Duplicate,
+                false => self.defer(candidate, 0, Wait::Behind)?,
+            };
+            return Ok(Resolved(disposition));
+        }
         let is_table = self.inbox.table_target(&event.event_type).is_some();
         Ok(match self.attempt(message, event, handler)? {
             // A table handler knows that the event is obsolete, which another handler only presumes.

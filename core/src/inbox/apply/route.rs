@@ -1,5 +1,6 @@
 //! Decides which handler gets an event, if any does.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -107,4 +108,14 @@ impl ApplyJob<'_> {
         let is_listed = self.listed.as_ref().is_some_and(|listed| listed.contains(&event));
         Ok(is_listed || given_up::is_recorded(self.tx, &settings.durable, event)?)
     }
+}
+
+/// Removes the header of a refill from an event that an operator has asked for. With the header, a waiting event would be
+/// dropped if the inbox had once given it up.
+pub(super) fn without_places(message: &InboundMessage) -> Cow<'_, InboundMessage> {
+    if !message.headers.contains(first_stored::HEADER) {
+        return Cow::Borrowed(message);
+    }
+    let headers = message.headers.iter().filter(|(name, _)| *name != first_stored::HEADER).collect();
+    Cow::Owned(InboundMessage { headers, ..message.clone() })
 }

@@ -88,12 +88,7 @@ pub fn discard(
     now: Millis,
 ) -> Result<WaitingDetails> {
     let details = browse::show(tx, inboxes, id, now)?;
-    if details.row.behind.is_some() {
-        // The head of the aggregate keeps its retry time, or its place in the queue for HTTP delivery.
-        tx.execute_cached("DELETE FROM outboxd_inbox_waiting WHERE id = ?1", [id.0]).step(STEP)?;
-    } else {
-        waiting::remove(tx, id.0)?;
-    }
+    waiting::remove(tx, id.0)?;
     let source = details.row.source.as_deref();
     if let (Some(inbox), Some(event_id)) = (inboxes.by_stored_name(&details.row.inbox), &details.row.event_id) {
         given_up::record(tx, &inbox.settings.durable, Fingerprint::new(source.unwrap_or_default(), event_id))?;

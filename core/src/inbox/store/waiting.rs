@@ -107,14 +107,15 @@ pub(crate) fn has_earlier(conn: &Connection, inbox: &str, lane: &str, row: Optio
     conn.exists(SQL, (inbox, lane, row.unwrap_or(i64::MAX))).step("check for waiting inbound events")
 }
 
-/// Inserts a waiting event, or updates its row.
+/// Inserts a waiting event, or updates its row. The row of a dead letter takes the event's content and headers again.
 pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
          bytes)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, length(?12) + coalesce(octet_length(?11), 0))
         ON CONFLICT (id) DO UPDATE SET retry_at = excluded.retry_at, failures = excluded.failures, reason = excluded.reason,
-            letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes";
+            letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes,
+            headers_json = iif(letter IS NULL, headers_json, excluded.headers_json)";
     let Entry { id, inbox, lane, stream, message, failures } = entry;
     let WaitColumns { retry_at, reason, letter } = WaitColumns::of(wait);
     // A dead letter already stores the payload.
@@ -177,13 +178,6 @@ pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str) -> Result<Vec<i6
     conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY), |row| row.get(0)).step("read the events awaiting HTTP delivery")
 }
 
-/// Returns whether an earlier event of the same aggregate is waiting.
-pub(crate) fn has_predecessor(tx: &Transaction<'_>, id: i64) -> Result<bool> {
-    const SQL: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting AS before, outboxd_inbox_waiting AS this
-        WHERE this.id = ?1 AND before.inbox = this.inbox AND before.lane = this.lane AND before.id < this.id)";
-    tx.fetch_one(SQL, [id], |row| row.get(0)).step("check for waiting inbound events")
-}
-
 /// Returns the row through which a dead letter blocks its aggregate.
 pub(crate) fn find_by_dead_letter(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<Option<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE letter = ?1";
@@ -213,11 +207,13 @@ pub(crate) fn clamp_retry_times(tx: &Transaction<'_>, inbox: &str, now: Millis) 
     tx.execute_cached(SQL, (inbox, latest)).map(drop).step(STEP)
 }
 
-/// Removes a processed row and makes the next event of its aggregate due, unless that is a dead letter.
+/// Removes a row. If it was the oldest of its aggregate, the next event becomes due, unless that is a dead letter. An
+/// earlier event keeps its retry time, or its place in the queue for HTTP delivery.
 pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_inbox_waiting WHERE id = ?1 RETURNING inbox, lane";
     const NEXT: &str = "UPDATE outboxd_inbox_waiting SET retry_at = 0
-        WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2) AND letter IS NULL";
+        WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)
+            AND letter IS NULL AND retry_at IS NULL";
     const STEP: &str = "remove a waiting inbound event";
     let removed: Option<(String, Option<String>)> = tx.fetch_optional(SQL, [id], |row| row.try_into()).step(STEP)?;
     if let Some((inbox, Some(aggregate))) = removed {

@@ -1,0 +1,66 @@
+//! Tests for the order of an aggregate whose dead letters an operator retries or discards.
+
+use super::*;
+
+const RECORD: &str = "INSERT INTO stock VALUES (:event_id, 1)";
+const FAIL: &str = "INSERT INTO stock VALUES (:event_id, NULL)";
+const APPLIED: &str = "SELECT coalesce(group_concat(id, ' ' ORDER BY rowid), '') FROM stock";
+const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
+
+/// Returns an inbox in which `e-a-1` waits for a retry, `o-2` is dead letter 1, and `e-a-3` waits behind them.
+fn with_unmatched_dead_letter(block_on_dead: bool) -> Fixture {
+    let settings = inbox_settings(&[("asset.*", sql(FAIL))]);
+    let mut fixture = Fixture::new(InboxSettings { block_on_dead, unmatched: UnmatchedPolicy::Dead, ..settings });
+    fixture.apply(vec![event(1, "a", 1), named(2, "o-2", "order.placed", "a", 2), event(3, "a", 3)]);
+    fixture
+}
+
+#[test]
+fn retried_dead_letter_keeps_its_place_behind_an_earlier_event() {
+    let mut fixture = with_unmatched_dead_letter(true);
+    assert_eq!(fixture.retry_dead_letter(1), "no handler for type \"order.placed\"");
+    fixture.set_handler("*", RECORD);
+    assert_eq!(fixture.retry_dead_letter(1), "it will be applied after the earlier events of its aggregate");
+    assert_eq!(fixture.after(Duration::ZERO), [], "the first event keeps its retry time");
+    fixture.after(MAX_RETRY_DELAY);
+    assert_eq!((fixture.text(APPLIED), fixture.int(WAITING)), ("e-a-1 o-2 e-a-3".into(), 0));
+    assert_eq!(fixture.text("SELECT state FROM inbox_events"), "done");
+}
+
+#[test]
+fn retried_dead_letter_that_fails_in_its_turn_holds_the_aggregate_again() {
+    let mut fixture = with_unmatched_dead_letter(true);
+    let handlers = vec![("asset.*".into(), sql(RECORD)), ("order.*".into(), sql(FAIL))];
+    fixture.change(|settings| settings.handlers = handlers);
+    fixture.retry_dead_letter(1);
+    for _ in 0..4 {
+        fixture.after(MAX_RETRY_DELAY);
+    }
+    assert_eq!(fixture.text(APPLIED), "e-a-1");
+    fixture.set_handler("*", RECORD);
+    assert_eq!(fixture.retry_dead_letter(2), "applied");
+    fixture.after(Duration::ZERO);
+    assert_eq!(fixture.text(APPLIED), "e-a-1 o-2 e-a-3");
+}
+
+#[test]
+fn dead_letter_that_does_not_hold_its_aggregate_runs_at_once() {
+    let mut fixture = with_unmatched_dead_letter(false);
+    fixture.set_handler("*", RECORD);
+    assert!(fixture.retry_dead_letter(1).starts_with("applied"));
+    assert_eq!(fixture.text(APPLIED), "o-2");
+}
+
+#[test]
+fn discarding_a_later_dead_letter_does_not_repeat_a_request_in_flight() {
+    let mut fixture = Fixture::posting(true);
+    fixture.change(|settings| {
+        settings.unmatched = UnmatchedPolicy::Dead;
+        settings.handlers[0].0 = "asset.*".into();
+    });
+    fixture.apply(vec![event(1, "a", 1), named(2, "o-2", "order.placed", "a", 2)]);
+    let tx = fixture.conn.transaction().unwrap();
+    dead_letters::discard(&tx, &TableCopier, 1).unwrap();
+    tx.commit().unwrap();
+    assert_eq!(fixture.complete_delivery("e-a-1", Ok(())), [Disposition::Applied]);
+}
