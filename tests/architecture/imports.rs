@@ -91,7 +91,6 @@ const INBOX_STORE_ORDER: Order = &[
     &["columns", "dedupe_table", "given_up", "position", "quota", "skipped"],
     &["dedupe_records", "replay", "waiting"],
     &["messages", "record_summary"],
-    &["expiry"],
     &["earlier_durables"],
     &["given_up_index"],
 ];

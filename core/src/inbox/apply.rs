@@ -34,15 +34,15 @@ use crate::inbox::handlers::copier::{CopyNotice, CopyTransaction, Gap};
 use crate::inbox::handlers::enforcement::EnforcementGuard;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::{self, Admission, Arrival, LiveFacts, SkipReason, Verdict};
+use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::passed::PlaceStatus;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::earlier_durables::EarlierDurables;
-use crate::inbox::store::expiry::ExpiryHorizon;
 use crate::inbox::store::replay::{self, Replay};
 use crate::inbox::store::skipped::{self, SkippedCounts};
 use crate::inbox::store::waiting::{self, WaitingSummary};
-use crate::inbox::store::{messages, position};
+use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -249,7 +249,10 @@ impl<'a> ApplyJob<'a> {
     }
 
     fn may_have_expired(&self, message: &InboundMessage) -> Result<bool> {
-        Ok(ExpiryHorizon::read(self.tx, &self.inbox.settings, self.now)?.may_have_expired(message))
+        let settings = &self.inbox.settings;
+        let pruned_until = record_summary::pruned_until(self.tx, settings, self.now)?;
+        let horizon = ExpiryHorizon::for_doubtful_place(Some(pruned_until), settings.dedupe_retention, self.now);
+        Ok(horizon.may_have_expired(message))
     }
 
     fn is_over_budget(&self) -> bool {

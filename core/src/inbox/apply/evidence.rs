@@ -7,8 +7,8 @@ use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::{HandlerKind, Record, ReplayFacts};
+use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::rules::selection::event_time;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::given_up_index::GivenUpIndex;
 use crate::inbox::store::replay::deferral_key;
@@ -30,7 +30,7 @@ pub(in crate::inbox) struct Evidence<'a> {
     given_up: GivenUpIndex<'a>,
     is_again: bool,
     old_until: String,
-    pruned_until: Option<Millis>,
+    horizon: ExpiryHorizon,
 }
 
 impl<'a> Evidence<'a> {
@@ -44,8 +44,8 @@ impl<'a> Evidence<'a> {
     ) -> Result<Self> {
         let given_up = inbox.given_up.read(conn, &inbox.settings, old_until)?;
         let old_until = time::format_stored(old_until);
-        let pruned_until = pruned_until.filter(|until| *until > 0);
-        Ok(Self { conn, inbox, given_up, is_again, old_until, pruned_until })
+        let horizon = ExpiryHorizon::of_deleted_records(pruned_until);
+        Ok(Self { conn, inbox, given_up, is_again, old_until, horizon })
     }
 
     pub(in crate::inbox) fn examine(
@@ -62,7 +62,7 @@ impl<'a> Evidence<'a> {
         }
         found.facts.record = self.record(records, event)?;
         if found.facts.record == Record::None {
-            found.facts.may_have_expired = self.pruned_until.is_some_and(|until| event_time(message) <= until);
+            found.facts.may_have_expired = self.horizon.may_have_expired(message);
         }
         let given_up = self.given_up.find(self.conn, message, event)?;
         found.facts.is_discarded = given_up.is_discarded;

@@ -18,8 +18,8 @@ use rusqlite::{Connection, Row};
 
 use crate::event::Millis;
 use crate::inbox::rules::admission::Verdict;
+use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::rules::passed;
 use crate::inbox::store::{messages, position, waiting};
 use crate::inbox::types::{InboxPosition, InboxSettings};
 use crate::jetstream::inbound::InboundMessage;
@@ -52,8 +52,7 @@ enum Leftover {
 pub(crate) struct EarlierDurables {
     /// For each durable, the sequences from its start to its position.
     sequences: Vec<RangeInclusive<u64>>,
-    /// The record of a message that was stored at this time or later still exists.
-    expired_before: i64,
+    horizon: ExpiryHorizon,
     leftovers: HashMap<u64, Vec<Leftover>>,
 }
 
@@ -78,7 +77,9 @@ impl EarlierDurables {
         if ahead.is_empty() {
             return Ok(Self::default());
         }
-        let mut earlier = Self { expired_before: expired_before(conn, settings, now)?, ..Self::default() };
+        let pruned_until = meta::INBOX_PRUNED_UNTIL.get(conn)?;
+        let horizon = ExpiryHorizon::for_new_durable(pruned_until, settings.dedupe_retention, now);
+        let mut earlier = Self { horizon, ..Self::default() };
         let batch = (after, sql_seq(last_seq));
         for (durable, position) in ahead {
             let began_after = position::read_passed(conn, &durable)?.began_after(&at.stream_created);
@@ -126,7 +127,7 @@ impl EarlierDurables {
         if !self.sequences.iter().any(|sequences| sequences.contains(&message.stream_seq)) {
             return Verdict::Process;
         }
-        let is_expired = message.stored_at < self.expired_before;
+        let is_expired = self.horizon.may_have_expired(message);
         let mut verdict = if is_expired { Verdict::Expired } else { Verdict::Process };
         let Some(leftovers) = self.leftovers.get(&message.stream_seq) else { return verdict };
         let event = Fingerprint::of_message(message);
@@ -140,18 +141,6 @@ impl EarlierDurables {
         }
         verdict
     }
-}
-
-/// Returns the server time, in nanoseconds, before which a message may have lost its dedupe record. Turning expiry off
-/// is how an operator asks for those messages.
-fn expired_before(conn: &Connection, settings: &InboxSettings, now: Millis) -> Result<i64> {
-    if settings.dedupe_retention.is_zero() {
-        return Ok(i64::MIN);
-    }
-    let retention = Millis::try_from(settings.dedupe_retention.as_millis()).unwrap_or(Millis::MAX);
-    // The setting may have been shorter.
-    let after_pruned = meta::INBOX_PRUNED_UNTIL.get(conn)?.map_or(Millis::MIN, |at| at.saturating_add(1));
-    Ok(now.saturating_sub(retention).max(after_pruned).saturating_mul(passed::NANOS_PER_MILLI))
 }
 
 /// Returns the durable whose dedupe records a new durable is about to take over, although `inbox.name` does not say so.

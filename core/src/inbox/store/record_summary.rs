@@ -1,6 +1,6 @@
 //! Summarizes the dedupe records, with one pass over `processed_events`.
 
-use rusqlite::{Connection, Row};
+use rusqlite::{Connection, Row, Transaction};
 
 use crate::event::Millis;
 use crate::inbox::store::dedupe_records::own_time;
@@ -46,4 +46,15 @@ impl RecordSummary {
         let pruned_until = meta::INBOX_PRUNED_UNTIL.get(conn)?.or(estimate);
         Ok(Self { events: events.unsigned_abs(), newest, pruned_until })
     }
+}
+
+/// Returns the time of the newest deleted record, or 0. If retention has not noted that time, it is estimated from all
+/// records, once.
+pub(crate) fn pruned_until(tx: &Transaction<'_>, settings: &InboxSettings, now: Millis) -> Result<Millis> {
+    if let Some(noted) = meta::INBOX_PRUNED_UNTIL.get(tx)? {
+        return Ok(noted);
+    }
+    let estimate = RecordSummary::read(tx, settings, now)?.pruned_until.unwrap_or(0);
+    meta::INBOX_PRUNED_UNTIL.set(tx, estimate)?;
+    Ok(estimate)
 }

@@ -1,0 +1,58 @@
+//! Decides whether an event may have lost its dedupe record. If it cannot have, a missing record proves that the event
+//! was never applied.
+//!
+//! | who asks | may have expired: an event up to the later of |
+//! |---|---|
+//! | a replay | the newest deleted record |
+//! | a new durable, for a sequence that an earlier one has read | that record, and `retention.processed` ago. With `"0s"`, none |
+//! | a refill whose place is in doubt | that record, and `retention.processed` less a thirtieth ago |
+
+use std::time::Duration;
+
+use crate::event::Millis;
+use crate::inbox::rules::selection::event_time;
+use crate::jetstream::first_stored;
+use crate::jetstream::inbound::InboundMessage;
+
+/// An event's times come from other clocks than its record's. Those may be ahead by `retention.processed` divided by
+/// this number, which is one day by default.
+const CLOCK_MARGIN_DIVISOR: u32 = 30;
+
+/// The events up to this time may have lost their records. By default, none has.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ExpiryHorizon(Option<Millis>);
+
+impl ExpiryHorizon {
+    /// `pruned_until` is the time of the newest deleted record. It is 0 or `None` if no record was deleted.
+    pub(crate) fn of_deleted_records(pruned_until: Option<Millis>) -> Self {
+        Self(pruned_until.filter(|until| *until > 0))
+    }
+
+    /// Turning expiry off is how an operator asks for the old events.
+    pub(crate) fn for_new_durable(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
+        if retention.is_zero() {
+            return Self::default();
+        }
+        Self::of_deleted_records(pruned_until).or_older_than(retention, now)
+    }
+
+    pub(crate) fn for_doubtful_place(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
+        let deleted = Self::of_deleted_records(pruned_until);
+        if retention.is_zero() {
+            return deleted;
+        }
+        deleted.or_older_than(retention - retention / CLOCK_MARGIN_DIVISOR, now)
+    }
+
+    fn or_older_than(self, age: Duration, now: Millis) -> Self {
+        let age = Millis::try_from(age.as_millis()).unwrap_or(Millis::MAX);
+        Self(self.0.max(Some(now.saturating_sub(age))))
+    }
+
+    /// The earliest of the event's times counts, because a message that was sent again looks young.
+    pub(crate) fn may_have_expired(self, message: &InboundMessage) -> bool {
+        let Some(horizon) = self.0 else { return false };
+        let acks = first_stored::read(&message.headers).map(|place| place.acked_at);
+        acks.fold(event_time(message), Millis::min) <= horizon
+    }
+}
