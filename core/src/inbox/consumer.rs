@@ -11,8 +11,7 @@
 //! the source extends the ack deadline and pulls nothing more. The same backpressure applies while too many events are
 //! waiting.
 //!
-//! If a healthy database rejects a whole batch, its messages are written one at a time, and the failure is counted
-//! against the message that is rejected again.
+//! If a healthy database rejects a batch or a retry, a [`search`] finds the event against which the failure is counted.
 //!
 //! The state can be lost at any time, because a new session starts from the position in the database.
 
@@ -22,6 +21,7 @@ pub mod endpoint;
 mod job;
 pub mod raw_headers;
 mod retries;
+mod search;
 pub mod version_tracker;
 
 use std::collections::VecDeque;
@@ -272,12 +272,6 @@ impl<R> ConsumerStateMachine<R> {
         self.is_full = result.waiting.is_full(was_full);
         self.effects.push(ConsumerEffect::Committed { result, became_full: self.is_full && !was_full });
     }
-}
-
-/// Returns whether the error was caused by the content of a message rather than by the state of the database.
-fn is_caused_by_message(error: &StoreError) -> bool {
-    use StoreError::{Constraint, Crashed, RolledBack, Sqlite};
-    matches!(error, Constraint(_) | Sqlite(_) | RolledBack(_) | Crashed(_))
 }
 
 #[cfg(test)]

@@ -1,10 +1,11 @@
-//! The batch that is being applied, and the search for the message that makes the database reject it.
+//! The batch that is being applied.
 
-use super::{ConsumerJob, is_caused_by_message};
+use super::ConsumerJob;
+use super::search::{Next, Search};
 use crate::event::Millis;
 use crate::inbox::apply::InboundBatch;
 use crate::inbox::types::{AckAction, Disposition};
-use crate::sqlite::error::{StoreError, chain};
+use crate::sqlite::error::StoreError;
 
 /// How many writer crashes are tolerated before the batch is assumed to cause them. A crashed writer is restarted, but
 /// a job that panics would crash it every time.
@@ -26,38 +27,32 @@ pub(super) struct ActiveBatch<R> {
     pub(super) receipt: R,
     /// One for each message that has been committed so far.
     pub(super) acks: Vec<AckAction>,
-    /// The database rejected the batch, so the remaining messages are written one at a time.
-    is_one_by_one: bool,
-    /// The error with which the next message was rejected on its own. The next write records it as that message's
-    /// failure.
-    forced_failure: Option<String>,
-    /// The index of the last message that was given a forced failure. If the same one is rejected again, the database
-    /// cannot even record the failure.
-    last_failed_index: Option<usize>,
+    search: Search,
     crashes: u32,
 }
 
 impl<R> ActiveBatch<R> {
     pub(super) fn new(batch: InboundBatch, receipt: R) -> Self {
         let acks = Vec::with_capacity(batch.messages.len());
-        Self { batch, receipt, acks, is_one_by_one: false, forced_failure: None, last_failed_index: None, crashes: 0 }
+        Self { batch, receipt, acks, search: Search::default(), crashes: 0 }
     }
 
     /// Returns the job for the next part. `is_only_work` says that nothing else waits for its commit.
     pub(super) fn next_job(&mut self, is_only_work: bool, now: Millis) -> ConsumerJob {
         let start = self.acks.len();
-        let end = if self.is_one_by_one { start + 1 } else { self.batch.messages.len() };
-        let is_first_part = start == 0 && !self.is_one_by_one;
+        let end = if self.search.is_active() { start + 1 } else { self.batch.messages.len() };
+        let is_first_part = start == 0 && !self.search.is_active();
         ConsumerJob::Apply {
             batch: self.batch.clone(),
             range: start..end,
-            forced_failure: self.forced_failure.take(),
+            forced_failure: self.search.forced_failure(),
             may_wait: is_first_part && is_only_work && self.is_low_traffic(now),
         }
     }
 
     pub(super) fn on_committed(&mut self, dispositions: &[Disposition]) {
         self.acks.extend(dispositions.iter().map(Disposition::ack_action));
+        self.search.on_committed();
         self.crashes = 0;
     }
 
@@ -72,24 +67,14 @@ impl<R> ActiveBatch<R> {
                 self.crashes += 1;
                 Recovery::BackOff
             }
-            error if is_caused_by_message(error) => self.isolate_failure(error),
-            _ => Recovery::BackOff,
+            error => {
+                let has_several = self.acks.len() + 1 < self.batch.messages.len();
+                match self.search.on_failed(error, has_several) {
+                    Next::Now => Recovery::WriteNow,
+                    Next::AfterDelay => Recovery::BackOff,
+                }
+            }
         }
-    }
-
-    /// Finds the message that makes a healthy database reject the batch, by writing the messages one at a time.
-    fn isolate_failure(&mut self, error: &StoreError) -> Recovery {
-        let next = self.acks.len();
-        if !self.is_one_by_one && next + 1 < self.batch.messages.len() {
-            self.is_one_by_one = true;
-            return Recovery::WriteNow;
-        }
-        if self.last_failed_index == Some(next) {
-            return Recovery::BackOff;
-        }
-        self.last_failed_index = Some(next);
-        self.forced_failure = Some(chain(error));
-        Recovery::WriteNow
     }
 
     /// Whether the batch is small and the inbox has caught up with the stream, so that a delay costs no throughput.

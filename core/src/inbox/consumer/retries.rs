@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use super::{ConsumerEnv, ConsumerJob, MAX_BACKOFF, is_caused_by_message};
+use super::search::{Next, Search};
+use super::{ConsumerEnv, ConsumerJob, MAX_BACKOFF};
 use crate::event::Millis;
 use crate::inbox::apply::ApplyResult;
 use crate::inbox::apply::retries::CompletedDelivery;
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
-use crate::sqlite::error::{StoreError, chain};
+use crate::limits;
+use crate::sqlite::error::StoreError;
 use crate::sqlite::writes::pacer::Pacer;
 
 /// The minimum time between two retries of waiting events, which lets a new batch in between.
@@ -18,18 +20,6 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum number of waiting events retried in one transaction.
 const RETRY_BATCH: usize = 256;
 
-/// How many waiting events are retried per transaction.
-#[derive(Debug, Default)]
-enum RetryMode {
-    #[default]
-    Batch,
-    /// A batch was rejected, so events are retried singly to find the cause.
-    Single,
-    /// Records `reason` as a failure of the next event: the first completed delivery if `is_delivery`, and otherwise
-    /// the first event that is due.
-    FailNext { reason: String, is_delivery: bool },
-}
-
 #[derive(Debug, Default)]
 pub(super) struct RetrySchedule {
     /// The time of the next retry, or `None` if no event is waiting.
@@ -37,7 +27,11 @@ pub(super) struct RetrySchedule {
     not_before: Duration,
     /// The last retry failed, so completed deliveries also wait until `next_at`.
     has_failed: bool,
-    mode: RetryMode,
+    search: Search,
+    /// The search ends after this many more events, even if others keep becoming due.
+    suspects: usize,
+    /// Whether the search blames the first completed delivery, rather than the first event that is due.
+    is_delivery_blamed: bool,
     /// When the last retry was submitted.
     began_at: Duration,
     /// Paces the retries that continue a sweep.
@@ -66,12 +60,10 @@ impl RetrySchedule {
     /// Returns the job for a retry, and the number of `completed` deliveries that it records.
     pub(super) fn begin(&mut self, completed: &[CompletedDelivery], environment: ConsumerEnv) -> (ConsumerJob, usize) {
         self.began_at = environment.monotonic;
-        let (limit, max_deliveries, forced_failure) = match &self.mode {
-            RetryMode::Batch => (RETRY_BATCH, RETRY_BATCH, None),
-            RetryMode::Single => (1, 1, None),
-            // A delivery that completed after the failure cannot have caused it.
-            RetryMode::FailNext { reason, is_delivery } => (1, usize::from(*is_delivery), Some(reason.clone())),
-        };
+        let limit = if self.search.is_active() { 1 } else { RETRY_BATCH };
+        let forced_failure = self.search.forced_failure();
+        // A delivery that has completed after the failure cannot have caused it.
+        let max_deliveries = if forced_failure.is_some() && !self.is_delivery_blamed { 0 } else { limit };
         let deliveries = completed.len().min(max_deliveries);
         let completed = completed[..deliveries].to_vec();
         (ConsumerJob::RetryWaiting { completed, limit, forced_failure }, deliveries)
@@ -79,25 +71,26 @@ impl RetrySchedule {
 
     pub(super) fn on_committed(&mut self, result: &ApplyResult, environment: ConsumerEnv) {
         self.has_failed = false;
-        let is_still_searching = matches!(self.mode, RetryMode::Single) && !result.dispositions.is_empty();
-        if !is_still_searching {
-            self.mode = RetryMode::Batch;
-        }
         self.not_before = environment.monotonic + self.pause_after(result, environment);
+        self.search.on_committed();
+        self.suspects = self.suspects.saturating_sub(1);
+        if self.suspects == 0 || result.dispositions.is_empty() {
+            self.search = Search::Together;
+        }
         self.schedule(result, environment);
     }
 
     pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, environment: ConsumerEnv) {
         self.has_failed = true;
-        if is_caused_by_message(error) {
-            self.mode = match self.mode {
-                RetryMode::Batch => RetryMode::Single,
-                RetryMode::Single | RetryMode::FailNext { .. } => {
-                    RetryMode::FailNext { reason: chain(error), is_delivery: had_deliveries }
-                }
-            };
+        if !self.search.is_active() {
+            self.suspects = RETRY_BATCH;
         }
-        self.schedule_in(MAX_BACKOFF, environment);
+        let next = self.search.on_failed(error, true);
+        self.is_delivery_blamed = had_deliveries;
+        // A handler that has timed out has kept the application from writing, and a crashed writer has to restart.
+        let has_timed_out = environment.monotonic.saturating_sub(self.began_at) >= limits::HANDLER_TIMEOUT;
+        let needs_pause = next == Next::AfterDelay || has_timed_out || matches!(error, StoreError::Crashed(_));
+        self.schedule_in(if needs_pause { MAX_BACKOFF } else { Duration::ZERO }, environment);
     }
 
     /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
@@ -127,6 +120,6 @@ impl RetrySchedule {
         }
         let made_progress =
             result.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
-        if made_progress { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
+        if made_progress || self.search.is_active() { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
     }
 }

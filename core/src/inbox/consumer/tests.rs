@@ -4,7 +4,7 @@ use super::ConsumerInput::{Delivered, Drain, StandBy, Start, Tick, WaitingChange
 use super::*;
 use crate::inbox::apply::retries::DeliveryOutcome;
 use crate::inbox::store::waiting::WaitingSummary;
-use crate::inbox::types::Disposition;
+use crate::inbox::types::{Disposition, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 
@@ -199,12 +199,51 @@ fn rejected_retry_is_searched_for_the_event_to_blame() {
     consumer.step(WaitingChanged);
     assert_eq!(consumer.step(unavailable()), "wake at 2000");
     assert_eq!(consumer.tick_at(2_000), "retry 256 with 0");
+    assert_eq!(consumer.step(refused()), "retry 1 with 0");
+    assert_eq!(consumer.step(delivered(1)), "");
+    assert_eq!(consumer.step(refused()), "retry 1 with 0 failing", "the later delivery is not to blame");
+    assert_eq!(consumer.step(committed(1, 1)), "committed, retry 1 with 1");
+}
+
+#[test]
+fn search_pauses_after_each_timeout() {
+    let timeout = limits::HANDLER_TIMEOUT;
+    let mut consumer = Fixture::started();
+    consumer.step(WaitingChanged);
+    for next in ["retry 1 with 0", "retry 1 with 0 failing"] {
+        consumer.monotonic += timeout;
+        let at = (consumer.monotonic + MAX_BACKOFF).as_millis() as u64;
+        assert_eq!(consumer.step(refused()), format!("wake at {at}"));
+        if next.ends_with("failing") {
+            assert_eq!(consumer.step(delivered(1)), "", "a result waits for the backoff");
+        }
+        assert_eq!(consumer.tick_at(at), next);
+    }
+}
+
+#[test]
+fn search_among_events_that_stay_due_is_quick_and_ends() {
+    let still_waiting = || {
+        let waiting = WaitingSummary { events: 1_000, next_retry_at: Some(NOW), ..WaitingSummary::default() };
+        let dispositions = vec![Disposition::Waiting(Wait::retry(NOW, Duration::ZERO, "no such table"))];
+        Written(Ok(ApplyResult { dispositions, waiting, ..ApplyResult::default() }))
+    };
+    let mut consumer = Fixture::started();
+    consumer.step(WaitingChanged);
     consumer.step(refused());
-    assert_eq!(consumer.tick_at(4_000), "retry 1 with 0");
-    consumer.step(refused());
-    assert_eq!(consumer.step(delivered(1)), "", "a result waits for the backoff");
-    assert_eq!(consumer.tick_at(6_000), "retry 1 with 0 failing", "the later delivery is not to blame");
-    assert_eq!(consumer.step(committed(1, 1)), "committed, retry 256 with 1");
+    for turn in 1..=256 {
+        assert_eq!(consumer.step(still_waiting()), format!("committed, wake at {}", turn * 5));
+        assert_eq!(consumer.tick_at(turn * 5), if turn < 256 { "retry 1 with 0" } else { "retry 256 with 0" });
+    }
+}
+
+#[test]
+fn failure_is_still_recorded_after_the_database_was_unavailable() {
+    let mut consumer = Fixture::started();
+    consumer.step(batch('a', 1));
+    assert_eq!(consumer.step(refused()), "apply 0..1 failing");
+    assert_eq!(consumer.step(unavailable()), "failed, wake at 100");
+    assert_eq!(consumer.tick_at(100), "apply 0..1 failing");
 }
 
 #[test]
