@@ -14,6 +14,7 @@
 mod attempt;
 mod continuity;
 mod dead_letters;
+mod emits;
 pub(crate) mod evidence;
 mod process;
 mod progress;
@@ -46,7 +47,6 @@ use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
-use crate::outbox::{generation, repeats};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use process::{Attempt, Origin};
@@ -156,18 +156,14 @@ pub fn apply(
         if batch.is_unfiltered && seq - acked > 1 && !facts.has_passed_message {
             job.count_missed(seq - acked - 1)?;
         }
-        let is_undone = progress.is_undone(marker)?;
-        let outbox_end = is_undone.then(|| generation::highest_seq(tx)).transpose()?;
+        let origin = Origin::Stream { is_undone: progress.is_undone(marker)? };
         let disposition = match admission::decide(Arrival::Live(facts)) {
-            Admission::Process | Admission::ProcessAgain => job.process(message, Origin::Stream, attempt)?,
+            Admission::Process | Admission::ProcessAgain => job.process(message, origin, attempt)?,
             Admission::Skip(reason) => {
                 job.result.expired += u64::from(reason == SkipReason::Expired);
                 Disposition::Duplicate
             }
         };
-        if let Some(outbox_end) = outbox_end {
-            repeats::mark_emitted_again(tx, outbox_end, now)?;
-        }
         if let Verdict::Replace(dead_letter) = facts.earlier_durables
             && !matches!(disposition, Disposition::Skipped | Disposition::Duplicate)
         {

@@ -57,7 +57,11 @@ impl Repeats {
 
     /// Gives a new event a message id of its own, if its row is from before the reconciliation.
     pub(crate) fn mark_if_older(self, tx: &Transaction<'_>, event_id: &str, created_at: Millis) -> Result<()> {
-        if created_at <= self.stored_at.saturating_add(CLOCK_SKEW) { self.mark(tx, event_id) } else { Ok(()) }
+        if self.may_include(created_at) { self.mark(tx, event_id) } else { Ok(()) }
+    }
+
+    fn may_include(self, at: Millis) -> bool {
+        at <= self.stored_at.saturating_add(CLOCK_SKEW)
     }
 
     /// Does the same for the events that were read before the reconciliation had ended, unless they may be in the
@@ -86,6 +90,15 @@ impl Repeats {
         }
         mark_in_doubt(tx, &event_id, sql_seq(self.stream_seq), SKIP_LOOKUP)
     }
+}
+
+/// Returns whether the database was restored, and the lost one may have emitted for an inbound event of this time.
+pub(crate) fn may_precede_restore(conn: &Connection, occurred_at: Option<Millis>) -> Result<bool> {
+    if reconcile::is_unreconciled_backup(conn)? {
+        return Ok(true);
+    }
+    let repeats = Repeats::read(conn)?;
+    Ok(repeats.stream_seq > 0 && occurred_at.is_none_or(|at| repeats.may_include(at)))
 }
 
 /// Gives the events after `after` message ids of their own. A handler has emitted them for a message that it may

@@ -22,8 +22,13 @@ use crate::sqlite::error::Result;
 /// Where an event comes from.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
-    Stream,
-    Replay,
+    /// With `is_undone`, a restore of the database has undone whatever the message had led to.
+    Stream {
+        is_undone: bool,
+    },
+    Replay {
+        is_again: bool,
+    },
     /// A row of the waiting table.
     Waiting {
         row: i64,
@@ -39,7 +44,7 @@ impl Origin {
     /// Returns the event's row in the waiting table.
     pub(super) fn row(self) -> Option<i64> {
         match self {
-            Self::Stream | Self::Replay => None,
+            Self::Stream { .. } | Self::Replay { .. } => None,
             Self::Waiting { row, .. } => Some(row),
             Self::DeadLetter { row } => row,
         }
@@ -49,7 +54,7 @@ impl Origin {
     pub(super) fn failures(self) -> u32 {
         match self {
             Self::Waiting { failures, .. } => failures,
-            Self::Stream | Self::Replay | Self::DeadLetter { .. } => 0,
+            Self::Stream { .. } | Self::Replay { .. } | Self::DeadLetter { .. } => 0,
         }
     }
 }
@@ -113,14 +118,16 @@ impl ApplyJob<'_> {
     }
 
     /// Like [`Self::process`], for a message that has been identified.
-    pub(super) fn process_event(&mut self, candidate: Candidate<'_>, attempt: Attempt<'_>) -> Result<Disposition> {
-        let outcome = self.try_event(&candidate, attempt)?;
+    pub(super) fn process_event(&mut self, mut candidate: Candidate<'_>, attempt: Attempt<'_>) -> Result<Disposition> {
+        let outbox_end = self.outbox_end(candidate.origin)?;
         let failures = candidate.origin.failures();
-        match outcome {
-            Outcome::Done(disposition) => self.conclude(candidate, disposition),
-            Outcome::Wait(wait) => self.defer(&candidate, failures, wait),
-            Outcome::Failed(wait) => self.defer(&candidate, failures + 1, wait),
-        }
+        let disposition = match self.try_event(&candidate, attempt)? {
+            Outcome::Done(disposition) => self.conclude(&mut candidate, disposition)?,
+            Outcome::Wait(wait) => self.defer(&candidate, failures, wait)?,
+            Outcome::Failed(wait) => self.defer(&candidate, failures + 1, wait)?,
+        };
+        self.mark_repeats(&candidate, outbox_end)?;
+        Ok(disposition)
     }
 
     /// Disposes of a message that is no event.
@@ -230,12 +237,12 @@ impl ApplyJob<'_> {
     }
 
     /// Records that an event gets no further attempt.
-    fn conclude(&mut self, candidate: Candidate<'_>, disposition: Disposition) -> Result<Disposition> {
+    fn conclude(&mut self, candidate: &mut Candidate<'_>, disposition: Disposition) -> Result<Disposition> {
         use Disposition::{Applied, Dead, Stale, Stored, Unchanged};
         let event = candidate.event;
         if let Dead(cause) = &disposition {
             if self.inbox.settings.block_on_dead && candidate.aggregate.is_some() {
-                return self.hold(&candidate, cause);
+                return self.hold(candidate, cause);
             }
             self.store_dead_letter(candidate.message, Some(event), cause)?;
         }
@@ -247,7 +254,7 @@ impl ApplyJob<'_> {
             });
         }
         if matches!(disposition, Applied | Stored | Stale | Unchanged) {
-            self.result.versions.extend(candidate.aggregate.zip(event.aggregate_version));
+            self.result.versions.extend(candidate.aggregate.take().zip(event.aggregate_version));
         }
         Ok(disposition)
     }

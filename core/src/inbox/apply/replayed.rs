@@ -14,7 +14,6 @@ use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
 use crate::inbox::types::Disposition;
 use crate::jetstream::inbound::InboundMessage;
-use crate::outbox::{generation, repeats};
 use crate::schema::meta;
 use crate::sqlite::error::Result;
 
@@ -35,7 +34,6 @@ impl ApplyJob<'_> {
         let evidence = Evidence::read(tx, inbox, replay.selection.is_again, replay.old_until, pruned_until)?;
         // A long list of dead letters must not use up the budget.
         self.started += began.elapsed();
-        let outbox_end = generation::highest_seq(tx)?;
         let mut dispositions = Vec::with_capacity(range.len());
         if batch.messages.is_empty() {
             replay.cursor = replay.end;
@@ -56,7 +54,6 @@ impl ApplyJob<'_> {
         }
         drop(evidence);
         if replay.selection.is_again {
-            repeats::mark_emitted_again(tx, outbox_end, self.now)?;
             self.result.first_stale = None;
         }
         // Messages that are missing between others have been erased, which a replay must respect.
@@ -125,8 +122,9 @@ impl ApplyJob<'_> {
         for id in &dead_letters {
             self.inbox.quota.release(self.tx, *id)?;
         }
+        let origin = Origin::Replay { is_again: replay.selection.is_again };
         let message = without_places(message);
-        let disposition = self.process_event(Candidate::new(&message, event, Origin::Replay), attempt)?;
+        let disposition = self.process_event(Candidate::new(&message, event, origin), attempt)?;
         replay.counts.events += 1;
         if matches!(disposition, Disposition::Waiting(_) | Disposition::Dead(_)) {
             replay.counts.deferred += 1;
@@ -148,11 +146,5 @@ impl ApplyJob<'_> {
         self.dedupe.delete(&key)?;
         self.dedupe.insert(&key, self.record_timestamp())?;
         dead_letters.iter().try_for_each(|id| messages::delete(self.tx, *id))
-    }
-
-    /// Returns whether a replay has let this event wait, so that its handler may have run before.
-    pub(super) fn was_replayed(&self, message: &InboundMessage) -> Result<bool> {
-        Fingerprint::of_message(message)
-            .map_or(Ok(false), |event| self.dedupe.contains(&deferral_key(&self.inbox.settings, event)))
     }
 }

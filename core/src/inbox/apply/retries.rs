@@ -16,7 +16,6 @@ use crate::inbox::store::position;
 use crate::inbox::store::waiting::{self, Entry, WaitingEvent};
 use crate::inbox::types::{Disposition, Wait};
 use crate::jetstream::inbound::InboundMessage;
-use crate::outbox::{generation, repeats};
 use crate::sqlite::error::{Result, Step};
 
 /// The result of a waiting event's HTTP delivery.
@@ -160,7 +159,9 @@ pub(crate) fn retry_dead_letter(
     let message = without_places(&letter.message);
     let candidate = Candidate::new(&message, &event, origin);
     let mut job = ApplyJob::new(tx, inbox, letter.stream.as_str().into(), now)?;
+    let outbox_end = job.outbox_end(origin)?;
     let outcome = job.try_dead_letter(&candidate, &**handler)?;
+    job.mark_repeats(&candidate, outbox_end)?;
     job.finish_copies()?;
     // The job restores the enforcement, which must precede a rollback.
     drop(job);
@@ -211,14 +212,8 @@ impl ApplyJob<'_> {
         if event.is_displaced {
             return self.restore(event.id, &event.message, forced_failure);
         }
-        let outbox_end = generation::highest_seq(self.tx)?;
         let origin = Origin::Waiting { row: event.id, failures: event.failures };
-        let disposition = self.process(&event.message, origin, Attempt::unless_failed(forced_failure))?;
-        let has_emitted = generation::highest_seq(self.tx)? > outbox_end;
-        if has_emitted && self.was_replayed(&event.message)? {
-            repeats::mark_emitted_again(self.tx, outbox_end, self.now)?;
-        }
-        Ok(disposition)
+        self.process(&event.message, origin, Attempt::unless_failed(forced_failure))
     }
 
     /// Tries to write a displaced row back to its table. It never becomes a dead letter, where the row's next event

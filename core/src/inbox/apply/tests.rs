@@ -1,6 +1,7 @@
 //! Tests for applying inbound messages to a real database file.
 
 mod changes;
+mod emits;
 mod order;
 mod replays;
 mod returning;

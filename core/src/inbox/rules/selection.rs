@@ -77,7 +77,7 @@ pub(in crate::inbox) fn event_time(message: &InboundMessage) -> Millis {
 }
 
 /// Returns the time of a CloudEvent in either mode, or of an envelope.
-fn own_time(message: &InboundMessage) -> Option<Millis> {
+pub(crate) fn own_time(message: &InboundMessage) -> Option<Millis> {
     if let Some(header) = message.headers.get("ce-time") {
         return time::parse(header);
     }
