@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use twox_hash::XxHash64;
 
 use crate::backoff::doubled;
 use crate::event::Millis;
@@ -129,12 +128,6 @@ pub enum HandlerAction {
 }
 
 impl HandlerAction {
-    /// Returns a hash of the kind of action and of its SQL.
-    pub(crate) fn digest(&self) -> u64 {
-        let statements = if let Self::Sql { statements, .. } = self { statements.as_str() } else { "" };
-        XxHash64::oneshot(0, [self.name(), statements].join("\0").as_bytes())
-    }
-
     /// Returns the value of `apply` in the configuration.
     pub(crate) fn name(&self) -> &'static str {
         match self {

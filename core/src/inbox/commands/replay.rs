@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
 use crate::inbox::handlers::inboxes::{Inbox, Inboxes};
+use crate::inbox::rules::digest;
 use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::replay::{
     Expected, INTERRUPTED, REPLAYS, Replay, ReplayCounts, ReplayStatus, decoded, read_running,
@@ -31,7 +32,7 @@ pub struct ReplayOrder {
     stored_until: i64,
     newest_record: Option<Millis>,
     pruned_until: Option<Millis>,
-    /// See [`Inbox::handler_digest`].
+    /// See [`digest::of_handlers`].
     handlers: u64,
 }
 
@@ -40,7 +41,7 @@ pub struct ReplayOrder {
 /// # Errors
 /// Returns [`StoreError::Refused`] if something has changed since the preview.
 pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &str, now: Millis) -> Result<Replay> {
-    if inbox.handler_digest() != order.handlers {
+    if digest::of_handlers(&inbox.settings) != order.handlers {
         return Err(Refusal::OtherHandlers.into());
     }
     if order.expected.has_lost_subjects(&inbox.settings) {

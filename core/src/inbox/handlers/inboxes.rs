@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use rusqlite::Connection;
-use twox_hash::XxHash64;
 
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier::Copier;
@@ -93,18 +92,6 @@ impl Inbox {
     pub(crate) fn skips_as_own(&self, event: &InboundEvent<'_>) -> bool {
         let InboxSettings { own_events, own_source, .. } = &self.settings;
         *own_events == OwnEventsPolicy::Skip && !own_source.is_empty() && event.source == *own_source
-    }
-
-    /// Returns a hash of the configured handlers, which shows a command whether the daemon has loaded the same ones.
-    pub(crate) fn handler_digest(&self) -> u64 {
-        let mut parts = vec![if self.settings.own_events == OwnEventsPolicy::Skip { "skip" } else { "apply" }];
-        for (pattern, action) in &self.settings.handlers {
-            parts.extend([pattern, action.name()]);
-            if let HandlerAction::Sql { statements, .. } = action {
-                parts.push(statements);
-            }
-        }
-        XxHash64::oneshot(0, parts.join("\0").as_bytes())
     }
 
     /// Describes what processes events of this type, such as `sql (order.*)`. Returns `None` if nothing does.

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, time};
 use crate::inbox::rules::admission::SkipReason;
+use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::position;
@@ -76,7 +77,7 @@ impl Expected {
         let is_configured = |pattern: &str| settings.handlers.iter().any(|(current, _)| current == pattern);
         let is_gone =
             |(pattern, _): &&(String, u64)| text::matches_pattern(pattern, event_type) && !is_configured(pattern);
-        self.handlers.iter().filter(is_gone).any(|(_, digest)| action.map(HandlerAction::digest) != Some(*digest))
+        self.handlers.iter().filter(is_gone).any(|(_, expected)| action.map(digest::of_action) != Some(*expected))
     }
 
     pub(crate) fn has_lost_subjects(&self, settings: &InboxSettings) -> bool {

@@ -571,3 +571,25 @@ fn preview_finds_what_would_spoil_a_rebuild() {
     fixture.set_handler("*", "INSRT");
     assert!(fixture.refusal(&stream, again()).contains("syntax error"));
 }
+
+#[test]
+fn replay_is_refused_if_the_daemon_has_another_url_or_other_foreign_keys() {
+    let http = |url: &str, secret_file: &str| {
+        HandlerAction::Http(HttpTarget { url: url.into(), secret_file: secret_file.into(), ..HttpTarget::default() })
+    };
+    let unchecked = HandlerAction::Sql { statements: RECORD.into(), foreign_keys: false };
+    for (configured, loaded, is_refused) in [
+        (http("http://app/new", "secret"), http("http://app/old", "secret"), true),
+        (unchecked, sql(RECORD), true),
+        (http("http://app/", "secret"), http("http://app/", "/etc/outboxd/secret"), false),
+    ] {
+        let stream = stream_of(&["a1"]);
+        let mut fixture = having_read(&stream, "*", RECORD);
+        fixture.change(|settings| settings.handlers[0].1 = configured);
+        let order = fixture.preview(&stream, again()).unwrap().order.unwrap();
+        fixture.change(|settings| settings.handlers[0].1 = loaded);
+        let tx = fixture.conn.transaction().unwrap();
+        let refusal = commands::replay::begin(&tx, &fixture.inbox, &order, "root", NOW).err();
+        assert_eq!(refusal.is_some_and(|refusal| refusal.to_string().contains("other handlers")), is_refused);
+    }
+}

@@ -18,6 +18,7 @@ use crate::inbox::apply::evidence::Evidence;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::sql;
 use crate::inbox::rules::admission::{self, Admission, Arrival, SkipReason};
+use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::passed::{self, Prehistory};
 use crate::inbox::rules::selection::{Selection, event_time};
@@ -277,7 +278,7 @@ impl<'a> Preview<'a> {
         let expected = Expected {
             until_seq: position.acked_seq,
             messages: self.selected_messages,
-            handlers: configured.map(|(pattern, action)| (pattern.clone(), action.digest())).collect(),
+            handlers: configured.map(|(pattern, action)| (pattern.clone(), digest::of_action(action))).collect(),
             filter_subjects: self.inbox.settings.filter_subjects.clone(),
         };
         let order = self.first_selected.map(|first| ReplayOrder {
@@ -289,7 +290,7 @@ impl<'a> Preview<'a> {
             stored_until: self.stored_until,
             newest_record: self.records.newest,
             pruned_until: self.records.pruned_until,
-            handlers: self.inbox.handler_digest(),
+            handlers: digest::of_handlers(&self.inbox.settings),
         });
         Ok(ReplayPlan {
             forecast,
