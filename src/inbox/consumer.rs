@@ -36,7 +36,7 @@ use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::store::waiting::WaitingSummary;
-use outboxd_core::inbox::store::{earlier_durables, position};
+use outboxd_core::inbox::store::{durables, position};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 /// Describes the effect of too many waiting events, for the log and the status.
@@ -259,7 +259,7 @@ impl ConsumerState {
         tokio::spawn(async move {
             let durable = inbox.settings.durable.clone();
             let job = move |tx: &rusqlite::Transaction<'_>| {
-                let predecessor = earlier_durables::unnamed_predecessor(tx, &inbox.settings)?;
+                let predecessor = durables::unnamed_predecessor(tx, &inbox.settings)?;
                 session::write_progress(tx, &inbox, &progress)?;
                 Ok(predecessor)
             };

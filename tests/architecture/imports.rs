@@ -88,11 +88,10 @@ const EXTERNAL_ORDER: Order = &[
 const INBOX_ORDER: Order = &[&["types"], &["rules"], &["store"], &["handlers"], &["apply"], &["commands", "consumer"]];
 
 const INBOX_STORE_ORDER: Order = &[
-    &["columns", "dedupe_table", "given_up", "position", "quota", "skipped"],
-    &["dedupe_records", "replay", "waiting"],
-    &["messages", "record_summary"],
-    &["earlier_durables"],
-    &["given_up_index"],
+    &["columns", "dedupe_table", "position", "quota", "skipped"],
+    &["dedupe_records", "durables", "replay", "waiting"],
+    &["given_up", "messages", "record_summary"],
+    &["earlier_durables", "given_up_index"],
 ];
 
 /// External crates that only the listed files and directories may use.

@@ -38,7 +38,7 @@ pub fn retry(tx: &Transaction<'_>, inboxes: &Inboxes, id: i64, now: Millis) -> R
     if state != "dead" {
         return Err(StoreError::Refused(format!("inbound message {id} is {state}; only dead letters can be retried")));
     }
-    let inbox = inboxes.for_stored_message(durable).ok_or_else(|| {
+    let inbox = inboxes.owner_of(tx, durable)?.ok_or_else(|| {
         StoreError::Refused(format!(
             "inbound message {id} was received by the durable consumer {durable:?}, which is no longer configured"
         ))

@@ -9,8 +9,8 @@ use crate::inbox::handlers::copier::Copier;
 use crate::inbox::handlers::{self, Handler, Handlers};
 use crate::inbox::rules::dedupe::dedupe_key;
 use crate::inbox::rules::routes::HandlerRoutes;
+use crate::inbox::store::durables;
 use crate::inbox::store::given_up_index::GivenUpCache;
-use crate::inbox::store::position;
 use crate::inbox::store::quota::DeadLetterQuota;
 use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
 use crate::sqlite::error::Result;
@@ -127,7 +127,7 @@ impl Inboxes {
         custom: &Handlers,
         copier: &'static dyn Copier,
     ) -> Result<Self> {
-        let unprefixed = position::unprefixed_inbox(conn, &settings)?;
+        let unprefixed = durables::unprefixed_inbox(conn, &settings)?;
         let inbox = |(index, settings)| {
             let settings = InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings };
             Arc::new(Inbox::new(settings, custom, copier))
@@ -149,13 +149,9 @@ impl Inboxes {
         self.0.iter().find(|inbox| inbox.name() == name)
     }
 
-    /// Returns the inbox responsible for a message that `durable` stored. A sole inbox is also responsible for the
-    /// messages of former durable consumers.
-    pub(crate) fn for_stored_message(&self, durable: &str) -> Option<&Arc<Inbox>> {
-        if let [only] = self.0.as_slice() {
-            return Some(only);
-        }
-        // An inbox whose durable consumer has changed keeps the original one as its name.
-        self.get(durable).or_else(|| self.0.iter().find(|inbox| inbox.settings.name == durable))
+    /// Returns the inbox that is responsible for a message that `durable` has stored.
+    pub(crate) fn owner_of(&self, conn: &Connection, durable: &str) -> Result<Option<&Arc<Inbox>>> {
+        let settings = Vec::from_iter(self.0.iter().map(|inbox| &inbox.settings));
+        Ok(durables::owner_of(conn, &settings, durable)?.and_then(|index| self.0.get(index)))
     }
 }

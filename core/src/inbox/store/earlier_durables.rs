@@ -8,8 +8,7 @@
 //! | it is any other dead letter | processes it, in place of the dead letter |
 //! | none of these | processes it, so that its dedupe record decides |
 //!
-//! The earlier durables of an inbox are those with its name and, for the inbox with unprefixed keys, all that have
-//! written such keys. Another inbox with a new name has none, and applies every event.
+//! [`durables`] says which durables an inbox has had.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -20,7 +19,7 @@ use crate::event::Millis;
 use crate::inbox::rules::admission::Verdict;
 use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::store::{messages, position, waiting};
+use crate::inbox::store::{durables, messages, position, waiting};
 use crate::inbox::types::{InboxPosition, InboxSettings};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema::meta;
@@ -29,15 +28,6 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 
 const STEP: &str = "read what the earlier durable consumers of the inbox have done";
-
-/// The condition for a position of the inbox with the name `?1`. `?2` says whether its keys are unprefixed, and `?3` is
-/// the prefix of [`meta::INBOX_NAME`].
-macro_rules! is_of_inbox {
-    () => {
-        "(durable = ?1 OR ?2 AND NOT own_ids
-            OR EXISTS (SELECT 1 FROM outboxd_meta WHERE key = ?3 || durable AND value = ?1))"
-    };
-}
 
 /// A row that an earlier durable has stored for a message. The stream may have reused the sequence since.
 #[derive(Clone, Copy, Debug)]
@@ -65,25 +55,17 @@ impl EarlierDurables {
         last_seq: u64,
         now: Millis,
     ) -> Result<Self> {
-        const AHEAD: &str = concat!(
-            "SELECT durable, settled_seq FROM outboxd_inbox_position WHERE ",
-            is_of_inbox!(),
-            " AND settled_seq > ?4 AND stream_created = ?5"
-        );
-        let after = sql_seq(at.acked_seq);
-        let values =
-            (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix(), after, &at.stream_created);
-        let ahead: Vec<(String, i64)> = conn.fetch_all(AHEAD, values, |row| row.try_into()).step(STEP)?;
+        let ahead = durables::ahead_of(conn, settings, at)?;
         if ahead.is_empty() {
             return Ok(Self::default());
         }
         let pruned_until = meta::INBOX_PRUNED_UNTIL.get(conn)?;
         let horizon = ExpiryHorizon::for_new_durable(pruned_until, settings.dedupe_retention, now);
         let mut earlier = Self { horizon, ..Self::default() };
-        let batch = (after, sql_seq(last_seq));
+        let batch = (sql_seq(at.acked_seq), sql_seq(last_seq));
         for (durable, position) in ahead {
             let began_after = position::read_passed(conn, &durable)?.began_after(&at.stream_created);
-            earlier.sequences.push(began_after.saturating_add(1)..=position.unsigned_abs());
+            earlier.sequences.push(began_after.saturating_add(1)..=position);
             earlier.read_dead_letters(conn, &durable, batch)?;
         }
         earlier.read_waiting(conn, settings.stored_name(), batch)?;
@@ -141,24 +123,4 @@ impl EarlierDurables {
         }
         verdict
     }
-}
-
-/// Returns the durable whose dedupe records a new durable is about to take over, although `inbox.name` does not say so.
-pub fn unnamed_predecessor(conn: &Connection, settings: &InboxSettings) -> Result<Option<String>> {
-    const SQL: &str = "SELECT durable FROM outboxd_inbox_position WHERE NOT own_ids ORDER BY seen_at DESC";
-    let is_named = settings.name != settings.durable;
-    if is_named || !settings.has_unprefixed_keys || position::read(conn, &settings.durable)?.is_some() {
-        return Ok(None);
-    }
-    conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)
-}
-
-/// Returns the current and the earlier durables of an inbox. The first inbox also has the empty name, under which early
-/// schemas stored their dead letters.
-pub(crate) fn all_of(conn: &Connection, settings: &InboxSettings) -> Result<Vec<String>> {
-    const SQL: &str = concat!("SELECT durable FROM outboxd_inbox_position WHERE ", is_of_inbox!());
-    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix());
-    let mut durables: Vec<String> = conn.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
-    durables.extend(settings.has_unprefixed_keys.then(String::new));
-    Ok(durables)
 }

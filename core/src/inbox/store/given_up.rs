@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Transaction};
 
 use crate::inbox::rules::fingerprint::Fingerprint;
+use crate::inbox::store::durables;
 use crate::inbox::types::InboxSettings;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -45,7 +46,7 @@ pub(crate) fn is_recorded(conn: &Connection, durable: &str, event: Fingerprint) 
 /// is the only trace of an event that an earlier release has discarded.
 pub(crate) fn listed(conn: &Connection, settings: &InboxSettings) -> Result<HashSet<Fingerprint>> {
     // A waiting event names only its inbox, and a dead letter of an early schema names nothing, as if it belonged to the
-    // first inbox. Both are attributed to the inbox's original durable consumer.
+    // first inbox.
     const SQL: &str = "SELECT coalesce(source, ''), event_id FROM (
             SELECT source, event_id, durable, '' AS inbox FROM inbox_events WHERE state = 'dead'
             UNION ALL
@@ -53,7 +54,7 @@ pub(crate) fn listed(conn: &Connection, settings: &InboxSettings) -> Result<Hash
                 coalesce(detail ->> '$.message.durable', ''), coalesce(detail ->> '$.message.inbox', '')
             FROM outboxd_audit WHERE verb = 'inbox discard' AND json_valid(detail))
         WHERE typeof(event_id) = 'text' AND (durable = ?1 OR durable = '' AND inbox = ?2)";
-    let inbox = (settings.name == settings.durable).then(|| settings.stored_name());
+    let inbox = durables::inbox_of_unnamed_records(settings);
     let read = |row: &rusqlite::Row<'_>| Ok(Fingerprint::new(row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?));
     let events = conn.fetch_all(SQL, (&settings.durable, inbox), read).step(READ)?;
     Ok(events.into_iter().collect())

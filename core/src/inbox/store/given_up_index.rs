@@ -8,7 +8,7 @@ use rusqlite::{Connection, Row};
 use crate::event::Millis;
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::store::{earlier_durables, messages};
+use crate::inbox::store::{durables, messages};
 use crate::inbox::types::InboxSettings;
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
@@ -63,7 +63,7 @@ impl GivenUpCache {
         settings: &InboxSettings,
         old_until: Millis,
     ) -> Result<GivenUpIndex<'_>> {
-        let durables = serde_json::json!(earlier_durables::all_of(conn, settings)?).to_string();
+        let durables = serde_json::json!(durables::all_of(conn, settings)?).to_string();
         let mut cache = self.0.lock();
         let mut given_up = match cache.take().filter(|cached| cached.old_until == old_until) {
             Some(cached) => cached,

@@ -3,7 +3,8 @@
 pub(crate) mod columns;
 pub(crate) mod dedupe_records;
 pub mod dedupe_table;
-pub mod earlier_durables;
+pub mod durables;
+pub(crate) mod earlier_durables;
 pub(crate) mod given_up;
 pub(crate) mod given_up_index;
 pub mod messages;

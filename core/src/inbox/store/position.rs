@@ -7,7 +7,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::inbox::rules::passed::Passed;
 use crate::inbox::rules::start::Progress;
-use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker, unprefixed_index};
+use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema;
 use crate::schema::meta::{self, Cache, Family};
@@ -45,20 +45,6 @@ pub(crate) fn read_passed(conn: &Connection, durable: &str) -> Result<Passed> {
 pub(crate) fn write_passed(tx: &Transaction<'_>, durable: &str, passed: &Passed) -> Result<()> {
     let key = PASSED.of(durable);
     if *passed == Passed::default() { key.delete(tx) } else { key.set(tx, passed) }
-}
-
-/// Returns the index of the inbox whose dedupe keys are unprefixed (see [`unprefixed_index`]).
-///
-/// `inboxes` must be in configuration order. A new durable consumer inherits the key format of its predecessor, whose
-/// name is the name of the inbox.
-pub(crate) fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
-    const SQL: &str = "SELECT own_ids FROM outboxd_inbox_position WHERE durable IN (?1, ?2)
-        ORDER BY durable = ?1 DESC LIMIT 1";
-    let is_prefixed = |settings: &InboxSettings| {
-        let names = [settings.durable.as_str(), settings.name.as_str()];
-        conn.fetch_optional(SQL, names, |row| row.get::<_, bool>(0)).step("read the dedupe key format of an inbox")
-    };
-    Ok(unprefixed_index(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
 }
 
 /// Overwrites the recorded position. Used for a new durable consumer, and when the stream was recreated or lost

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::inbox::rules::start::{self, Progress, StartPolicy, StreamFacts, StreamReads};
-use crate::inbox::store::earlier_durables;
+use crate::inbox::store::durables;
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const FAIL: &str = "INSERT INTO stock VALUES (:event_id, NULL)";
@@ -182,7 +182,7 @@ impl OldStream {
     }
 
     fn predecessor(&self) -> Option<String> {
-        earlier_durables::unnamed_predecessor(&self.0.conn, &self.0.inbox.settings).unwrap()
+        durables::unnamed_predecessor(&self.0.conn, &self.0.inbox.settings).unwrap()
     }
 }
 

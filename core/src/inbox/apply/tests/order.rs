@@ -64,3 +64,30 @@ fn discarding_a_later_dead_letter_does_not_repeat_a_request_in_flight() {
     tx.commit().unwrap();
     assert_eq!(fixture.complete_delivery("e-a-1", Ok(())), [Disposition::Applied]);
 }
+
+#[test]
+fn second_inbox_retries_a_held_dead_letter_after_two_renames() {
+    let first = inbox_settings(&[("*", HandlerAction::Store)]);
+    let second = |durable: &str, statements| InboxSettings {
+        durable: durable.into(),
+        name: "a".into(),
+        has_unprefixed_keys: false,
+        block_on_dead: true,
+        retry: HandlerRetryPolicy::new(1),
+        ..inbox_settings(&[("*", sql(statements))])
+    };
+    let mut fixture = Fixture::new(second("b", FAIL));
+    fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]);
+    let load = |settings| Inboxes::new(&fixture.conn, settings, &Handlers::new(), &TableCopier).unwrap();
+    let alone = load(vec![second("c", RECORD)]);
+    assert!(!alone.0[0].settings.has_unprefixed_keys, "it keeps its records without the first inbox");
+    let unrelated = load(vec![first.clone(), InboxSettings { name: "c".into(), ..second("c", RECORD) }]);
+    let renamed = load(vec![first, second("c", RECORD)]);
+    let tx = fixture.conn.transaction().unwrap();
+    assert!(matches!(dead_letters::retry(&tx, &unrelated, 1, NOW), Err(StoreError::Refused(_))));
+    assert_eq!(dead_letters::retry(&tx, &renamed, 1, NOW).unwrap().detail, "applied");
+    tx.commit().unwrap();
+    fixture.change(|settings| *settings = second("c", RECORD));
+    fixture.after(Duration::ZERO);
+    assert_eq!(fixture.text(APPLIED), "e-a-1 e-a-2");
+}

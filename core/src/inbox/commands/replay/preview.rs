@@ -26,7 +26,7 @@ use crate::inbox::rules::start::Progress;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::record_summary::RecordSummary;
 use crate::inbox::store::replay::Expected;
-use crate::inbox::store::{earlier_durables, position};
+use crate::inbox::store::{durables, position};
 use crate::inbox::types::{HandlerAction, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -340,7 +340,7 @@ impl<'a> Preview<'a> {
     fn count_unprocessed(&self) -> Result<u64> {
         const SQL: &str = "SELECT count(*) FROM inbox_events
             WHERE state = 'stored' AND durable IN (SELECT value FROM json_each(?1))";
-        let durables = serde_json::json!(earlier_durables::all_of(self.conn, &self.inbox.settings)?).to_string();
+        let durables = serde_json::json!(durables::all_of(self.conn, &self.inbox.settings)?).to_string();
         self.conn.fetch_one(SQL, [durables], |row| row.get(0)).map(i64::unsigned_abs).step(STEP)
     }
 
