@@ -1,7 +1,7 @@
 //! The exceptions to the invariants. `docs/internals/guarantees.md` states the same limits.
 //!
-//! An exception excuses one event, because of what has happened to the copies of that event. No exception lets an event
-//! take effect twice.
+//! An exception excuses one event, because of what has happened to the copies of that event. Only `ExpiredRecord` lets
+//! an event take effect twice.
 //!
 //! | exception | skipped or late | stored twice | applied although passed | out of order | not refilled |
 //! |---|---|---|---|---|---|
@@ -13,6 +13,7 @@
 //! | `EmptySequence` | | | | | reported, except in a work queue |
 //! | `RefillOff` | | | | yes | reported |
 //! | `BeforeBeginning` | yes | | | yes | |
+//! | `ForgottenHistory` | yes | | | | |
 
 use outboxd_core::event::Millis;
 
@@ -45,6 +46,10 @@ pub(crate) enum Exception {
     RefillOff,
     /// The event is older than a receiver with `deliver = "new"`, but was lost when the receiver began.
     BeforeBeginning,
+    /// The receiver cannot tell whether it has read the event, which is old enough to have lost a dedupe record.
+    ForgottenHistory,
+    /// The event has arrived again after its dedupe record had expired.
+    ExpiredRecord,
 }
 
 impl Exception {
@@ -57,6 +62,8 @@ impl Exception {
         Self::EmptySequence,
         Self::RefillOff,
         Self::BeforeBeginning,
+        Self::ForgottenHistory,
+        Self::ExpiredRecord,
     ];
 }
 
@@ -82,10 +89,12 @@ impl Oracle {
         let has_read_refill = copies().any(|copy| copy.is_refill && !copy.reached_in.is_empty());
         let has_shifted_place = has_read_refill && copies().any(|copy| copy.has_shifted_place);
         let has_ambiguous_place = has_read_refill && copies().any(|copy| self.has_ambiguous_place(copy));
+        let is_in_doubt = self.losses > 0 && (has_read_refill || self.is_renamed);
         first_of([
             (event.precedes_receiver, Exception::BeforeBeginning),
             (looks_old || has_shifted_place, Exception::ChangedClock),
             (has_ambiguous_place, Exception::ReusedSequence),
+            (event.was_skipped_as_old && is_in_doubt, Exception::ForgottenHistory),
         ])
     }
 
@@ -112,7 +121,7 @@ impl Oracle {
 
     /// Returns why the receiver may fail to recognize the last copy of an event that it has passed over.
     pub(super) fn excuse_revival(&self, event: &Event) -> Option<Exception> {
-        let (last, earlier) = event.handled.split_last().expect("an applied event was handled");
+        let (last, earlier) = event.handled.split_last()?;
         let copy = &event.copies[last];
         if copy.is_passed || earlier.contains(last) {
             return self.excuse_unrecognized_copy(copy);

@@ -46,6 +46,12 @@ pub(crate) enum Fault {
     AddHandler,
     /// An operator replays the stream into the receiver, and sometimes cancels that.
     Replay,
+    /// An operator retries some dead letters in any order, and some waiting events.
+    Retry,
+    /// An operator discards one waiting event.
+    DiscardWaiting,
+    /// The receiver restarts with a new durable consumer.
+    Rename,
 }
 
 impl Fault {
@@ -69,6 +75,9 @@ impl Fault {
         Self::Discard,
         Self::AddHandler,
         Self::Replay,
+        Self::Retry,
+        Self::DiscardWaiting,
+        Self::Rename,
     ];
 }
 
@@ -119,6 +128,9 @@ impl Simulator {
             Fault::Discard => self.discard_dead_letters(),
             Fault::AddHandler => self.receiver.add_handler(),
             Fault::Replay => self.replay(rng),
+            Fault::Retry => self.retry_some(rng),
+            Fault::DiscardWaiting => self.discard_waiting_event(rng),
+            Fault::Rename => self.rename_durable(rng.between(100, 3_000)),
         }
         self.log_stream();
     }

@@ -47,11 +47,14 @@ pub(super) struct EventCopy {
     pub(super) was_read_during_restore: bool,
     /// Whether the receiver has skipped this copy for lack of a handler, or has begun after it.
     pub(super) is_passed: bool,
+    /// The number of losses when any durable of the receiver last read this copy.
+    pub(super) read_at_losses: Option<usize>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Event {
     pub(super) aggregate: i64,
+    pub(super) written_at: Millis,
     pub(super) copies: BTreeMap<CopyId, EventCopy>,
     /// The copies for which the receiver has run the handler or has let the event wait, in order.
     pub(super) handled: Vec<CopyId>,
@@ -72,7 +75,21 @@ pub(super) struct Event {
     pub(super) precedes_receiver: bool,
     /// Whether the receiver has taken a copy for a duplicate before it had handled any.
     pub(super) was_skipped: bool,
+    /// Whether the event was then old enough to have lost a dedupe record.
+    pub(super) was_skipped_as_old: bool,
+    /// Whether the event has been a dead letter or was discarded, under the current durable.
     pub(super) is_dead: bool,
+    /// Whether an operator has retried the event's dead letter, and the event has not taken effect since.
+    pub(super) is_retried: bool,
+    /// Whether a retry has applied the event without regard to its aggregate, as under `on_failed = "skip"`.
+    pub(super) is_out_of_turn: bool,
+    /// Whether an earlier durable has reached the event. A new durable may apply it at any time, or never.
+    pub(super) is_inherited: bool,
+    pub(super) has_expired_record: bool,
+    /// The event's place in the order of arrival at the receiver, while it waits or holds its aggregate.
+    pub(super) queued_as: Option<u64>,
+    /// The place that it had when it last took effect.
+    pub(super) applied_as: Option<u64>,
     pub(super) is_discarded: bool,
     pub(super) is_applied: bool,
     /// Whether a replay has run the event, which has neither taken effect nor become a dead letter since.

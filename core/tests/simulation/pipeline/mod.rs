@@ -13,6 +13,7 @@
 //! | `client` | the sender's connection: publishes, lookups and checks of the stream |
 //! | `gate` | the check for lost events, which holds the connection back from the publisher |
 //! | `receiver` | the receiving daemon, which performs the consumer's effects |
+//! | `operator` | retries, discards and renames at the receiver, and its retention |
 //! | `replays` | the replays of the receiver, and their invariants |
 //! | `oracle` | the invariants |
 //! | `exceptions` | the limits of the invariants |
@@ -26,6 +27,7 @@ mod faults;
 mod gate;
 mod history;
 mod injected_bugs;
+mod operator;
 mod oracle;
 mod plan;
 mod receiver;

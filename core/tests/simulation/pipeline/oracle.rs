@@ -30,6 +30,9 @@ pub(crate) enum Invariant {
     AppliedOnce,
     /// The events of an aggregate take effect in order.
     Ordered,
+    /// The events of an aggregate take effect in the order of their arrival. Only the retry of a dead letter that does
+    /// not hold its aggregate may overtake.
+    InTurn,
     /// An event does not take effect after the receiver has passed over it.
     PassedOver,
     /// In the end, the receiver has applied or passed over every event that the stream has.
@@ -64,6 +67,10 @@ pub(super) struct Oracle {
     pub(super) positions: Vec<(u64, Millis)>,
     /// The sequence after which a receiver with `deliver = "new"` has begun.
     pub(super) began_after: u64,
+    /// Whether the receiver has had an earlier durable.
+    pub(super) is_renamed: bool,
+    /// The number of events that have gone to a handler or have been stored.
+    arrivals: u64,
     is_column_excluded: bool,
     /// The stream of the receiver's latest session.
     pub(super) session_stream: String,
@@ -92,6 +99,8 @@ impl Oracle {
             losses: 0,
             positions: Vec::new(),
             began_after: 0,
+            is_renamed: false,
+            arrivals: 0,
             is_column_excluded: false,
             session_stream: String::new(),
             has_session_begun_during_restore: false,
@@ -122,8 +131,8 @@ impl Oracle {
     }
 
     /// Adds an event, and returns its id.
-    pub(super) fn on_written(&mut self, aggregate: i64) -> String {
-        self.events.push(Event { aggregate, ..Event::default() });
+    pub(super) fn on_written(&mut self, aggregate: i64, now: Millis) -> String {
+        self.events.push(Event { aggregate, written_at: now, ..Event::default() });
         format!("e{}", self.events.len())
     }
 
@@ -277,32 +286,94 @@ impl Oracle {
         }
     }
 
-    pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition) {
+    pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition, now: Millis) {
         self.positions.push((message.stream_seq, message.stored_at / NANOS_PER_MILLI));
         let stream = self.session_stream.clone();
         let is_during_restore = self.has_session_begun_during_restore;
+        let losses = Some(self.losses);
         let Some(copy) = self.copy_of(message) else { return };
         copy.was_read_during_restore |= is_during_restore && copy.reached_in.is_empty();
         copy.reached_in.push(stream);
+        let is_read_again = std::mem::replace(&mut copy.read_at_losses, losses) == losses;
+        // An injected bug empties the messages that it skips.
+        copy.is_passed |= *disposition == Disposition::Skipped && !message.payload.is_empty();
+        let index = self.copies[&message.stored_at];
         match disposition {
-            Disposition::Duplicate => {
-                let event = &mut self.events[self.copies[&message.stored_at]];
-                event.was_skipped |= event.handled.is_empty();
+            Disposition::Duplicate => self.on_duplicate(index, now),
+            Disposition::Skipped => {}
+            _ if is_read_again && self.events[index].is_applied => {
+                self.fail(Invariant::AppliedOnce, index, "runs again for a message that the inbox had read");
             }
-            // An injected bug empties the messages that it skips.
-            Disposition::Skipped => copy.is_passed |= !message.payload.is_empty(),
-            _ => self.events[self.copies[&message.stored_at]].handled.push(message.stored_at),
+            _ => {
+                self.events[index].handled.push(message.stored_at);
+                self.on_queued(index);
+            }
         }
+    }
+
+    fn on_duplicate(&mut self, index: usize, now: Millis) {
+        let event = &mut self.events[index];
+        if !event.handled.is_empty() {
+            return;
+        }
+        event.was_skipped = true;
+        let earliest =
+            event.copies.values().map(|copy| copy.server_time - START_TIME).fold(event.written_at, Millis::min);
+        let is_old = |retention: Millis| earliest <= now - retention + retention / 30 + CLOCK_ERROR;
+        event.was_skipped_as_old |= self.settings.retention.is_some_and(is_old);
+    }
+
+    pub(super) fn on_queued(&mut self, index: usize) {
+        self.arrivals += 1;
+        self.events[index].queued_as.get_or_insert(self.arrivals);
     }
 
     pub(super) fn on_dead_letter(&mut self, event_id: &str) {
         let event = &mut self.events[index_of(event_id)];
         event.is_dead = true;
         event.is_replayed = false;
+        event.queued_as.take_if(|_| !self.settings.is_hold);
+    }
+
+    pub(super) fn on_retried(&mut self, event_id: &str) {
+        self.events[index_of(event_id)].is_retried = true;
     }
 
     pub(super) fn on_discarded(&mut self, event_id: &str) {
-        self.events[index_of(event_id)].is_discarded = true;
+        let event = &mut self.events[index_of(event_id)];
+        event.is_discarded = true;
+        event.queued_as = None;
+    }
+
+    pub(super) fn on_waiting_discarded(&mut self, event_id: &str) {
+        self.on_discarded(event_id);
+        let event = &mut self.events[index_of(event_id)];
+        event.is_retried = false;
+        event.is_replayed = false;
+        // A renamed durable remembers the discard only for `retention.processed`.
+        let may_be_forgotten = self.is_renamed && self.settings.retention.is_some();
+        event.is_inherited |= may_be_forgotten;
+        event.is_dead = !may_be_forgotten;
+    }
+
+    /// Records that the receiver has a new durable, which has passed nothing.
+    pub(super) fn on_renamed(&mut self) {
+        self.is_renamed = true;
+        for event in &mut self.events {
+            event.is_inherited |= event.is_passed() || event.copies.values().any(|copy| !copy.reached_in.is_empty());
+            event.is_dead = false;
+            event.handled.clear();
+        }
+        for copy in self.all_copies() {
+            copy.is_passed = false;
+            copy.reached_in.clear();
+            copy.was_read_during_restore = false;
+        }
+    }
+
+    /// `key` is that of the dedupe record, which ends with the event's id.
+    pub(super) fn on_record_expired(&mut self, key: &str) {
+        self.events[index_of(key)].has_expired_record = true;
     }
 
     pub(super) fn has_applied_newer(&self, message: &InboundMessage) -> bool {
@@ -312,25 +383,43 @@ impl Oracle {
 
     pub(super) fn on_applied(&mut self, event_id: &str) {
         let index = index_of(event_id);
-        let was_applied = std::mem::replace(&mut self.events[index].is_applied, true);
-        let is_replayed = std::mem::take(&mut self.events[index].is_replayed);
+        let event = &mut self.events[index];
+        let was_applied = std::mem::replace(&mut event.is_applied, true);
+        let is_replayed = std::mem::take(&mut event.is_replayed);
+        let is_retried = std::mem::take(&mut event.is_retried);
+        let has_expired_record = std::mem::take(&mut event.has_expired_record);
+        event.is_out_of_turn = is_retried && !self.settings.is_hold;
         let event = &self.events[index];
         if was_applied {
-            self.fail(Invariant::AppliedOnce, index, "is applied twice");
+            // A replay knows which records may have expired, but takes a dead letter for unapplied.
+            let is_excused = has_expired_record && (!is_replayed || event.is_dead);
+            let exception = is_excused.then_some(Exception::ExpiredRecord);
+            self.fail_unless(exception, Invariant::AppliedOnce, index, "is applied twice");
         } else if is_replayed {
             self.check_replay_order(index);
-        } else if !event.is_passed() {
-            self.check_order(index);
-        } else {
+        } else if event.is_passed() && !is_retried {
             let exception = self.excuse_revival(event);
             self.fail_unless(exception, Invariant::PassedOver, index, "is applied after the receiver has passed it");
+        } else if !is_retried && !event.is_inherited {
+            self.check_order(index);
+        }
+        self.check_turn(index);
+    }
+
+    fn check_turn(&mut self, index: usize) {
+        let event = &mut self.events[index];
+        let Some(turn) = event.queued_as.take().filter(|_| !event.is_out_of_turn) else { return };
+        event.applied_as = Some(turn);
+        let aggregate = event.aggregate;
+        if self.events.iter().any(|other| other.aggregate == aggregate && other.applied_as > Some(turn)) {
+            self.fail(Invariant::InTurn, index, "is applied after an event of its aggregate that has arrived later");
         }
     }
 
     fn check_order(&mut self, index: usize) {
         let event = &self.events[index];
         let mut later = self.events[index + 1..].iter().filter(|later| later.aggregate == event.aggregate);
-        if later.any(|later| later.is_applied) {
+        if later.any(|later| later.is_applied && !later.is_out_of_turn) {
             let exception = self.excuse_disorder(event);
             self.fail_unless(exception, Invariant::Ordered, index, "is applied after a later event of its aggregate");
         }
@@ -342,7 +431,9 @@ impl Oracle {
             let event = &self.events[index];
             if !event.is_in(stream) {
                 self.check_missing(index, stream);
-            } else if !event.is_applied && !event.is_passed() {
+            } else if !event.is_applied && event.is_retried && !event.is_discarded {
+                self.fail(Invariant::Applied, index, "was retried, but never applied");
+            } else if !event.is_applied && !event.is_passed() && !event.is_inherited {
                 let exception = self.excuse_skip(event);
                 self.fail_unless(exception, Invariant::Applied, index, "is in the stream, but was never applied");
             }
@@ -351,7 +442,7 @@ impl Oracle {
 
     fn check_missing(&mut self, index: usize, stream: &Stream) {
         let event = &self.events[index];
-        let was_received = event.is_applied || event.is_passed();
+        let was_received = event.is_applied || event.is_passed() || event.is_inherited;
         let is_empty = event.acked_seq.is_some_and(|seq| stream.is_empty_at(seq));
         let is_consumed = self.settings.is_work_queue && was_received && is_empty;
         if is_consumed {

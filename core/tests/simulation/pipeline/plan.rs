@@ -1,6 +1,7 @@
 //! The settings, the events and the faults that a seed generates.
 
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::types::UnmatchedPolicy;
 
 use super::super::rng::Rng;
 use super::faults::Fault;
@@ -81,6 +82,11 @@ pub(super) struct Settings {
     pub(super) receiver_starts_at: Millis,
     /// The server's clock minus that of the daemons.
     pub(super) clock_skew: Millis,
+    /// Whether `inbox.on_failed` is `hold`.
+    pub(super) is_hold: bool,
+    pub(super) unmatched: UnmatchedPolicy,
+    /// `retention.processed`, unless records never expire.
+    pub(super) retention: Option<Millis>,
 }
 
 impl Settings {
@@ -98,7 +104,10 @@ pub(super) struct SeedPlan {
 
 impl SeedPlan {
     pub(super) fn new(seed: u64) -> Self {
+        use UnmatchedPolicy::{Dead, Skip, Store};
         let mut rng = Rng::new(seed);
+        // The inbox's choices leave the events and the faults of a seed as they are.
+        let mut inbox_rng = Rng::new(Rng::new(!seed).next());
         let is_work_queue = rng.one_in(7);
         let settings = Settings {
             is_work_queue,
@@ -106,6 +115,9 @@ impl SeedPlan {
             is_only_new: !is_work_queue && rng.one_in(3),
             receiver_starts_at: if rng.one_in(2) { 0 } else { rng.between(0, ACTIVE_TIME / 2) },
             clock_skew: rng.pick(&[0, 0, -30_000, 30_000]),
+            is_hold: inbox_rng.one_in(2),
+            unmatched: inbox_rng.pick(&[Skip, Skip, Store, Dead]),
+            retention: inbox_rng.one_in(3).then(|| inbox_rng.between(3_000, 12_000)),
         };
         let mut steps = Vec::new();
         for _ in 0..rng.between(3, 8) {
@@ -128,6 +140,7 @@ impl SeedPlan {
                 add_faults(&mut steps, at, &mut rng);
             }
         }
+        add_commands(&mut steps, settings, &mut inbox_rng);
         Self { seed, settings, steps }
     }
 }
@@ -142,10 +155,24 @@ fn add_burst(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
     }
 }
 
+/// Adds an operator's commands at the receiver.
+fn add_commands(steps: &mut Vec<Step>, settings: Settings, rng: &mut Rng) {
+    let mut commands = vec![Fault::Retry, Fault::Retry, Fault::DiscardWaiting];
+    // The new durable of any other inbox would not read the stream again.
+    if !settings.is_only_new && !settings.is_work_queue {
+        commands.push(Fault::Rename);
+    }
+    for _ in 0..rng.between(0, 4) {
+        let at = rng.between(ACTIVE_TIME / 4, ACTIVE_TIME);
+        let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));
+        steps.push(Step { at, action: Action::Inject { fault: rng.pick(&commands), effect, seed: rng.next() } });
+    }
+}
+
 /// Adds a fault, and often further faults that hit the recovery from the first.
 fn add_faults(steps: &mut Vec<Step>, mut at: Millis, rng: &mut Rng) {
-    // Replays are drawn separately.
-    let faults = Vec::from_iter(Fault::ALL.iter().copied().filter(|fault| *fault != Fault::Replay));
+    const DRAWN_SEPARATELY: [Fault; 4] = [Fault::Replay, Fault::Retry, Fault::DiscardWaiting, Fault::Rename];
+    let faults = Vec::from_iter(Fault::ALL.iter().copied().filter(|fault| !DRAWN_SEPARATELY.contains(fault)));
     loop {
         let effect = rng.one_in(2).then(|| rng.pick(EffectKind::ALL));
         steps.push(Step { at, action: Action::Inject { fault: rng.pick(&faults), effect, seed: rng.next() } });

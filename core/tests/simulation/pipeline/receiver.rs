@@ -1,6 +1,7 @@
 //! The receiving daemon, which mirrors `src/inbox/consumer.rs` and `src/nats/consume/session.rs`.
 //!
-//! Its handler appends the event's id to the table `effects`, and fails for the ids in the table `failing`.
+//! Its handler appends the event's id to the table `effects`, and fails for the ids in the table `failing`. An event
+//! that is stored for the application counts as an effect too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,21 +9,19 @@ use std::time::Duration;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{InboundBatch, session};
-use outboxd_core::inbox::commands::dead_letters;
 use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_core::inbox::store::{messages, position, replay};
+use outboxd_core::inbox::store::{position, replay};
 use outboxd_core::inbox::types::{
-    Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy, UnmatchedPolicy,
+    Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy,
 };
-use outboxd_core::outbox::audit;
 
 use super::super::daemon::{disk_full, millis};
 use super::super::database::Database;
 use super::super::simulator::START_TIME;
-use super::plan::EffectKind;
+use super::plan::{EffectKind, Settings};
 use super::server::{STREAM, Stream};
 use super::simulator::{NOBODY, Owner, Simulator};
 
@@ -30,7 +29,8 @@ pub(super) const HANDLED_TYPE: &str = "order.updated";
 /// The event type whose handler is added later.
 pub(super) const LATER_TYPE: &str = "order.created";
 
-const DURABLE: &str = "hub";
+/// The name of the inbox, and of its first durable consumer.
+pub(super) const NAME: &str = "hub";
 const MAX_OPEN_BATCHES: usize = 2;
 
 /// The session that has delivered a batch, and the sequences of the batch.
@@ -58,45 +58,55 @@ struct Session {
 
 pub(super) fn create_database(seed: u64) -> Database {
     const SQL: &str = "CREATE TABLE IF NOT EXISTS effects (event_id TEXT NOT NULL);
-        CREATE TABLE IF NOT EXISTS failing (event_id TEXT PRIMARY KEY)";
+        CREATE TABLE IF NOT EXISTS failing (event_id TEXT PRIMARY KEY);
+        CREATE TABLE IF NOT EXISTS new_letters (event_id TEXT);
+        CREATE TEMP TRIGGER IF NOT EXISTS observe AFTER INSERT ON inbox_events WHEN NEW.source = 'plant-a' BEGIN
+            INSERT INTO effects SELECT NEW.event_id WHERE NEW.state = 'stored';
+            INSERT INTO new_letters SELECT NEW.event_id WHERE NEW.state = 'dead';
+        END";
     let database = Database::new(seed, START_TIME);
     database.conn().execute_batch(SQL).expect("the tables are created");
     database
 }
 
-fn create_inbox(event_types: &[&str]) -> Inbox {
+fn handler(event_type: &str) -> (String, HandlerAction) {
     const SQL: &str = "INSERT INTO effects VALUES (iif(:event_id IN failing, NULL, :event_id))";
-    let action = HandlerAction::Sql { statements: SQL.into(), foreign_keys: true };
-    let settings = InboxSettings {
-        durable: DURABLE.into(),
-        name: DURABLE.into(),
-        has_unprefixed_keys: true,
-        own_source: DURABLE.into(),
-        own_events: OwnEventsPolicy::Skip,
-        unmatched: UnmatchedPolicy::Skip,
-        block_on_dead: false,
-        retry: HandlerRetryPolicy::new(2),
-        dedupe_retention: Duration::ZERO,
-        handlers: event_types.iter().map(|event_type| ((*event_type).to_owned(), action.clone())).collect(),
-        filter_subjects: Vec::new(),
-    };
-    Inbox::new(settings, &Handlers::new(), &TableCopier)
+    (event_type.into(), HandlerAction::Sql { statements: SQL.into(), foreign_keys: true })
 }
 
 impl Receiver {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(settings: Settings) -> Self {
+        let settings = InboxSettings {
+            durable: NAME.into(),
+            name: NAME.into(),
+            has_unprefixed_keys: true,
+            own_source: NAME.into(),
+            own_events: OwnEventsPolicy::Skip,
+            unmatched: settings.unmatched,
+            block_on_dead: settings.is_hold,
+            retry: HandlerRetryPolicy::new(2),
+            dedupe_retention: Duration::from_millis(settings.retention.unwrap_or(0).unsigned_abs()),
+            handlers: vec![handler(HANDLED_TYPE)],
+            filter_subjects: Vec::new(),
+        };
         Self {
             process: NOBODY,
             writes_to_fail: 0,
-            inbox: create_inbox(&[HANDLED_TYPE]),
+            inbox: Inbox::new(settings, &Handlers::new(), &TableCopier),
             machine: ConsumerStateMachine::default(),
             session: None,
             open_batches: 0,
         }
     }
 
+    pub(super) fn reconfigure(&mut self, change: impl FnOnce(&mut InboxSettings)) {
+        let mut settings = self.inbox.settings.clone();
+        change(&mut settings);
+        self.inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
+    }
+
     pub(super) fn add_handler(&mut self) {
-        self.inbox = create_inbox(&[HANDLED_TYPE, LATER_TYPE]);
+        self.reconfigure(|settings| settings.handlers = vec![handler(HANDLED_TYPE), handler(LATER_TYPE)]);
     }
 
     pub(super) fn session_id(&self) -> Owner {
@@ -140,7 +150,8 @@ impl Simulator {
         let can_start = self.is_server_up() && (self.receiver.open_batches == 0 || self.rng.one_in(2));
         let id = self.next_id();
         let Some(stream) = self.server.stream.as_ref().filter(|_| can_start) else { return self.reconnect_receiver() };
-        let recorded = position::read_progress(self.inbox.conn(), DURABLE).expect("the position is read");
+        let durable = &self.receiver.inbox.settings.durable;
+        let recorded = position::read_progress(self.inbox.conn(), durable).expect("the position is read");
         let Start { progress, reason, .. } = self.decide_start(stream, recorded.as_ref());
         let backlog = Backlog { first_seq: stream.first_seq(), last_seq: stream.last_seq };
         let stream_created = stream.created.as_str().into();
@@ -263,7 +274,7 @@ impl Simulator {
                 self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
                 match is_replaying {
                     true => self.oracle.on_replayed(message, disposition),
-                    false => self.oracle.on_processed(message, disposition),
+                    false => self.oracle.on_processed(message, disposition, self.now),
                 }
             }
             if result.ended_replay.as_ref().is_some_and(|replay| replay.interruption.is_none()) {
@@ -271,11 +282,15 @@ impl Simulator {
                 self.oracle.on_replay_complete();
             }
         }
-        // A dead letter's handler would succeed from now on.
-        let dead = "DELETE FROM failing WHERE event_id IN (SELECT event_id FROM inbox_events WHERE state = 'dead')
-            RETURNING event_id";
-        for event_id in self.query_inbox(dead) {
+        self.observe_effects();
+        self.after(1, self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::Written(result)));
+    }
+
+    /// Tells the oracle what the last transaction has done.
+    pub(super) fn observe_effects(&mut self) {
+        for event_id in self.query_inbox("DELETE FROM new_letters RETURNING event_id") {
             self.log(|| format!("receiver: {event_id} is a dead letter"));
+            self.make_handler_succeed(&event_id);
             self.oracle.on_dead_letter(&event_id);
         }
         for event_id in self.query_inbox("SELECT event_id FROM effects ORDER BY rowid") {
@@ -283,7 +298,13 @@ impl Simulator {
             self.oracle.on_applied(&event_id);
         }
         self.query_inbox("DELETE FROM effects");
-        self.after(1, self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::Written(result)));
+    }
+
+    /// Wakes the consumer after an operator's command.
+    pub(super) fn notify_consumer(&mut self) {
+        if self.receiver.process != NOBODY {
+            self.soon(self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::WaitingChanged));
+        }
     }
 
     /// Runs a statement on the receiver's database, and returns its first column.
@@ -296,14 +317,7 @@ impl Simulator {
         self.inbox.conn().execute("INSERT OR IGNORE INTO failing VALUES (?1)", [event_id]).expect("the id is stored");
     }
 
-    pub(super) fn discard_dead_letters(&mut self) {
-        for dead in messages::list(self.inbox.conn(), "dead", 0, usize::MAX).expect("the dead letters") {
-            let discarded = self.inbox.write(|tx| {
-                let detail = serde_json::json!({ "message": dead_letters::discard(tx, &TableCopier, dead.id)? });
-                audit::write(tx, "operator", "inbox discard", "", &detail.to_string())
-            });
-            discarded.expect("the dead letter is discarded");
-            self.oracle.on_discarded(&dead.event_id.expect("the dead letter has its content"));
-        }
+    pub(super) fn make_handler_succeed(&self, event_id: &str) {
+        self.inbox.conn().execute("DELETE FROM failing WHERE event_id = ?1", [event_id]).expect("the id is removed");
     }
 }

@@ -2,6 +2,7 @@
 //! not.
 
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::types::UnmatchedPolicy;
 
 use super::exceptions::Exception;
 use super::oracle::Invariant;
@@ -15,8 +16,16 @@ const DOWNTIME: Millis = 1_000;
 /// Long enough for both daemons to reconnect and to finish their work.
 const SETTLE_TIME: Millis = 4_000;
 
-const DEFAULTS: Settings =
-    Settings { is_work_queue: false, may_refill: true, is_only_new: false, receiver_starts_at: 0, clock_skew: 0 };
+const DEFAULTS: Settings = Settings {
+    is_work_queue: false,
+    may_refill: true,
+    is_only_new: false,
+    receiver_starts_at: 0,
+    clock_skew: 0,
+    is_hold: false,
+    unmatched: UnmatchedPolicy::Skip,
+    retention: None,
+};
 
 /// Runs a script with several timings, and checks the invariants. No exception may be needed, except for a loss that
 /// is not refilled.
@@ -272,5 +281,30 @@ fn changed_clock_excuses_only_the_event_whose_place_it_has_shifted() {
         simulator.write_events(&[2], Ordinary);
         simulator.run_for(MINUTE);
         assert_eq!(simulator.oracle.excuse_skip(&simulator.oracle.events[1]), None);
+    });
+}
+
+#[test]
+fn unmatched_dead_letter_is_retried_after_the_failed_event_before_it() {
+    run(Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, ..DEFAULTS }, |simulator| {
+        simulator.write_event(1, Failing);
+        simulator.write_events(&[1], Unhandled);
+        simulator.receiver.add_handler();
+        simulator.retry_all();
+        simulator.run_for(SETTLE_TIME);
+        assert!(simulator.oracle.events.iter().all(|event| event.is_applied));
+    });
+}
+
+#[test]
+fn renamed_durable_skips_a_young_refill_of_an_event_whose_record_has_expired() {
+    run(Settings { retention: Some(3 * SETTLE_TIME), ..DEFAULTS }, |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        simulator.run_for(SETTLE_TIME);
+        simulator.cut_off(2, DOWNTIME);
+        simulator.run_for(SETTLE_TIME + DOWNTIME);
+        simulator.expire_records();
+        assert!(simulator.oracle.events.iter().all(|event| event.has_expired_record));
+        simulator.rename_durable(DOWNTIME);
     });
 }

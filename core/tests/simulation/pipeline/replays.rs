@@ -2,12 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::copy::TableCopier;
 use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::commands::replay;
 use outboxd_core::inbox::commands::replay::preview::{Preview, StreamHead};
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{Replay, read_running};
 use outboxd_core::inbox::types::Disposition;
@@ -78,9 +75,8 @@ impl Simulator {
     }
 
     fn cancel_replay(&mut self, rng: &mut Rng) {
-        let settings = self.receiver.inbox.settings.clone();
-        let durable = settings.durable.clone();
-        let inboxes = Inboxes::new(self.inbox.conn(), vec![settings], &Handlers::new(), &TableCopier).expect("inboxes");
+        let durable = self.receiver.inbox.settings.durable.clone();
+        let inboxes = self.inboxes();
         let cancelled = self.inbox.write(|tx| replay::cancel(tx, &inboxes, &durable, "operator"));
         if cancelled.expect("the replay is cancelled").is_some() {
             self.log(|| "receiver: the replay is cancelled".into());
@@ -130,9 +126,11 @@ impl Oracle {
         if *disposition == Disposition::Skipped {
             return;
         }
+        self.on_queued(index);
         let event = &mut self.events[index];
         let stays_discarded = event.is_discarded && !event.is_applied;
         event.is_replayed = true;
+        event.is_retried = false;
         event.is_applied &= !self.replay.is_again;
         self.replay.due.remove(&index);
         if !self.replay.selected.contains(&index) || stays_discarded {

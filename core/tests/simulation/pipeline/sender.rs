@@ -56,7 +56,7 @@ impl Simulator {
             (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, schema_version, payload_json)
             VALUES (?1, 'order', ?2, ?3, ?4, 1,
                 json_object('event_id', ?1, 'capture', json_object(), 'data', json_object('id', ?2, 'phone', '555')))";
-        let event_id = self.oracle.on_written(aggregate);
+        let event_id = self.oracle.on_written(aggregate, self.now);
         let aggregate_id = format!("a{aggregate}");
         let event_type = if kind == EventKind::Unhandled { receiver::LATER_TYPE } else { receiver::HANDLED_TYPE };
         let written = self.outbox.write(|tx| {

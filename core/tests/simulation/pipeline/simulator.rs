@@ -18,9 +18,9 @@ use super::sender::Sender;
 use super::server::Server;
 
 /// No fault is injected after this time.
-const FAULTS_END: Millis = ACTIVE_TIME + 5_000;
+pub(super) const FAULTS_END: Millis = ACTIVE_TIME + 5_000;
 /// Every event must have been applied within this time.
-const RUN_TIME: Millis = FAULTS_END + 75_000;
+pub(super) const RUN_TIME: Millis = FAULTS_END + 75_000;
 
 /// Identifies a process, a connection, a check or a session. Its tasks are dropped when it ends.
 pub(super) type Owner = u64;
@@ -62,7 +62,7 @@ impl Simulator {
             rng: Rng::new(!plan.seed),
             server: Server::new(settings.clock_skew),
             sender: Sender::default(),
-            receiver: Receiver::new(),
+            receiver: Receiver::new(settings),
             outbox,
             inbox,
             oracle: Oracle::new(settings),
@@ -76,6 +76,7 @@ impl Simulator {
         simulator.log(|| format!("{settings:?}"));
         simulator.after(0, NOBODY, Self::start_sender);
         simulator.after(settings.receiver_starts_at, NOBODY, Self::start_receiver);
+        simulator.schedule_routine_work();
         for Step { at, action } in plan.steps.iter().copied() {
             simulator.after(at, NOBODY, move |simulator| simulator.take_step(action));
         }
