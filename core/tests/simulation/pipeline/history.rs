@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use outboxd_core::event::Millis;
 
+use super::exceptions::Exception;
 use super::server::Stream;
 
 /// The server's timestamp of a copy, which is unique.
@@ -85,6 +86,8 @@ pub(super) struct Event {
     pub(super) is_out_of_turn: bool,
     /// Whether an earlier durable has reached the event. A new durable may apply it at any time, or never.
     pub(super) is_inherited: bool,
+    /// Why the receiver has not recognized the passed event when it arrived. It may take effect much later.
+    pub(super) revived_by: Option<Exception>,
     pub(super) has_expired_record: bool,
     /// The event's place in the order of arrival at the receiver, while it waits or holds its aggregate.
     pub(super) queued_as: Option<u64>,

@@ -307,6 +307,10 @@ impl Oracle {
             _ => {
                 self.events[index].handled.push(message.stored_at);
                 self.on_queued(index);
+                let event = &self.events[index];
+                if event.is_passed() && event.revived_by.is_none() {
+                    self.events[index].revived_by = self.excuse_revival(event);
+                }
             }
         }
     }
@@ -331,6 +335,7 @@ impl Oracle {
     pub(super) fn on_dead_letter(&mut self, event_id: &str) {
         let event = &mut self.events[index_of(event_id)];
         event.is_dead = true;
+        event.revived_by = None;
         event.is_replayed = false;
         event.queued_as.take_if(|_| !self.settings.is_hold);
     }
@@ -342,6 +347,7 @@ impl Oracle {
     pub(super) fn on_discarded(&mut self, event_id: &str) {
         let event = &mut self.events[index_of(event_id)];
         event.is_discarded = true;
+        event.revived_by = None;
         event.queued_as = None;
     }
 
@@ -398,7 +404,7 @@ impl Oracle {
         } else if is_replayed {
             self.check_replay_order(index);
         } else if event.is_passed() && !is_retried {
-            let exception = self.excuse_revival(event);
+            let exception = event.revived_by.or_else(|| self.excuse_revival(event));
             self.fail_unless(exception, Invariant::PassedOver, index, "is applied after the receiver has passed it");
         } else if !is_retried && !event.is_inherited {
             self.check_order(index);
