@@ -229,11 +229,13 @@ fn search_among_events_that_stay_due_is_quick_and_ends() {
         Written(Ok(ApplyResult { dispositions, waiting, ..ApplyResult::default() }))
     };
     let mut consumer = Fixture::started();
+    consumer.tick_at(1_000);
     consumer.step(WaitingChanged);
-    consumer.step(refused());
+    assert_eq!(consumer.step(refused()), "retry 1 with 0");
     for turn in 1..=256 {
-        assert_eq!(consumer.step(still_waiting()), format!("committed, wake at {}", turn * 5));
-        assert_eq!(consumer.tick_at(turn * 5), if turn < 256 { "retry 1 with 0" } else { "retry 256 with 0" });
+        let at = 1_000 + turn * 5;
+        assert_eq!(consumer.step(still_waiting()), format!("committed, wake at {at}"));
+        assert_eq!(consumer.tick_at(at), if turn < 256 { "retry 1 with 0" } else { "retry 256 with 0" });
     }
 }
 

@@ -56,7 +56,7 @@ fn discarding_a_later_dead_letter_does_not_repeat_a_request_in_flight() {
     let mut fixture = Fixture::posting(true);
     fixture.change(|settings| {
         settings.unmatched = UnmatchedPolicy::Dead;
-        settings.handlers[0].0 = "asset.*".into();
+        settings.handlers.truncate(1);
     });
     fixture.apply(vec![event(1, "a", 1), named(2, "o-2", "order.placed", "a", 2)]);
     let tx = fixture.conn.transaction().unwrap();
