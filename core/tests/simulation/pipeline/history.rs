@@ -4,6 +4,7 @@
 //! backup is restored. Streams are named by their creation times.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use outboxd_core::event::Millis;
 
@@ -48,7 +49,7 @@ pub(super) struct EventCopy {
     pub(super) was_read_during_restore: bool,
     /// Whether the receiver has skipped this copy for lack of a handler, or has begun after it.
     pub(super) is_passed: bool,
-    /// The number of losses when any durable of the receiver last read this copy.
+    /// The number of losses before the last session of any durable that has read this copy.
     pub(super) read_at_losses: Option<usize>,
 }
 
@@ -89,9 +90,9 @@ pub(super) struct Event {
     /// Why the receiver has not recognized the passed event when it arrived. It may take effect much later.
     pub(super) revived_by: Option<Exception>,
     pub(super) has_expired_record: bool,
-    /// The event's place in the order of arrival at the receiver, while it waits or holds its aggregate.
-    pub(super) queued_as: Option<u64>,
-    /// The place that it had when it last took effect.
+    /// The event's first and last place in the order of arrival at the receiver, since it last took effect.
+    pub(super) queued_as: Option<RangeInclusive<u64>>,
+    /// The first of those places when it last took effect.
     pub(super) applied_as: Option<u64>,
     pub(super) is_discarded: bool,
     pub(super) is_applied: bool,

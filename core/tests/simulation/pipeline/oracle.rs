@@ -74,6 +74,7 @@ pub(super) struct Oracle {
     is_column_excluded: bool,
     /// The stream of the receiver's latest session.
     pub(super) session_stream: String,
+    losses_before_session: usize,
     has_session_begun_during_restore: bool,
     has_session_since_rollback: bool,
 }
@@ -103,6 +104,7 @@ impl Oracle {
             arrivals: 0,
             is_column_excluded: false,
             session_stream: String::new(),
+            losses_before_session: 0,
             has_session_begun_during_restore: false,
             has_session_since_rollback: false,
         }
@@ -274,6 +276,7 @@ impl Oracle {
 
     pub(super) fn on_session(&mut self, stream: &Stream, after: u64, is_restoring: bool) {
         self.session_stream.clone_from(&stream.created);
+        self.losses_before_session = self.losses;
         self.has_session_begun_during_restore = is_restoring;
         self.has_session_since_rollback = true;
         for copy in self.all_copies().filter(|copy| !copy.was_absent) {
@@ -290,7 +293,7 @@ impl Oracle {
         self.positions.push((message.stream_seq, message.stored_at / NANOS_PER_MILLI));
         let stream = self.session_stream.clone();
         let is_during_restore = self.has_session_begun_during_restore;
-        let losses = Some(self.losses);
+        let losses = Some(self.losses_before_session);
         let Some(copy) = self.copy_of(message) else { return };
         copy.was_read_during_restore |= is_during_restore && copy.reached_in.is_empty();
         copy.reached_in.push(stream);
@@ -329,7 +332,9 @@ impl Oracle {
 
     pub(super) fn on_queued(&mut self, index: usize) {
         self.arrivals += 1;
-        self.events[index].queued_as.get_or_insert(self.arrivals);
+        let queued_as = &mut self.events[index].queued_as;
+        let first = queued_as.as_ref().map_or(self.arrivals, |places| *places.start());
+        *queued_as = Some(first..=self.arrivals);
     }
 
     pub(super) fn on_dead_letter(&mut self, event_id: &str) {
@@ -337,18 +342,18 @@ impl Oracle {
         event.is_dead = true;
         event.revived_by = None;
         event.is_replayed = false;
-        event.queued_as.take_if(|_| !self.settings.is_hold);
     }
 
     pub(super) fn on_retried(&mut self, event_id: &str) {
-        self.events[index_of(event_id)].is_retried = true;
+        let index = index_of(event_id);
+        self.events[index].is_retried = true;
+        self.replay.due.remove(&index);
     }
 
     pub(super) fn on_discarded(&mut self, event_id: &str) {
         let event = &mut self.events[index_of(event_id)];
         event.is_discarded = true;
         event.revived_by = None;
-        event.queued_as = None;
     }
 
     pub(super) fn on_waiting_discarded(&mut self, event_id: &str) {
@@ -414,10 +419,10 @@ impl Oracle {
 
     fn check_turn(&mut self, index: usize) {
         let event = &mut self.events[index];
-        let Some(turn) = event.queued_as.take().filter(|_| !event.is_out_of_turn) else { return };
-        event.applied_as = Some(turn);
+        let Some(places) = event.queued_as.take().filter(|_| !event.is_out_of_turn) else { return };
+        event.applied_as = Some(*places.start());
         let aggregate = event.aggregate;
-        if self.events.iter().any(|other| other.aggregate == aggregate && other.applied_as > Some(turn)) {
+        if self.events.iter().any(|other| other.aggregate == aggregate && other.applied_as > Some(*places.end())) {
             self.fail(Invariant::InTurn, index, "is applied after an event of its aggregate that has arrived later");
         }
     }

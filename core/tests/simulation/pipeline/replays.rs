@@ -20,8 +20,8 @@ use super::simulator::{NOBODY, Simulator};
 pub(super) struct ExpectedReplay {
     is_again: bool,
     selected: BTreeSet<usize>,
-    /// The events that had a handler at the command, and have yet to run unless they are discarded.
-    due: BTreeSet<usize>,
+    /// The events that had a handler at the command, and have yet to run unless they are discarded or retried.
+    pub(super) due: BTreeSet<usize>,
     /// The sequence at which each event has run.
     pub(super) has_run: BTreeMap<usize, u64>,
 }
