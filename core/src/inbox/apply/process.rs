@@ -75,7 +75,7 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// An identified event on its way to a handler.
+/// An identified event that may go to a handler.
 pub(super) struct Candidate<'a> {
     pub message: &'a InboundMessage,
     pub event: &'a InboundEvent<'a>,

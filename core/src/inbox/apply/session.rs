@@ -1,4 +1,4 @@
-//! Records where a session [starts](crate::inbox::rules::start), and tells a table copy what it will not get.
+//! Records where a session [starts](crate::inbox::rules::start), and the gaps that this leaves in a table copy.
 
 use rusqlite::{Connection, Transaction};
 

@@ -29,7 +29,7 @@ pub(super) struct RetrySchedule {
     has_failed: bool,
     search: Search,
     /// The search ends after this many more events, even if others keep becoming due.
-    suspects: usize,
+    events_to_search: usize,
     /// Whether the search blames the first completed delivery, rather than the first event that is due.
     is_delivery_blamed: bool,
     /// When the last retry was submitted.
@@ -73,8 +73,8 @@ impl RetrySchedule {
         self.has_failed = false;
         self.not_before = environment.monotonic + self.pause_after(result, environment);
         self.search.on_committed();
-        self.suspects = self.suspects.saturating_sub(1);
-        if self.suspects == 0 || result.dispositions.is_empty() {
+        self.events_to_search = self.events_to_search.saturating_sub(1);
+        if self.events_to_search == 0 || result.dispositions.is_empty() {
             self.search = Search::Together;
         }
         self.schedule(result, environment);
@@ -83,7 +83,7 @@ impl RetrySchedule {
     pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, environment: ConsumerEnv) {
         self.has_failed = true;
         if !self.search.is_active() {
-            self.suspects = RETRY_BATCH;
+            self.events_to_search = RETRY_BATCH;
         }
         let next = self.search.on_failed(error, true);
         self.is_delivery_blamed = had_deliveries;

@@ -40,7 +40,7 @@ impl Search {
         }
     }
 
-    /// Continues one by one, because the other events of the rejected transaction are suspects too.
+    /// Continues one by one, because other events of the rejected transaction may fail too.
     pub(super) fn on_committed(&mut self) {
         if self.is_active() {
             *self = Self::OneByOne;

@@ -286,7 +286,7 @@ impl Simulator {
         self.after(1, self.receiver.process, |simulator| simulator.step_consumer(ConsumerInput::Written(result)));
     }
 
-    /// Tells the oracle what the last transaction has done.
+    /// Reports the effects of the last transaction to the oracle.
     pub(super) fn observe_effects(&mut self) {
         for event_id in self.query_inbox("DELETE FROM new_letters RETURNING event_id") {
             self.log(|| format!("receiver: {event_id} is a dead letter"));
