@@ -9,7 +9,7 @@
 //! | `ReusedSequence` | yes | | | | |
 //! | `UnrecordedAck` | | yes | yes | | |
 //! | `UncheckedStream` | | yes | yes | yes | reported |
-//! | `RepeatedLoss` | | | yes | | |
+//! | `RepeatedLoss` | | | yes | | not reported |
 //! | `EmptySequence` | | | | | reported, except in a work queue |
 //! | `RefillOff` | | | | yes | reported |
 //! | `BeforeBeginning` | yes | | | yes | |
@@ -182,6 +182,9 @@ impl Oracle {
             ]);
         }
         let looks_consumed = stream.is_empty_at(acked_seq) || event.was_hidden;
-        (self.settings.is_work_queue && looks_consumed).then_some(Exception::EmptySequence)
+        first_of([
+            (self.settings.is_work_queue && looks_consumed, Exception::EmptySequence),
+            (event.was_hidden_by_copy, Exception::RepeatedLoss),
+        ])
     }
 }

@@ -71,6 +71,8 @@ pub(super) struct Event {
     pub(super) is_in_hole: bool,
     /// Whether a check has found its highest ack at an empty sequence while the stream lacked this event.
     pub(super) was_hidden: bool,
+    /// Whether a check has found another copy at the sequence of its highest ack while the stream lacked this event.
+    pub(super) was_hidden_by_copy: bool,
     /// Whether a loss has been reported since the ack was recorded.
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.

@@ -154,10 +154,23 @@ impl Oracle {
 
     /// Records that a check for lost events has read these sequences.
     pub(super) fn on_ids_read(&mut self, stream: &Stream, sequences: &[u64]) {
-        let Some(highest) = sequences.last().filter(|seq| stream.is_empty_at(**seq)) else { return };
+        let Some(&highest) = sequences.last() else { return };
+        let is_empty = stream.is_empty_at(highest);
+        let is_other_copy =
+            stream.messages.get(&highest).is_some_and(|message| self.has_later_copy_in_place(&message.inbound));
         for event in &mut self.events {
-            event.was_hidden |= event.acked_seq.is_some_and(|seq| seq <= *highest) && !event.is_in(stream);
+            let is_missing = event.acked_seq.is_some_and(|seq| seq <= highest) && !event.is_in(stream);
+            event.was_hidden |= is_missing && is_empty;
+            event.was_hidden_by_copy |= is_missing && is_other_copy;
         }
+    }
+
+    /// Returns whether another store has since stored the same event at the same sequence.
+    fn has_later_copy_in_place(&self, message: &InboundMessage) -> bool {
+        let Some(index) = self.copies.get(&message.stored_at) else { return false };
+        let copies = &self.events[*index].copies;
+        let own = &copies[&message.stored_at];
+        copies.values().any(|copy| copy.stream_seq == own.stream_seq && copy.stored_at > own.stored_at)
     }
 
     pub(super) fn on_rollback(&mut self, now: Millis) {
