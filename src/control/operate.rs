@@ -191,13 +191,13 @@ fn paused(until: Millis) -> Outcome {
 }
 
 /// Returns the outcome of a request whose transaction has failed, if it has one: a dead letter whose handler has
-/// rolled back the transaction is left as it is.
+/// rolled back the transaction, or has violated a deferred constraint, is left as it is.
 ///
 /// # Errors
 /// Returns any other error unchanged.
 pub(crate) fn after_rollback(request: &Request, error: StoreError) -> Result<Outcome> {
     match (request, &error) {
-        (Request::InboxRetry { ids }, StoreError::RolledBack(_)) => {
+        (Request::InboxRetry { ids }, StoreError::RolledBack(_) | StoreError::Constraint(_)) => {
             Ok(Outcome::Rows(ids.iter().map(|id| RowOutcome::left(*id, chain(&error))).collect()))
         }
         _ => Err(error),

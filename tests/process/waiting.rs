@@ -168,6 +168,28 @@ fn retry_isolates_an_event_that_fails_at_commit_and_keeps_one_without_a_handler(
 }
 
 #[test]
+fn retry_of_all_dead_letters_continues_after_one_that_fails_at_commit() {
+    let world = World::new();
+    let mut node = hub(&world, &[("thing.*", "INSERT INTO log VALUES (:event_id)")]);
+    node.set("inbox.max_deliver", 1).start().expect("start");
+    execute(
+        &node,
+        "CREATE TABLE known (event TEXT PRIMARY KEY);
+         CREATE TABLE log (event TEXT REFERENCES known DEFERRABLE INITIALLY DEFERRED)",
+    );
+    publish(&world, &["a1", "b1", "c1"].map(|id| ("thing.made", id)));
+    await_status(&node, "dead letters", s(60), |status| status["inbox"]["dead"] == 3);
+    execute(&node, "INSERT INTO known VALUES ('b1')");
+    let rows = try_run_json(&node, "inbox retry --all");
+    assert_eq!(columns(&rows, &["id", "state"]), ["1 left", "2 done", "3 left"]);
+    stop(&mut node);
+    execute(&node, "INSERT INTO known VALUES ('c1')");
+    let rows = try_run_json(&node, "inbox retry --all");
+    assert_eq!(columns(&rows, &["id", "state"]), ["1 left", "3 done"]);
+    assert_eq!(query_string(&node, LOGGED), "b1 c1");
+}
+
+#[test]
 fn running_daemon_serves_and_changes_waiting_events() {
     let world = World::new();
     let node = stalled(&world, &["a1", "a2", "a3", "b1", "b2"]);
