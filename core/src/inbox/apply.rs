@@ -80,8 +80,8 @@ pub struct ApplyResult {
     pub unmatched_types: BTreeSet<String>,
     /// The first event that changed nothing.
     pub first_stale: Option<StaleEvent>,
-    /// The number of messages that were skipped because an [earlier durable](crate::inbox::store::earlier_durables) may have
-    /// applied them.
+    /// The number of messages that were skipped because an [earlier durable](crate::inbox::store::earlier_durables) may
+    /// have applied them.
     pub expired: u64,
     pub skipped: SkippedCounts,
     /// The number of messages that the stream dropped before they were delivered.
@@ -204,8 +204,8 @@ struct ApplyJob<'a> {
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
-    /// The events that are [listed](crate::inbox::store::given_up::listed) as given up. They are read for the first event that
-    /// was published again.
+    /// The events that are [listed](crate::inbox::store::given_up::listed) as given up. They are read for the first
+    /// event that was published again.
     listed: Option<HashSet<Fingerprint>>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,

@@ -1,8 +1,8 @@
 //! Handlers, which apply an inbound event inside the transaction that records it.
 //!
 //! Every event is applied in stream order, regardless of its version. Only the `assets` and `table` handlers treat an
-//! event that is older than the applied one as stale. An SQL handler can compare versions itself, and the event counts as
-//! stale if its statements change nothing.
+//! event that is older than the applied one as stale. An SQL handler can compare versions itself, and the event counts
+//! as stale if its statements change nothing.
 //!
 //! [`HandlerError`] distinguishes failures caused by the event from a missing part of the schema and from errors of the
 //! database.

@@ -6,9 +6,9 @@
 //!   the stream and keeps its consumer sequence, so the deliveries have no gap.
 //! - A batch of the previous session can commit after the check, if the database was locked.
 //!
-//! In both cases a new message arrives with a processed sequence, and would be taken for a redelivery. Refusing the batch
-//! ends the session, and the next one finds where the loss begins. The batches that the session has already delivered
-//! are refused too, although their sequences may continue from the position.
+//! In both cases a new message arrives with a processed sequence, and would be taken for a redelivery. Refusing the
+//! batch ends the session, and the next one finds where the loss begins. The batches that the session has already
+//! delivered are refused too, although their sequences may continue from the position.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
-//! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::rules::passed) before, and
-//! extends its trail.
+//! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::rules::passed)
+//! before, and extends its trail.
 
 use rusqlite::Transaction;
 

@@ -39,7 +39,7 @@ pub struct ReplayOrder {
 /// Stores a replay that ends at the inbox's position, and records it in the audit log.
 ///
 /// # Errors
-/// Returns [`StoreError::Refused`] if something has changed since the preview.
+/// Returns a [`Refusal`] if something has changed since the preview.
 pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &str, now: Millis) -> Result<Replay> {
     if digest::of_handlers(&inbox.settings) != order.handlers {
         return Err(Refusal::OtherHandlers.into());

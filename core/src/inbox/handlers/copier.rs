@@ -1,7 +1,7 @@
 //! The interface between the inbox and the handlers with `apply = "table"`, which [`copy`](crate::copy) implements.
 //!
-//! Unlike other handlers, a copy must also be notified of the events that it does not get, and has work of its own to do in
-//! the inbox's transactions.
+//! Unlike other handlers, a copy must also be notified of the events that it does not get, and has work of its own to
+//! do in the inbox's transactions.
 
 use std::any::Any;
 use std::fmt::Debug;

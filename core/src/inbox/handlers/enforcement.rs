@@ -26,7 +26,8 @@ const STEP: &str = "switch foreign keys and triggers for a handler";
 pub struct Enforcement {
     /// Whether foreign keys are checked and their actions run.
     pub foreign_keys: bool,
-    /// Whether all triggers fire. If not, only inbound and external captures and triggers that maintain virtual tables do.
+    /// Whether all triggers fire. If not, only inbound and external captures and triggers that maintain virtual tables
+    /// do.
     pub triggers: bool,
 }
 

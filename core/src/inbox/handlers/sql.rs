@@ -1,10 +1,9 @@
 //! The SQL handler, which runs statements from the configuration in the transaction of the dedupe record.
 //!
-//! The statements are checked against the schema at startup. They may use the [named parameters](crate::inbound::parameters),
-//! read any table, and
-//! modify the application's tables. They may also insert into `outbox_events` or `outboxd_emit`, to publish a reply in
-//! the same transaction. Transaction control, DDL, `ATTACH`, `PRAGMA` and writes to any other outboxd table are
-//! rejected.
+//! The statements are checked against the schema at startup. They may use the [named
+//! parameters](crate::inbound::parameters), read any table, and modify the application's tables. They may also insert
+//! into `outbox_events` or `outboxd_emit`, to publish a reply in the same transaction. Transaction control, DDL,
+//! `ATTACH`, `PRAGMA` and writes to any other outboxd table are rejected.
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};

@@ -8,7 +8,8 @@
 //!   have received messages in the meantime. The exception is a stream that has the very message at which the consumer
 //!   has left a stream.
 //!
-//! Whenever the consumer leaves a position behind, the position is added to what it has [passed](crate::inbox::rules::passed).
+//! Whenever the consumer leaves a position behind, the position is added to what it has
+//! [passed](crate::inbox::rules::passed).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

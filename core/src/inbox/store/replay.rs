@@ -1,7 +1,7 @@
 //! Replays: an inbox reads its stream again up to its position, and runs the handlers for a selection of the events.
 //!
-//! A replay changes nothing outside its selection, and runs each selected event once. [`admission`](crate::inbox::rules::admission)
-//! has the rule for each message.
+//! A replay changes nothing outside its selection, and runs each selected event once.
+//! [`admission`](crate::inbox::rules::admission) has the rule for each message.
 //!
 //! - The position never moves back. A [`Replay`] has its own cursor, which commits with each batch.
 //! - A session starts at the cursor, so later events wait until the replay has ended.
