@@ -52,7 +52,11 @@ pub(super) fn notification(request: &Request) -> Option<ControlMsg> {
 
 /// Returns how the writer treats the transaction of a request.
 pub(crate) fn job_kind(request: &Request) -> JobKind {
-    if matches!(request, Request::Erase { .. }) { JobKind::Erase } else { JobKind::Operate }
+    match request {
+        Request::Erase { .. } => JobKind::Erase,
+        Request::InboxRetry { .. } | Request::WaitingRetry { .. } => JobKind::Retry,
+        _ => JobKind::Operate,
+    }
 }
 
 /// Returns whether the pause that `request` began has taken effect.

@@ -148,6 +148,9 @@ impl WatcherThread {
     fn new(store: Store, source: CommitSource, must_poll: bool) -> Result<Self> {
         let conn = connection::open(store.path(), Access::Read, &ConnectionSettings::default())?.conn;
         let is_embedded = matches!(source, CommitSource::Embedded);
+        if is_embedded {
+            store.writes().mark_embedded();
+        }
         let wal_watcher = Arc::new(match source {
             CommitSource::Signal(signal) if !must_poll => WalWatcher::Signaled(signal),
             _ => WalWatcher::new(store.path(), must_poll),

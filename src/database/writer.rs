@@ -19,6 +19,9 @@
 //! processes write, it leaves gaps between its transactions so that they are not starved. It also yields to their open
 //! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if
 //! one starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
+//!
+//! Neither helps a process that is still waiting for its first commit. The jobs of inboxes therefore wait for the end of
+//! the [`InboxGaps`], while other jobs pass them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -40,7 +43,9 @@ use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::sqlite::connection::{self, Synchronous};
 use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::sqlite::locks;
 use outboxd_core::sqlite::writes::WriteTracker;
+use outboxd_core::sqlite::writes::inbox_gaps::InboxGaps;
 use outboxd_core::suggestion::Target;
 
 mod job_kind;
@@ -160,6 +165,7 @@ pub struct WriterState {
     scheduled_commit: Option<(Instant, Option<AbortHandle>)>,
     /// Until when the lock should be left to other writing processes.
     gap_ends_at: Instant,
+    inbox_gaps: InboxGaps,
     synchronous: Option<Synchronous>,
     data_version: Option<i64>,
     /// When the last transaction ended.
@@ -177,26 +183,13 @@ impl Actor for WriterActor {
     type Arguments = WriterArgs;
 
     async fn pre_start(&self, _: ActorRef<WriterMsg>, args: WriterArgs) -> ActorResult<WriterState> {
-        let heartbeat = Arc::new(args.shared_status.loops().register("writer", limits::STALL));
-        heartbeat.set_idle();
-        Ok(WriterState {
-            args,
-            queue: Vec::new(),
-            scheduled_commit: None,
-            gap_ends_at: Instant::now(),
-            synchronous: None,
-            data_version: None,
-            last_transaction_at: Instant::now(),
-            sync_hold: Duration::ZERO,
-            stall: StallReporter::default(),
-            heartbeat,
-        })
+        Ok(WriterState::new(args))
     }
 
     async fn handle(&self, myself: ActorRef<WriterMsg>, message: WriterMsg, state: &mut WriterState) -> ActorResult {
         match message {
             WriterMsg::Write(entry) => state.enqueue(entry, &myself),
-            WriterMsg::Commit => state.commit_all().await,
+            WriterMsg::Commit => state.commit_due(&myself).await,
             WriterMsg::Reconfigure(durability) => state.args.durability = durability,
         }
         Ok(())
@@ -204,7 +197,10 @@ impl Actor for WriterActor {
 
     async fn post_stop(&self, _: ActorRef<WriterMsg>, state: &mut WriterState) -> ActorResult {
         // During a drain no `Commit` can be sent, so the last jobs and any delayed ones are still queued.
-        state.commit_all().await;
+        while !state.queue.is_empty() {
+            state.inbox_gaps = InboxGaps::default();
+            state.commit_all().await;
+        }
         // A clean stop must not be reported as a stuck loop.
         state.heartbeat.deregister();
         Ok(())
@@ -222,10 +218,33 @@ const MAX_GAP: Duration = Duration::from_millis(50);
 const GAP_CREDIT: Duration = Duration::from_millis(30);
 
 impl WriterState {
-    /// Queues a job and schedules a `Commit`, unless one is already scheduled early enough.
+    fn new(args: WriterArgs) -> Self {
+        let heartbeat = Arc::new(args.shared_status.loops().register("writer", limits::STALL));
+        heartbeat.set_idle();
+        Self {
+            args,
+            queue: Vec::new(),
+            scheduled_commit: None,
+            gap_ends_at: Instant::now(),
+            inbox_gaps: InboxGaps::default(),
+            synchronous: None,
+            data_version: None,
+            last_transaction_at: Instant::now(),
+            sync_hold: Duration::ZERO,
+            stall: StallReporter::default(),
+            heartbeat,
+        }
+    }
+
+    /// Queues a job and schedules its `Commit`.
     fn enqueue(&mut self, entry: QueuedJob, myself: &ActorRef<WriterMsg>) {
         let wait = self.commit_delay(entry.kind).max(self.remaining_spacing(entry.kind));
         self.queue.push(entry);
+        self.schedule_commit(wait, myself);
+    }
+
+    /// Schedules a `Commit`, unless one is already scheduled early enough.
+    fn schedule_commit(&mut self, wait: Duration, myself: &ActorRef<WriterMsg>) {
         let due = Instant::now() + wait;
         if self.scheduled_commit.as_ref().is_some_and(|(at, _)| *at <= due) {
             return;
@@ -280,10 +299,26 @@ impl WriterState {
         self.args.store.writes().has_external_writer()
     }
 
+    async fn commit_due(&mut self, myself: &ActorRef<WriterMsg>) {
+        self.commit_all().await;
+        if !self.queue.is_empty() {
+            self.schedule_commit(self.inbox_gaps.remaining(Instant::now()), myself);
+        }
+    }
+
+    /// Runs the queued jobs, except those of inboxes that have to leave a gap. They stay in the queue.
     async fn commit_all(&mut self) {
         self.scheduled_commit = None;
         let mut batch = std::mem::take(&mut self.queue);
-        while !batch.is_empty() {
+        loop {
+            // The jobs of inboxes keep their order, even if the gap ends meanwhile.
+            let is_in_gap = !self.queue.is_empty() || !self.inbox_gaps.remaining(Instant::now()).is_zero();
+            if is_in_gap {
+                self.queue.extend(batch.extract_if(.., |entry| entry.kind.inbox_load().is_some()));
+            }
+            if batch.is_empty() {
+                break;
+            }
             batch = self.commit(batch).await;
         }
         self.heartbeat.set_idle();
@@ -345,6 +380,9 @@ impl WriterState {
         if let Some(holder) = result.holder {
             metrics.lock_held(holder, result.hold_time);
         }
+        if let Some((held, load)) = result.inbox_work.clone() {
+            self.inbox_gaps.record(held, load, || is_alone(store));
+        }
         match &result.fault {
             Some(fault) if fault.is_fatal() => store.record_if_fatal(fault),
             Some(fault) => self.stall.report_unwritable(fault, store, shared_status),
@@ -391,14 +429,21 @@ impl WriterState {
     }
 }
 
+/// Returns whether it is certain that nobody else has the database open.
+fn is_alone(store: &Store) -> bool {
+    !store.writes().is_embedded() && !locks::is_open_elsewhere(store.path())
+}
+
 #[cfg(test)]
 mod tests {
     use super::transaction::checkpoint_if_needed;
     use super::*;
     use crate::daemon::SystemClock;
+    use crate::database::commit_watcher::{self, CommitSource};
     use crate::database::pool::StoreOptions;
     use outboxd_core::maintenance;
     use outboxd_core::sqlite::wal;
+    use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
 
     async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();
@@ -526,17 +571,60 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn delayed_jobs_are_committed_when_the_writer_stops() {
-        let (_dir, store) = store().await;
-        let args = WriterArgs {
+    fn args(store: Store) -> WriterArgs {
+        WriterArgs {
             store,
             shared_status: SharedDatabaseStatus::default(),
             metrics: Metrics::new(),
             clock: Arc::new(SystemClock),
             durability: Durability { record_results: Synchronous::Full, barrier: true },
-        };
-        let (actor, task) = Actor::spawn(None, WriterActor, args).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_jobs_of_inboxes_wait_for_the_end_of_their_gap() {
+        use JobKind::{Apply, ApplyBacklog, ApplyFew, Enqueue, Lease, Operate, Retry};
+        let (_dir, store) = store().await;
+        let mut writer = WriterState::new(args(store));
+        let now = Instant::now();
+        writer.inbox_gaps.record(now..now + Duration::from_secs(3_600), InboxLoad::Backlog, || false);
+        let ran = Arc::new(Mutex::new(Vec::new()));
+        let mut responses = Vec::new();
+        for kind in [ApplyBacklog, Lease, Retry, Enqueue, ApplyFew, Operate, Apply] {
+            let ran = Arc::clone(&ran);
+            let work = move |_: &Transaction<'_>| {
+                ran.lock().push(kind);
+                Ok(())
+            };
+            let (reply, response) = oneshot::channel();
+            responses.push(response);
+            writer.queue.push(QueuedJob {
+                kind,
+                job: Box::new(TypedJob { work, result: None, reply }),
+                run_alone: false,
+            });
+        }
+        writer.commit_all().await;
+        assert_eq!(*ran.lock(), [Lease, Enqueue, Operate]);
+        while !writer.queue.is_empty() {
+            writer.inbox_gaps = InboxGaps::default();
+            writer.commit_all().await;
+        }
+        assert_eq!(ran.lock()[3..], [ApplyBacklog, Retry, ApplyFew, Apply]);
+    }
+
+    #[tokio::test]
+    async fn embedded_daemon_is_never_alone() {
+        let (_dir, store) = store().await;
+        assert!(is_alone(&store));
+        let _watcher = commit_watcher::spawn(&store, CommitSource::Embedded, false, |_| ()).unwrap();
+        assert!(!is_alone(&store));
+    }
+
+    #[tokio::test]
+    async fn delayed_jobs_are_committed_when_the_writer_stops() {
+        let (_dir, store) = store().await;
+        let (actor, task) = Actor::spawn(None, WriterActor, args(store)).await.unwrap();
         let writer = Writer::default();
         writer.set(actor.clone());
         let job = |tx: &Transaction<'_>| Ok(tx.execute("DELETE FROM processed_events", [])?);

@@ -6,6 +6,7 @@
 //! - While another process is writing, the relay holds the write lock for shorter periods and leaves longer gaps.
 //! - The watcher sends no further notification until the relay has begun to read after the previous one.
 
+pub mod inbox_gaps;
 pub mod pacer;
 pub(crate) mod policy;
 pub mod yielder;
@@ -47,6 +48,7 @@ struct State {
     last_seq: Option<Seq>,
     /// The rows that the relay changed recently, minus [`OUTRUN_FACTOR`] for each new event.
     lead: i64,
+    is_embedded: bool,
 }
 
 /// How long the relay aims to hold the lock while another process is writing. SQLite's default busy handler sleeps for
@@ -71,6 +73,16 @@ pub struct WriteGuard<'a> {
 impl WriteTracker {
     /// How long after an external commit another process still counts as writing.
     pub const EXTERNAL_WRITER_WINDOW: Duration = Duration::from_secs(1);
+
+    /// Records that the daemon runs inside another program, whose connections hold no locks that it could see.
+    pub fn mark_embedded(&self) {
+        self.state.lock().is_embedded = true;
+    }
+
+    /// Returns whether [`Self::mark_embedded`] was called.
+    pub fn is_embedded(&self) -> bool {
+        self.state.lock().is_embedded
+    }
 
     /// Records that the writer is waiting for the lock. A retry keeps the original start time.
     pub fn start_lock_wait(&self) {

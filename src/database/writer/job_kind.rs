@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::telemetry::metrics::WriteLockHolder;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::sqlite::connection::Synchronous;
+use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
 
 /// The kind of a write job, which determines its urgency, its durability and its label in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +20,10 @@ pub enum JobKind {
     Apply,
     /// A few inbound events, with no backlog behind them.
     ApplyFew,
+    /// Inbound events of an inbox that is behind its stream, or that retries waiting events.
+    ApplyBacklog,
+    /// An operator's retry of dead letters or waiting events.
+    Retry,
     Asset,
     Enqueue,
     /// A batch from the change log of another file.
@@ -43,7 +48,8 @@ impl JobKind {
 
     /// Returns whether the job's commit can be lost without losing an event, the effect of an event, or an erasure.
     pub(super) fn is_expendable(self) -> bool {
-        self.is_relay_internal() || matches!(self, JobKind::Leadership | JobKind::Prune | JobKind::Operate)
+        self.is_relay_internal()
+            || matches!(self, JobKind::Leadership | JobKind::Prune | JobKind::Operate | JobKind::Retry)
     }
 
     /// Returns whether the job runs without a savepoint, so that its failure aborts the whole transaction.
@@ -54,16 +60,25 @@ impl JobKind {
         self.is_relay_internal() || self == JobKind::Capture
     }
 
+    /// Returns `None` unless the job is one of those that leave the inbox's gaps.
+    pub(super) fn inbox_load(self) -> Option<InboxLoad> {
+        match self {
+            JobKind::Apply | JobKind::ApplyFew => Some(InboxLoad::KeepingUp),
+            JobKind::ApplyBacklog | JobKind::Retry => Some(InboxLoad::Backlog),
+            _ => None,
+        }
+    }
+
     /// Returns the metrics label for the time that this job holds the write lock.
     pub(super) fn holder(self) -> WriteLockHolder {
         match self {
             JobKind::Lease | JobKind::Record(_) | JobKind::Release | JobKind::Webhook | JobKind::Leadership => {
                 WriteLockHolder::relay
             }
-            JobKind::Apply | JobKind::ApplyFew => WriteLockHolder::inbox,
+            JobKind::Apply | JobKind::ApplyFew | JobKind::ApplyBacklog => WriteLockHolder::inbox,
             JobKind::Asset | JobKind::Enqueue | JobKind::Capture => WriteLockHolder::ingest,
             JobKind::Prune => WriteLockHolder::retention,
-            JobKind::Operate | JobKind::Erase => WriteLockHolder::operator,
+            JobKind::Operate | JobKind::Retry | JobKind::Erase => WriteLockHolder::operator,
         }
     }
 
@@ -133,9 +148,13 @@ impl Durability {
             }
             // Only the next step of the erasure depends on it.
             JobKind::Erase => SyncPoint::BeforeReply,
-            JobKind::Apply | JobKind::ApplyFew | JobKind::Asset | JobKind::Enqueue | JobKind::Operate => {
-                SyncPoint::AtCommit
-            }
+            JobKind::Apply
+            | JobKind::ApplyFew
+            | JobKind::ApplyBacklog
+            | JobKind::Retry
+            | JobKind::Asset
+            | JobKind::Enqueue
+            | JobKind::Operate => SyncPoint::AtCommit,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! One transaction of the writer, from the wait for the lock to the checkpoint. It runs on a blocking thread.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -19,6 +20,7 @@ use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::CachedStatements;
 use outboxd_core::sqlite::wal::{self, WalCommit};
 use outboxd_core::sqlite::writes::WriteGuard;
+use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
 
 /// The result of one transaction.
 #[derive(Default)]
@@ -29,6 +31,8 @@ pub(super) struct TransactionResult {
     /// How long the write lock was held.
     pub(super) hold_time: Duration,
     pub(super) holder: Option<WriteLockHolder>,
+    /// When the lock was held, if that was for an inbox.
+    pub(super) inbox_work: Option<(Range<Instant>, InboxLoad)>,
     /// The hold time plus the time returned by [`checkpoint_if_needed`].
     pub(super) cost: Duration,
     /// Whether changed rows were committed.
@@ -191,7 +195,16 @@ impl<'a> OwnWrite<'a> {
             let has_new_events = || highest_seq(conn).ok() != self.last_seq;
             mute_guard.unmute(|| store.holders().is_writing() || has_other_commit() || has_new_events());
         }
-        TransactionResult { data_version: self.data_version, hold_time, cost: hold_time, holder, ..Default::default() }
+        let inbox_load = ran.iter().filter_map(|entry| entry.kind.inbox_load()).max();
+        let inbox_work = inbox_load.map(|load| (self.started..self.started + hold_time, load));
+        TransactionResult {
+            data_version: self.data_version,
+            hold_time,
+            cost: hold_time,
+            holder,
+            inbox_work,
+            ..Default::default()
+        }
     }
 }
 
