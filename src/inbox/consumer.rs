@@ -31,11 +31,13 @@ use commit_log::CommitLog;
 pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
 use outboxd_core::inbox::apply::{ApplyResult, InboundBatch, session};
-use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
+use outboxd_core::inbox::consumer::{
+    ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, Pace,
+};
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
-use outboxd_core::inbox::store::waiting::WaitingSummary;
+use outboxd_core::inbox::store::waiting::summary::WaitingSummary;
 use outboxd_core::inbox::store::{durables, position};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
@@ -71,7 +73,7 @@ pub enum ConsumerMsg {
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
     Reconfigure(Arc<Inbox>),
-    /// Stops pulling, and replies once everything in flight has been applied and acknowledged.
+    /// Stops pulling, and replies once the drain has ended and the results of HTTP deliveries are recorded.
     Quiesce(RpcReplyPort<()>),
 }
 
@@ -148,7 +150,7 @@ impl Actor for Consumer {
             ConsumerMsg::ReadReplay(reply) => state.read_replay(reply),
             ConsumerMsg::ResumeReplay(obstacle, reply) => state.resume_replay(obstacle, reply),
             ConsumerMsg::StreamLoss => state.record_loss(),
-            ConsumerMsg::Reconfigure(inbox) => state.args.inbox = inbox,
+            ConsumerMsg::Reconfigure(inbox) => state.reconfigure(inbox),
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
         }
         state.start_deliveries();
@@ -220,6 +222,11 @@ impl ConsumerState {
         self.step(ConsumerInput::Batch(batch, receipt));
     }
 
+    fn reconfigure(&mut self, inbox: Arc<Inbox>) {
+        self.args.inbox = inbox;
+        self.step(ConsumerInput::Reconfigured);
+    }
+
     fn on_operator_change(&mut self) {
         self.check_replay();
         self.step(ConsumerInput::WaitingChanged);
@@ -289,7 +296,11 @@ impl ConsumerState {
 
     /// Runs a job on the writer, and sends the result back to this actor.
     fn submit(&self, job: ConsumerJob) {
-        let kind = if job.may_wait() { JobKind::ApplyFew } else { JobKind::Apply };
+        let kind = match job.pace {
+            Pace::MayWait => JobKind::ApplyFew,
+            Pace::Prompt => JobKind::Apply,
+            Pace::Backlog => JobKind::ApplyBacklog,
+        };
         let inbox = Arc::clone(&self.args.inbox);
         let clock = Arc::clone(&self.args.context.clock);
         let writer = self.args.context.writer.clone();
@@ -310,16 +321,18 @@ impl ConsumerState {
 
     /// Updates the metrics, the log and the status after a commit.
     fn report(&mut self, result: ApplyResult, became_full: bool) {
-        let durable = &self.args.inbox.settings.durable;
-        self.commits.record(durable, &self.args.context.metrics, &result);
+        self.commits.record(&self.args.inbox.settings.durable, &self.args.context.metrics, &result);
         if result.ended_replay.is_some() {
             self.check_replay();
         }
-        if result.waiting.awaiting_delivery > 0 {
+        self.offer_deliveries(result.waiting_changes.ready_for_delivery);
+        // An operator's retry queues events without the consumer.
+        if result.waiting.is_recounted && result.waiting.has_deliveries {
             self.http.expect_more();
         }
         self.waiting = result.waiting;
         if became_full {
+            let durable = &self.args.inbox.settings.durable;
             let events = self.waiting.events;
             let reason = self.waiting_reason();
             tracing::error!(durable, events, reason, "inbox: too many events are waiting; {BACKPRESSURE_NOTE}");
@@ -329,11 +342,11 @@ impl ConsumerState {
 
     /// Returns why events are waiting. It is empty if they are only queued for HTTP delivery.
     fn waiting_reason(&self) -> String {
-        let WaitingSummary { events, reason, .. } = &self.waiting;
+        let reason = self.waiting.reason();
         let retry_reason = if reason.is_empty() { self.http.retry_reason() } else { None };
         match self.http.problem().as_deref().or(retry_reason) {
-            Some(http_reason) if *events > 0 => http_reason.to_owned(),
-            _ => reason.clone(),
+            Some(http_reason) if self.waiting.events > 0 => http_reason.to_owned(),
+            _ => reason.to_owned(),
         }
     }
 
@@ -344,7 +357,7 @@ impl ConsumerState {
         let events = self.waiting.events;
         let reason = self.waiting_reason();
         let problem = if self.machine.is_full() { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
-        let is_flowing = problem.is_empty() && self.waiting.awaiting_delivery > 0;
+        let is_flowing = problem.is_empty() && self.waiting.has_deliveries;
         let (waiting, to_post) = if is_flowing { (0, events) } else { (events, 0) };
         let before = self.args.context.shared_status.update_inbox(durable, |status| {
             status.trouble = problem;

@@ -42,7 +42,8 @@ use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::earlier_durables::EarlierDurables;
 use crate::inbox::store::replay::{self, Replay};
 use crate::inbox::store::skipped::{self, SkippedCounts};
-use crate::inbox::store::waiting::{self, WaitingSummary};
+use crate::inbox::store::waiting;
+use crate::inbox::store::waiting::summary::{WaitingChanges, WaitingSummary};
 use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
@@ -90,8 +91,13 @@ pub struct ApplyResult {
     pub emptied: u64,
     /// The aggregate and version of each handled event that has both.
     pub versions: Vec<(String, i64)>,
-    /// The waiting events after this transaction.
+    pub waiting_changes: WaitingChanges,
+    /// The waiting events after this transaction. The consumer's job fills it in.
     pub waiting: WaitingSummary,
+    /// The schema cookie at the start of a retry. The consumer's job fills it in too.
+    pub schema_cookie: Option<i64>,
+    /// Where the next retry continues its recheck of the blocked events, if that is unfinished.
+    pub blocked_after: Option<i64>,
     pub copy_notices: Vec<CopyNotice>,
     /// A resync has rows left to check, which [`retries::retry_waiting`] does.
     pub is_sweeping: bool,
@@ -276,8 +282,7 @@ impl<'a> ApplyJob<'a> {
         self.update_counters(&dispositions)?;
         let copy_notices = self.finish_copies()?;
         let is_sweeping = self.is_copy && self.copies.is_sweeping(self.tx, self.inbox)?;
-        let waiting = waiting::summary(self.tx, self.inbox.name())?;
-        Ok(ApplyResult { dispositions, waiting, copy_notices, is_sweeping, ..self.result })
+        Ok(ApplyResult { dispositions, copy_notices, is_sweeping, ..self.result })
     }
 }
 

@@ -14,12 +14,18 @@
 //! If a healthy database rejects a batch or a retry, a [`search`] finds the event against which the failure is counted.
 //!
 //! The state can be lost at any time, because a new session starts from the position in the database.
+//!
+//! # Shutdown
+//!
+//! For [`DRAIN_TIME`], work goes on as usual. After that, or at once if too many events are waiting, the consumer stops
+//! at the end of its running transaction, even inside a batch. It then only records the results of HTTP deliveries.
 
 mod active_batch;
 pub mod deliveries;
 pub mod endpoint;
 mod job;
 pub mod raw_headers;
+mod rechecks;
 mod retries;
 mod search;
 pub mod version_tracker;
@@ -31,15 +37,19 @@ use crate::backoff::doubled;
 use crate::event::Millis;
 use crate::inbox::apply::retries::CompletedDelivery;
 use crate::inbox::apply::{ApplyResult, InboundBatch};
+use crate::inbox::store::waiting::summary::PreviousSummary;
 use crate::inbox::types::AckAction;
 use crate::sqlite::error::{Result, StoreError};
 use active_batch::{ActiveBatch, Recovery};
-pub use job::ConsumerJob;
+pub use job::{ConsumerJob, ConsumerWork, Pace};
 use retries::RetrySchedule;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// How long a consumer that shuts down continues with the batches that it has pulled.
+pub const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// An event or command for a consumer. `R` is the receipt by which the caller acknowledges a batch.
 #[derive(Debug)]
@@ -57,9 +67,11 @@ pub enum ConsumerInput<R> {
     Tick,
     /// An operator has retried or discarded a dead letter.
     WaitingChanged,
+    /// The configuration was reloaded, so the handlers may have changed.
+    Reconfigured,
     /// The HTTP delivery of a waiting event has a result.
     Delivered(CompletedDelivery),
-    /// The daemon shuts down. Batches and results that still arrive are written, unless too many events are waiting.
+    /// The daemon shuts down.
     Drain,
 }
 
@@ -98,12 +110,22 @@ enum Activity<R> {
     Idle,
     /// A part of the batch is with the writer.
     Applying(ActiveBatch<R>),
-    /// The batch could not be written, and is tried again at this monotonic time.
-    BackingOff(ActiveBatch<R>, Duration),
+    /// The next part of the batch is written at this monotonic time, which is in the future after a failure.
+    Between(ActiveBatch<R>, Duration),
     /// A retry of waiting events is with the writer. It includes the first `deliveries` completed deliveries.
     Retrying {
         deliveries: usize,
     },
+}
+
+/// How far a shutdown has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Running,
+    /// Work goes on until this monotonic time.
+    Draining(Duration),
+    /// Only the results of HTTP deliveries are still written.
+    Stopped,
 }
 
 /// The decisions of one inbox's consumer.
@@ -111,9 +133,9 @@ enum Activity<R> {
 pub struct ConsumerStateMachine<R> {
     /// Whether any new work may begin. A standby begins none.
     is_active: bool,
-    is_draining: bool,
-    /// Too many events are waiting, so no new batch is applied.
-    is_full: bool,
+    phase: Phase,
+    /// The waiting events after the last commit. While they are too many, no new batch is applied.
+    latest: PreviousSummary,
     activity: Activity<R>,
     /// The source limits the number of batches that it hands over.
     queue: VecDeque<(InboundBatch, R)>,
@@ -130,8 +152,8 @@ impl<R> Default for ConsumerStateMachine<R> {
     fn default() -> Self {
         Self {
             is_active: false,
-            is_draining: false,
-            is_full: false,
+            phase: Phase::Running,
+            latest: PreviousSummary::default(),
             activity: Activity::Idle,
             queue: VecDeque::new(),
             completed: Vec::new(),
@@ -149,19 +171,21 @@ impl<R> ConsumerStateMachine<R> {
         match input {
             ConsumerInput::Start => {
                 self.is_active = true;
-                self.retries.make_due(environment);
+                self.retries.start_over(environment);
             }
             ConsumerInput::StandBy => {
-                self.is_active = self.is_draining;
+                self.is_active = self.phase != Phase::Running;
                 self.queue.clear();
             }
             ConsumerInput::Batch(batch, receipt) => self.queue.push_back((batch, receipt)),
             ConsumerInput::Written(result) => self.on_written(result, environment),
             ConsumerInput::Tick => self.wake_at = None,
-            ConsumerInput::WaitingChanged => self.retries.make_due(environment),
+            ConsumerInput::WaitingChanged => self.retries.on_operator_change(environment),
+            ConsumerInput::Reconfigured => self.retries.start_over(environment),
             ConsumerInput::Delivered(delivery) => self.completed.push(delivery),
-            ConsumerInput::Drain => self.drain(),
+            ConsumerInput::Drain => self.phase = Phase::Draining(environment.monotonic + DRAIN_TIME),
         }
+        self.stop_if_drained(environment);
         self.start_due_work(environment);
         self.request_tick();
         std::mem::take(&mut self.effects)
@@ -169,7 +193,7 @@ impl<R> ConsumerStateMachine<R> {
 
     /// Returns whether so many events are waiting that no new batch is applied.
     pub fn is_full(&self) -> bool {
-        self.is_full
+        self.latest.is_full
     }
 
     /// Returns the results of HTTP deliveries that are not committed yet.
@@ -177,27 +201,40 @@ impl<R> ConsumerStateMachine<R> {
         &self.completed
     }
 
-    fn drain(&mut self) {
-        self.is_draining = true;
-        if self.is_full {
-            self.queue.clear();
-            self.effects.push(ConsumerEffect::Unsubscribe);
+    /// Ends a drain, unless a part of a batch is with the writer.
+    fn stop_if_drained(&mut self, environment: ConsumerEnv) {
+        let Phase::Draining(deadline) = self.phase else { return };
+        let is_over = self.is_full() || deadline <= environment.monotonic;
+        if !is_over || matches!(self.activity, Activity::Applying(_)) {
+            return;
+        }
+        self.phase = Phase::Stopped;
+        self.effects.push(ConsumerEffect::Unsubscribe);
+        // The receipts are kept, because the source would report a dropped one as a failure.
+        match std::mem::replace(&mut self.activity, Activity::Idle) {
+            Activity::Between(batch, _) => self.queue.push_front(batch.into_parts()),
+            unchanged => self.activity = unchanged,
         }
     }
 
     fn start_due_work(&mut self, environment: ConsumerEnv) {
         match std::mem::replace(&mut self.activity, Activity::Idle) {
             Activity::Idle if self.is_active => self.start_next(environment),
-            Activity::BackingOff(batch, until) if until <= environment.monotonic => self.write(batch, environment),
+            Activity::Between(batch, until) if until <= environment.monotonic => self.write(batch, environment),
             unchanged => self.activity = unchanged,
         }
     }
 
     fn start_next(&mut self, environment: ConsumerEnv) {
-        let has_batch = !self.queue.is_empty() && !self.is_full;
+        let is_stopped = self.phase == Phase::Stopped;
+        if is_stopped && self.completed.is_empty() {
+            return;
+        }
+        let has_batch = !self.queue.is_empty() && !self.is_full() && !is_stopped;
         let can_record = !self.completed.is_empty() && self.retries.can_record_deliveries(has_batch, environment);
         if self.retries.is_due(environment) || can_record {
-            let (job, deliveries) = self.retries.begin(&self.completed, environment);
+            let max_events = if is_stopped { self.completed.len() } else { usize::MAX };
+            let (job, deliveries) = self.retries.begin(&self.completed, max_events, &self.latest, environment);
             self.effects.push(ConsumerEffect::Write(job));
             self.activity = Activity::Retrying { deliveries };
         } else if has_batch && let Some((batch, receipt)) = self.queue.pop_front() {
@@ -206,18 +243,22 @@ impl<R> ConsumerStateMachine<R> {
     }
 
     /// Submits the next part of a batch.
-    fn write(&mut self, mut batch: ActiveBatch<R>, environment: ConsumerEnv) {
+    fn write(&mut self, batch: ActiveBatch<R>, environment: ConsumerEnv) {
         // Delaying the commit would also delay the results of HTTP deliveries.
         let is_only_work = self.queue.is_empty() && !environment.has_http_handler;
-        self.effects.push(ConsumerEffect::Write(batch.next_job(is_only_work, environment.now)));
+        let pace = batch.pace(is_only_work, environment.now);
+        let job = ConsumerJob { work: batch.next_work(), pace, previous: Some(self.latest.clone()) };
+        self.effects.push(ConsumerEffect::Write(job));
         self.activity = Activity::Applying(batch);
     }
 
     fn request_tick(&mut self) {
-        let deadline = match &self.activity {
-            Activity::BackingOff(_, until) => Some(*until),
-            Activity::Idle if self.is_active => self.retries.next_at(),
-            Activity::Idle | Activity::Applying(_) | Activity::Retrying { .. } => None,
+        let has_retries = self.is_active && (self.phase != Phase::Stopped || !self.completed.is_empty());
+        let deadline = match (&self.activity, self.phase) {
+            (Activity::Between(_, until), Phase::Draining(deadline)) => Some(deadline.min(*until)),
+            (Activity::Between(_, until), _) => Some(*until),
+            (Activity::Idle, _) if has_retries => self.retries.next_at(),
+            (Activity::Idle | Activity::Applying(_) | Activity::Retrying { .. }, _) => None,
         };
         if let Some(at) = deadline
             && self.wake_at != deadline
@@ -234,43 +275,45 @@ impl<R> ConsumerStateMachine<R> {
             (Activity::Retrying { deliveries }, Ok(result)) => {
                 self.completed.drain(..deliveries);
                 self.retries.on_committed(&result, environment);
-                self.report(result);
+                self.report(result, environment);
             }
             (Activity::Retrying { deliveries }, Err(error)) => {
                 self.retries.on_failed(&error, deliveries > 0, environment)
             }
-            (unchanged @ (Activity::Idle | Activity::BackingOff(..)), _) => self.activity = unchanged,
+            (unchanged @ (Activity::Idle | Activity::Between(..)), _) => self.activity = unchanged,
         }
     }
 
     fn on_batch_committed(&mut self, mut batch: ActiveBatch<R>, result: ApplyResult, environment: ConsumerEnv) {
         self.backoff = INITIAL_BACKOFF;
-        self.retries.schedule(&result, environment);
         batch.on_committed(&result.dispositions);
-        self.report(result);
+        self.report(result, environment);
         if batch.is_finished() {
             self.effects.push(ConsumerEffect::Acknowledge(batch.receipt, batch.acks));
         } else {
-            self.write(batch, environment);
+            self.activity = Activity::Between(batch, environment.monotonic);
         }
     }
 
     fn on_batch_failed(&mut self, mut batch: ActiveBatch<R>, error: StoreError, environment: ConsumerEnv) {
         match batch.on_failed(&error) {
             Recovery::Abandon => self.effects.push(ConsumerEffect::Abandon(batch.receipt, error)),
-            Recovery::WriteNow => self.write(batch, environment),
+            Recovery::WriteNow => self.activity = Activity::Between(batch, environment.monotonic),
             Recovery::BackOff => {
                 self.effects.push(ConsumerEffect::WriteFailed(error));
-                self.activity = Activity::BackingOff(batch, environment.monotonic + self.backoff);
+                self.activity = Activity::Between(batch, environment.monotonic + self.backoff);
                 self.backoff = doubled(self.backoff, 1, MAX_BACKOFF);
             }
         }
     }
 
-    fn report(&mut self, result: ApplyResult) {
-        let was_full = self.is_full;
-        self.is_full = result.waiting.is_full(was_full);
-        self.effects.push(ConsumerEffect::Committed { result, became_full: self.is_full && !was_full });
+    /// Reports a commit, and schedules the next retry.
+    fn report(&mut self, result: ApplyResult, environment: ConsumerEnv) {
+        let was_full = self.is_full();
+        let is_full = result.waiting.is_full(was_full);
+        self.latest = PreviousSummary { waiting: result.waiting.clone(), is_full };
+        self.retries.schedule(&self.latest, result.is_sweeping, environment);
+        self.effects.push(ConsumerEffect::Committed { result, became_full: is_full && !was_full });
     }
 }
 

@@ -65,6 +65,8 @@ pub enum Wait {
     Delivery,
     /// The time of its next attempt.
     Retry { at: Millis, reason: String },
+    /// A change of the schema or the handlers. The event has no timer.
+    Blocked { reason: String },
     /// An operator. The event is the dead letter with this id, and holds its aggregate.
     Held { letter: i64, reason: String },
 }
@@ -78,12 +80,16 @@ impl Wait {
         Self::Retry { at: now.saturating_add(delay), reason: text::sanitize_reason(reason) }
     }
 
+    pub(crate) fn blocked(reason: &str) -> Self {
+        Self::Blocked { reason: text::sanitize_reason(reason) }
+    }
+
     /// Returns what is in the event's way. A delivery has no obstacle.
     pub fn reason(&self) -> Option<&str> {
         match self {
             Self::Behind => Some(Self::BEHIND),
             Self::Delivery => None,
-            Self::Retry { reason, .. } | Self::Held { reason, .. } => Some(reason),
+            Self::Retry { reason, .. } | Self::Blocked { reason } | Self::Held { reason, .. } => Some(reason),
         }
     }
 }
@@ -275,7 +281,7 @@ impl HandlerRetryPolicy {
     }
 }
 
-/// How often a message is rechecked while it is blocked by something else, such as a missing table.
+/// How often a consumer with waiting events looks for changes, such as a new table, and retries a displaced row.
 pub const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum delay between two attempts, even if the system clock has been changed.

@@ -42,7 +42,7 @@ pub(super) struct HttpDeliveries {
     client: DeliveryClient,
     endpoint: EndpointState,
     outage_since: Millis,
-    /// Whether the database may have more eligible rows.
+    /// Whether the database may have eligible rows that no commit of the consumer has reported.
     has_more: bool,
     is_reading: bool,
     /// Dropping the consumer aborts these requests.
@@ -136,19 +136,20 @@ impl ConsumerState {
         });
     }
 
-    /// Queues the prefetched rows whose results are not waiting for the writer.
     pub(super) fn on_prefetched(&mut self, result: Result<Vec<i64>>) {
-        let posts = &mut self.http;
-        posts.is_reading = false;
+        self.http.is_reading = false;
         match result {
-            Ok(ids) => {
-                let completed = self.machine.unrecorded_deliveries();
-                let is_completed = |id: &i64| completed.iter().any(|posted| posted.id == *id);
-                posts.endpoint.offer(ids.into_iter().filter(|id| !is_completed(id)));
-            }
-            // The next retry of waiting events sets `has_more` again.
+            Ok(ids) => self.offer_deliveries(ids),
+            // The next recount sets `has_more` again.
             Err(error) => tracing::warn!(error = chain(&error), "inbox: cannot read the events awaiting HTTP delivery"),
         }
+    }
+
+    /// Queues the rows whose results are not waiting for the writer.
+    pub(super) fn offer_deliveries(&mut self, ids: Vec<i64>) {
+        let completed = self.machine.unrecorded_deliveries();
+        let is_completed = |id: &i64| completed.iter().any(|posted| posted.id == *id);
+        self.http.endpoint.offer(ids.into_iter().filter(|id| !is_completed(id)));
     }
 
     fn spawn_delivery(&mut self, id: i64) {

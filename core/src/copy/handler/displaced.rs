@@ -132,7 +132,8 @@ pub(super) fn store(
     let lane = lane(plan, row);
     let inbox = context.settings.stored_name();
     let entry = Entry { id: None, inbox, lane: Some(&lane), stream: context.stream, message: &message, failures: 0 };
-    Ok(waiting::upsert(tx, &entry, &wait, context.now)?)
+    waiting::upsert(tx, &entry, &wait, context.now)?;
+    Ok(())
 }
 
 /// Writes a displaced row back to its table. The event is blocked while the conflict lasts.

@@ -132,7 +132,7 @@ impl ApplyJob<'_> {
 
     /// Disposes of a message that is no event.
     fn reject(&mut self, message: &InboundMessage, origin: Origin, cause: &DeadLetterCause) -> Result<Disposition> {
-        self.remove_row(origin)?;
+        self.remove_row(origin.row())?;
         if is_delete_marker(message) {
             return Ok(Disposition::Skipped);
         }
@@ -161,7 +161,7 @@ impl ApplyJob<'_> {
                      or discard the event",
                     event.event_type
                 );
-                return Ok(Outcome::Wait(self.recheck(&reason)));
+                return Ok(Outcome::Wait(Wait::blocked(&reason)));
             }
         };
         if self.is_behind(candidate)? {
@@ -198,7 +198,7 @@ impl ApplyJob<'_> {
                 self.result.skipped.own += u64::from(disposition == Disposition::Skipped);
                 Outcome::Done(disposition)
             }
-            Err(HandlerError::Blocked(reason)) => Outcome::Wait(self.recheck(&reason)),
+            Err(HandlerError::Blocked(reason)) => Outcome::Wait(Wait::blocked(&reason)),
             Err(HandlerError::Failed(reason)) if !self.counts_failures => Outcome::Wait(self.recheck(&reason)),
             Err(HandlerError::Failed(reason)) => {
                 match self.inbox.settings.retry.after_failure(origin.failures(), &reason) {
@@ -216,7 +216,7 @@ impl ApplyJob<'_> {
         })
     }
 
-    /// Returns the wait for an obstacle that is not the event's fault.
+    /// Returns the wait after a failure that does not count.
     pub(super) fn recheck(&self, reason: &str) -> Wait {
         Wait::retry(self.now, RECHECK_INTERVAL, reason)
     }
@@ -231,8 +231,14 @@ impl ApplyJob<'_> {
             message: candidate.message,
             failures,
         };
-        waiting::upsert(self.tx, &entry, &wait, self.now)?;
+        let row = waiting::upsert(self.tx, &entry, &wait, self.now)?;
         self.has_waiting = true;
+        let changes = &mut self.result.waiting_changes;
+        match &wait {
+            Wait::Delivery => changes.ready_for_delivery.push(row),
+            Wait::Held { reason, .. } => changes.held_reason = Some(reason.clone()),
+            Wait::Behind | Wait::Retry { .. } | Wait::Blocked { .. } => {}
+        }
         Ok(Disposition::Waiting(wait))
     }
 
@@ -246,7 +252,7 @@ impl ApplyJob<'_> {
             }
             self.store_dead_letter(candidate.message, Some(event), cause)?;
         }
-        self.remove_row(candidate.origin)?;
+        self.remove_row(candidate.origin.row())?;
         if matches!(disposition, Stale | Unchanged) {
             self.result.first_stale.get_or_insert_with(|| StaleEvent {
                 event_type: event.event_type.to_string(),
@@ -259,7 +265,10 @@ impl ApplyJob<'_> {
         Ok(disposition)
     }
 
-    fn remove_row(&self, origin: Origin) -> Result<()> {
-        origin.row().map_or(Ok(()), |row| waiting::remove(self.tx, row))
+    pub(super) fn remove_row(&mut self, row: Option<i64>) -> Result<()> {
+        if let Some(row) = row {
+            self.result.waiting_changes.removed.extend(waiting::remove(self.tx, row)?);
+        }
+        Ok(())
     }
 }

@@ -53,28 +53,45 @@ pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<(InboundM
     Ok(waiting::get(conn, id)?.filter(|due| due.awaits_delivery).map(|due| (due.message, due.failures)))
 }
 
-/// Records the `completed` HTTP deliveries, then retries the waiting events that are due, including those that were
-/// just unblocked, and continues the sweeps of resyncs.
+/// The work of one transaction on the waiting events.
+#[derive(Clone, Debug, Default)]
+pub struct RetryRequest {
+    /// The HTTP deliveries to record.
+    pub completed: Vec<CompletedDelivery>,
+    /// Rechecks the [blocked](Wait::Blocked) events with higher ids too.
+    pub blocked_after: Option<i64>,
+    /// The maximum number of events in total.
+    pub limit: usize,
+    /// As for [`apply`](super::apply).
+    pub forced_failure: Option<String>,
+}
+
+/// Returns whether [`retry_waiting`] has anything to do.
+pub(crate) fn has_work(tx: &Transaction<'_>, inbox: &Inbox, request: &RetryRequest, now: Millis) -> Result<bool> {
+    if !request.completed.is_empty() || waiting::has_due(tx, inbox.name(), now)? {
+        return Ok(true);
+    }
+    if request.blocked_after.is_some() && waiting::has_blocked(tx, inbox.name())? {
+        return Ok(true);
+    }
+    Ok(inbox.settings.is_copy() && inbox.copier.begin(tx, &inbox.settings)?.is_sweeping(tx, inbox)?)
+}
+
+/// Records the completed HTTP deliveries, then retries the waiting events that are due, including those that were just
+/// unblocked, and continues the sweeps of resyncs.
 ///
-/// Processes at most `limit` events in total. `forced_failure` and the errors are as for [`apply`](super::apply).
-pub fn retry_waiting(
+/// The errors are as for [`apply`](super::apply).
+pub(crate) fn retry_waiting(
     tx: &Transaction<'_>,
     inbox: &Inbox,
-    completed: &[CompletedDelivery],
-    limit: usize,
-    forced_failure: Option<&str>,
+    request: &RetryRequest,
     now: Millis,
 ) -> Result<ApplyResult> {
+    let RetryRequest { ref completed, blocked_after, limit, .. } = *request;
+    let forced_failure = request.forced_failure.as_deref();
     let mut job = ApplyJob::new(tx, inbox, "".into(), now)?;
+    job.result.blocked_after = blocked_after;
     let mut dispositions = Vec::new();
-    waiting::clamp_retry_times(tx, inbox.name(), now)?;
-    let hold = inbox.settings.block_on_dead;
-    // With `block_on_dead` this scans all dead letters, so it only runs when there is no other work.
-    let is_idle =
-        || -> Result<bool> { Ok(completed.is_empty() && waiting::next_due(tx, inbox.name(), now)?.is_none()) };
-    if !hold || is_idle()? {
-        waiting::unblock_resolved(tx, inbox.name(), hold)?;
-    }
     for CompletedDelivery { id, event, outcome } in completed.iter().take(limit) {
         // Another daemon may have processed the row, or a restore may have replaced it or put it behind another one.
         let Some(row) = waiting::get(tx, *id)? else { continue };
@@ -94,7 +111,7 @@ pub fn retry_waiting(
     let mut resume_due = |job: &mut ApplyJob<'_>| -> Result<()> {
         while dispositions.len() < limit
             && !job.is_over_budget()
-            && let Some(due) = waiting::next_due(tx, inbox.name(), now)?
+            && let Some(due) = job.next_to_retry()?
         {
             dispositions.push(job.resume(due, forced_failure)?);
         }
@@ -206,6 +223,25 @@ impl ApplyJob<'_> {
         })
     }
 
+    /// Returns the next waiting event to process, and advances the recheck of the blocked events.
+    ///
+    /// During a recheck, an event that was behind another one follows it at once. Events with a timer wait for the end
+    /// of the recheck, so that time does not change which event is first, and therefore blamed for a failure.
+    fn next_to_retry(&mut self) -> Result<Option<WaitingEvent>> {
+        let inbox = self.inbox.name();
+        if let Some(after) = self.result.blocked_after {
+            if let Some(released) = waiting::next_due(self.tx, inbox, 0)? {
+                return Ok(Some(released));
+            }
+            let blocked = waiting::next_blocked(self.tx, inbox, after)?;
+            self.result.blocked_after = blocked.as_ref().map(|event| event.id);
+            if blocked.is_some() {
+                return Ok(blocked);
+            }
+        }
+        waiting::next_due(self.tx, inbox, self.now)
+    }
+
     /// Processes a waiting event.
     fn resume(&mut self, event: WaitingEvent, forced_failure: Option<&str>) -> Result<Disposition> {
         self.stream = event.stream.into();
@@ -227,7 +263,7 @@ impl ApplyJob<'_> {
                 self.enforcement.set(Enforcement { foreign_keys: false, triggers })?;
                 match self.run_handler(message, &event, &*self.inbox.restorer)? {
                     Err(HandlerError::Blocked(reason) | HandlerError::Failed(reason)) => reason,
-                    _ => return waiting::remove(self.tx, id).map(|()| Disposition::Restored),
+                    _ => return self.remove_row(Some(id)).map(|()| Disposition::Restored),
                 }
             }
         };

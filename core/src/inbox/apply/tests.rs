@@ -1,5 +1,6 @@
 //! Tests for applying inbound messages to a real database file.
 
+mod backlog;
 mod changes;
 mod emits;
 mod order;
@@ -11,13 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use rusqlite::Connection;
 
-use super::retries::{CompletedDelivery, DeliveryOutcome, awaiting_delivery, message_to_deliver, retry_waiting};
+use super::retries::{CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver};
 use super::*;
 use crate::copy::TableCopier;
 use crate::example::assets;
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::commands::waiting::RetryState;
 use crate::inbox::commands::{self, dead_letters};
+use crate::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::handlers::{self, Handlers};
 use crate::inbox::store::{messages, position};
@@ -53,6 +55,18 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
         handlers: handlers.iter().map(|(pattern, action)| ((*pattern).to_owned(), action.clone())).collect(),
         filter_subjects: vec!["events.>".into()],
     }
+}
+
+/// Retries as after a start, with a recount and a recheck of the blocked events.
+fn retry_waiting(
+    tx: &Transaction<'_>,
+    inbox: &Inbox,
+    completed: &[CompletedDelivery],
+    now: Millis,
+) -> Result<ApplyResult> {
+    let request =
+        RetryRequest { completed: completed.to_vec(), blocked_after: Some(0), limit: 100, forced_failure: None };
+    ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None }.run(tx, inbox, now)
 }
 
 fn sql(text: &str) -> HandlerAction {
@@ -105,7 +119,7 @@ impl Fixture {
     /// Advances the clock and retries the waiting events.
     fn after(&mut self, wait: Duration) -> Vec<Disposition> {
         self.now += wait.as_millis() as Millis;
-        self.write(|tx, inbox, now| retry_waiting(tx, inbox, &[], 100, None, now)).unwrap()
+        self.write(|tx, inbox, now| retry_waiting(tx, inbox, &[], now)).unwrap()
     }
 
     fn write(
@@ -825,7 +839,7 @@ impl Fixture {
             event: Some(Fingerprint::new("plant", event_id)),
             outcome: outcome.map_err(str::to_owned).into(),
         }];
-        self.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap()
+        self.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, now)).unwrap()
     }
 
     fn events_to_post(&self) -> String {
@@ -945,7 +959,7 @@ fn event_uses_its_new_handler_after_the_http_handler_is_removed() {
         CompletedDelivery { id, event, outcome: DeliveryOutcome::NoHandler },
         CompletedDelivery { id: 99, event, outcome: DeliveryOutcome::Accepted },
     ];
-    let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
+    let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, now)).unwrap();
     assert_eq!((dispositions, fixture.int("SELECT count(*) FROM stock")), (vec![Disposition::Applied], 1));
 }
 

@@ -14,7 +14,7 @@ use crate::event::{Millis, time};
 use crate::inbound::identity::identify;
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::store::columns;
-use crate::inbox::store::waiting::state::{WaitCause, events};
+use crate::inbox::store::waiting::state::{BLOCKED, WaitCause, events};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -266,7 +266,7 @@ fn read_details(row: &Row<'_>, inboxes: &Inboxes, now: Millis) -> rusqlite::Resu
         behind: row.get("behind")?,
         received_at: since.map(time::format_stored),
         age_seconds: age_seconds(since, now),
-        retry_at: row.get::<_, Option<Millis>>("due")?.map(time::format_stored),
+        retry_at: row.get::<_, Option<Millis>>("due")?.filter(|at| *at != BLOCKED).map(time::format_stored),
     };
     Ok(WaitingDetails {
         row: summary,

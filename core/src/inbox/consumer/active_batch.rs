@@ -1,7 +1,7 @@
 //! The batch that is being applied.
 
-use super::ConsumerJob;
 use super::search::{Next, Search};
+use super::{ConsumerWork, Pace};
 use crate::event::Millis;
 use crate::inbox::apply::InboundBatch;
 use crate::inbox::types::{AckAction, Disposition};
@@ -37,17 +37,29 @@ impl<R> ActiveBatch<R> {
         Self { batch, receipt, acks, search: Search::default(), crashes: 0 }
     }
 
-    /// Returns the job for the next part. `is_only_work` says that nothing else waits for its commit.
-    pub(super) fn next_job(&mut self, is_only_work: bool, now: Millis) -> ConsumerJob {
+    /// Returns what [`Self::new`] was given.
+    pub(super) fn into_parts(self) -> (InboundBatch, R) {
+        (self.batch, self.receipt)
+    }
+
+    /// Returns the next part.
+    pub(super) fn next_work(&self) -> ConsumerWork {
         let start = self.acks.len();
         let end = if self.search.is_active() { start + 1 } else { self.batch.messages.len() };
-        let is_first_part = start == 0 && !self.search.is_active();
-        ConsumerJob::Apply {
+        ConsumerWork::Apply {
             batch: self.batch.clone(),
             range: start..end,
             forced_failure: self.search.forced_failure(),
-            may_wait: is_first_part && is_only_work && self.is_low_traffic(now),
         }
+    }
+
+    /// Returns the pace of the next part. `is_only_work` says that nothing else waits for its commit.
+    pub(super) fn pace(&self, is_only_work: bool, now: Millis) -> Pace {
+        let is_first_part = self.acks.is_empty() && !self.search.is_active();
+        if !is_first_part || !self.is_low_traffic(now) {
+            return Pace::Backlog;
+        }
+        if is_only_work { Pace::MayWait } else { Pace::Prompt }
     }
 
     pub(super) fn on_committed(&mut self, dispositions: &[Disposition]) {

@@ -8,6 +8,8 @@ pub struct DeliveryMetadata {
     pub consumer_seq: u64,
     /// The server's timestamp, in nanoseconds since the Unix epoch.
     pub stored_at: i64,
+    /// How many messages the consumer had yet to deliver after this one.
+    pub pending: u64,
 }
 
 /// Parses `$JS.ACK.<stream>.<consumer>.<delivered>.<stream seq>.<consumer seq>.<time>.<pending>`, or the longer form
@@ -25,7 +27,8 @@ pub fn parse(reply: &str) -> Option<DeliveryMetadata> {
     let stream_seq = numbers.next()?.parse().ok()?;
     let consumer_seq = numbers.next()?.parse().ok()?;
     let stored_at = numbers.next()?.parse().ok()?;
-    Some(DeliveryMetadata { stream_seq, consumer_seq, stored_at })
+    let pending = numbers.next()?.parse().ok()?;
+    Some(DeliveryMetadata { stream_seq, consumer_seq, stored_at, pending })
 }
 
 /// Detects gaps in the deliveries of one session.
@@ -63,8 +66,9 @@ mod tests {
     #[test]
     fn gap_in_consumer_sequence_is_detected() {
         let mut deliveries = DeliveryTracker { next: 7, newest: 10, skipped: false };
-        let mut follows =
-            |consumer_seq, stream_seq| deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0 });
+        let mut follows = |consumer_seq, stream_seq| {
+            deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0, pending: 0 })
+        };
         assert!(follows(7, 11) && follows(8, 14), "12 and 13 do not match the filter");
         assert!(follows(9, 11), "a redelivery is not a gap");
         assert!(!follows(12, 20), "deliveries 10 and 11 went to another client");
@@ -75,7 +79,7 @@ mod tests {
     fn recreated_consumer_is_detected_by_skipped_stream_sequences() {
         let mut deliveries = DeliveryTracker { next: 1, newest: 10, skipped: false };
         let mut skips = |consumer_seq, stream_seq| {
-            assert!(deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0 }));
+            assert!(deliveries.advance(DeliveryMetadata { stream_seq, consumer_seq, stored_at: 0, pending: 0 }));
             std::mem::take(&mut deliveries.skipped)
         };
         assert!(!skips(1, 11) && !skips(2, 12));
@@ -85,7 +89,8 @@ mod tests {
 
     #[test]
     fn both_reply_subject_forms_are_parsed() {
-        let metadata = Some(DeliveryMetadata { stream_seq: 17, consumer_seq: 21, stored_at: 1_700_000_000_000 });
+        let metadata =
+            Some(DeliveryMetadata { stream_seq: 17, consumer_seq: 21, stored_at: 1_700_000_000_000, pending: 5 });
         assert_eq!(parse("$JS.ACK.EVENTS.hub.2.17.21.1700000000000.5"), metadata);
         assert_eq!(parse("$JS.ACK._.ACCHASH.EVENTS.hub.2.17.21.1700000000000.5"), metadata);
         assert_eq!(parse("$JS.ACK.dom.ACCHASH.EVENTS.hub.2.17.21.1700000000000.5.token"), metadata);

@@ -4,37 +4,67 @@ use std::ops::Range;
 
 use rusqlite::Transaction;
 
-use crate::capture;
 use crate::event::Millis;
-use crate::inbox::apply::retries::{CompletedDelivery, retry_waiting};
+use crate::inbox::apply::retries::{self, RetryRequest};
 use crate::inbox::apply::{self, ApplyResult, InboundBatch};
 use crate::inbox::handlers::inboxes::Inbox;
+use crate::inbox::store::waiting;
+use crate::inbox::store::waiting::summary::{self, PreviousSummary};
 use crate::sqlite::error::Result;
+use crate::{capture, schema};
 
-/// The work of one write transaction. With a `forced_failure`, no handler runs, and the event is counted as failed.
+/// The work of one write transaction.
 #[derive(Debug)]
-pub enum ConsumerJob {
-    /// Applies the messages in `range`. With `may_wait`, the writer may delay the commit to share it with other jobs.
-    Apply { batch: InboundBatch, range: Range<usize>, forced_failure: Option<String>, may_wait: bool },
-    /// Records HTTP deliveries and retries the waiting events that are due, up to `limit` events in total.
-    RetryWaiting { completed: Vec<CompletedDelivery>, limit: usize, forced_failure: Option<String> },
+pub struct ConsumerJob {
+    pub work: ConsumerWork,
+    pub pace: Pace,
+    /// Without it, the waiting events are counted. A retry then also looks for dead letters that were deleted with SQL.
+    pub previous: Option<PreviousSummary>,
+}
+
+/// What a [`ConsumerJob`] does. With a `forced_failure`, no handler runs, and the event is counted as failed.
+#[derive(Debug)]
+pub enum ConsumerWork {
+    /// Applies the messages in `range`.
+    Apply { batch: InboundBatch, range: Range<usize>, forced_failure: Option<String> },
+    /// Records HTTP deliveries and retries waiting events.
+    Retry(RetryRequest),
+}
+
+/// What the writer should know about the work that follows a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Pace {
+    /// Nothing follows, so a delay of the commit costs no throughput.
+    MayWait,
+    /// The inbox keeps up, but something waits for this commit.
+    Prompt,
+    Backlog,
 }
 
 impl ConsumerJob {
     /// Runs the job with capture suppressed. After an error, the caller must roll `tx` back.
     pub fn run(&self, tx: &Transaction<'_>, inbox: &Inbox, now: Millis) -> Result<ApplyResult> {
-        capture::inline::suppressed(tx, || match self {
-            Self::Apply { batch, range, forced_failure, .. } => {
+        let mut result = match &self.work {
+            ConsumerWork::Apply { batch, range, forced_failure } => capture::inline::suppressed(tx, || {
                 apply::apply(tx, inbox, batch, range.clone(), forced_failure.as_deref(), now)
-            }
-            Self::RetryWaiting { completed, limit, forced_failure } => {
-                retry_waiting(tx, inbox, completed, *limit, forced_failure.as_deref(), now)
-            }
-        })
+            })?,
+            ConsumerWork::Retry(request) => self.retry(tx, inbox, request, now)?,
+        };
+        result.waiting = summary::read(tx, inbox.name(), self.previous.as_ref(), &result.waiting_changes)?;
+        Ok(result)
     }
 
-    /// Returns whether a delay of the commit costs no throughput.
-    pub fn may_wait(&self) -> bool {
-        matches!(self, Self::Apply { may_wait: true, .. })
+    fn retry(&self, tx: &Transaction<'_>, inbox: &Inbox, request: &RetryRequest, now: Millis) -> Result<ApplyResult> {
+        let schema_cookie = Some(schema::cookie(tx)?);
+        waiting::clamp_retry_times(tx, inbox.name(), now)?;
+        if self.previous.is_none() {
+            waiting::unblock_resolved(tx, inbox.name(), inbox.settings.block_on_dead)?;
+        }
+        // Suppressing capture is a write, and a retry that finds nothing to do must not write.
+        let result = match retries::has_work(tx, inbox, request, now)? {
+            true => capture::inline::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now))?,
+            false => ApplyResult::default(),
+        };
+        Ok(ApplyResult { schema_cookie, ..result })
     }
 }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use super::rechecks::{RecheckCause, Rechecks};
 use super::search::{Next, Search};
-use super::{ConsumerEnv, ConsumerJob, MAX_BACKOFF};
+use super::{ConsumerEnv, ConsumerJob, ConsumerWork, MAX_BACKOFF, Pace};
 use crate::event::Millis;
 use crate::inbox::apply::ApplyResult;
-use crate::inbox::apply::retries::CompletedDelivery;
+use crate::inbox::apply::retries::{CompletedDelivery, RetryRequest};
+use crate::inbox::store::waiting::summary::PreviousSummary;
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
 use crate::limits;
 use crate::sqlite::error::StoreError;
@@ -19,6 +21,10 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The maximum number of waiting events retried in one transaction.
 const RETRY_BATCH: usize = 256;
+
+/// The time between two recounts, for each waiting event. Recounts thus take the same small share of the time however
+/// many events wait.
+const RECOUNT_PAUSE_PER_EVENT: Duration = Duration::from_micros(100);
 
 #[derive(Debug, Default)]
 pub(super) struct RetrySchedule {
@@ -36,6 +42,13 @@ pub(super) struct RetrySchedule {
     began_at: Duration,
     /// Paces the retries that continue a sweep.
     sweep_pacer: Pacer,
+    rechecks: Rechecks,
+    /// When the last recount began, or `None` if the next retry has to recount.
+    recounted_at: Option<Duration>,
+    /// Whether retries recount until one has committed.
+    is_recounting: bool,
+    /// An operator has changed something since the last recount.
+    is_count_stale: bool,
 }
 
 impl RetrySchedule {
@@ -43,8 +56,24 @@ impl RetrySchedule {
         self.next_at
     }
 
-    pub(super) fn make_due(&mut self, environment: ConsumerEnv) {
+    /// Looks at all waiting events again, after a start or a reload.
+    pub(super) fn start_over(&mut self, environment: ConsumerEnv) {
+        self.rechecks.request(RecheckCause::Settings);
+        self.recounted_at = None;
         self.next_at = Some(environment.monotonic);
+    }
+
+    pub(super) fn on_operator_change(&mut self, environment: ConsumerEnv) {
+        self.rechecks.request(RecheckCause::Operator);
+        self.is_count_stale = true;
+        self.next_at = Some(environment.monotonic);
+    }
+
+    /// Returns the earliest time of the next recount. A full inbox must not wait long for room that an operator has made.
+    fn recount_at(&self, previous: &PreviousSummary) -> Duration {
+        let pause = RECOUNT_PAUSE_PER_EVENT * u32::try_from(previous.waiting.events).unwrap_or(u32::MAX);
+        let pause = if previous.is_full { pause.min(RECHECK_INTERVAL) } else { pause };
+        self.recounted_at.map_or(Duration::ZERO, |at| at + pause)
     }
 
     pub(super) fn is_due(&self, environment: ConsumerEnv) -> bool {
@@ -58,26 +87,53 @@ impl RetrySchedule {
     }
 
     /// Returns the job for a retry, and the number of `completed` deliveries that it records.
-    pub(super) fn begin(&mut self, completed: &[CompletedDelivery], environment: ConsumerEnv) -> (ConsumerJob, usize) {
+    pub(super) fn begin(
+        &mut self,
+        completed: &[CompletedDelivery],
+        max_events: usize,
+        previous: &PreviousSummary,
+        environment: ConsumerEnv,
+    ) -> (ConsumerJob, usize) {
         self.began_at = environment.monotonic;
-        let limit = if self.search.is_active() { 1 } else { RETRY_BATCH };
+        let limit = if self.search.is_active() { 1 } else { RETRY_BATCH.min(max_events) };
         let forced_failure = self.search.forced_failure();
+        // A failure is counted against the first event, and both of these can put another one first.
+        if forced_failure.is_none() {
+            self.rechecks.start_if_due(previous.waiting.events, environment.monotonic);
+            self.start_recount_if_due(previous, environment);
+        }
         // A delivery that has completed after the failure cannot have caused it.
         let max_deliveries = if forced_failure.is_some() && !self.is_delivery_blamed { 0 } else { limit };
         let deliveries = completed.len().min(max_deliveries);
         let completed = completed[..deliveries].to_vec();
-        (ConsumerJob::RetryWaiting { completed, limit, forced_failure }, deliveries)
+        let request = RetryRequest { completed, blocked_after: self.rechecks.cursor(), limit, forced_failure };
+        let job = ConsumerJob {
+            work: ConsumerWork::Retry(request),
+            pace: if deliveries > 0 { Pace::Prompt } else { Pace::Backlog },
+            previous: if self.is_recounting { None } else { Some(previous.clone()) },
+        };
+        (job, deliveries)
     }
 
+    fn start_recount_if_due(&mut self, previous: &PreviousSummary, environment: ConsumerEnv) {
+        if self.recount_at(previous) <= environment.monotonic {
+            self.recounted_at = Some(environment.monotonic);
+            self.is_recounting = true;
+            self.is_count_stale = false;
+        }
+    }
+
+    /// Takes the result of a retry. [`Self::schedule`] has to follow.
     pub(super) fn on_committed(&mut self, result: &ApplyResult, environment: ConsumerEnv) {
         self.has_failed = false;
+        self.is_recounting = false;
+        self.rechecks.on_committed(result, environment.monotonic);
         self.not_before = environment.monotonic + self.pause_after(result, environment);
         self.search.on_committed();
         self.events_to_search = self.events_to_search.saturating_sub(1);
         if self.events_to_search == 0 || result.dispositions.is_empty() {
             self.search = Search::Together;
         }
-        self.schedule(result, environment);
     }
 
     pub(super) fn on_failed(&mut self, error: &StoreError, had_deliveries: bool, environment: ConsumerEnv) {
@@ -93,19 +149,22 @@ impl RetrySchedule {
         self.schedule_in(if needs_pause { MAX_BACKOFF } else { Duration::ZERO }, environment);
     }
 
-    /// Schedules a retry for when the first waiting event is due. The delay is capped, because an operator may unblock
-    /// events at any time. A retry also continues the sweep of a resync.
-    pub(super) fn schedule(&mut self, result: &ApplyResult, environment: ConsumerEnv) {
-        if result.is_sweeping {
+    /// Schedules a retry after a commit, for when the first waiting event is due. The delay is capped, because the schema
+    /// may change at any time. A retry also continues the sweep of a resync.
+    pub(super) fn schedule(&mut self, latest: &PreviousSummary, is_sweeping: bool, environment: ConsumerEnv) {
+        if is_sweeping {
             return self.schedule_in(Duration::ZERO, environment);
         }
-        if result.waiting.events == 0 {
+        if latest.waiting.events == 0 {
             self.next_at = None;
             return;
         }
-        let remaining = result.waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(environment.now));
+        let remaining = latest.waiting.next_retry_at.map_or(Millis::MAX, |due| due.saturating_sub(environment.now));
         let wait = Duration::from_millis(u64::try_from(remaining).unwrap_or(0));
-        self.schedule_in(wait.min(RECHECK_INTERVAL), environment);
+        let recheck_at = self.rechecks.due_at(latest.waiting.events);
+        let review_at = if self.is_count_stale { recheck_at.min(self.recount_at(latest)) } else { recheck_at };
+        let until_review = review_at.saturating_sub(environment.monotonic);
+        self.schedule_in(wait.min(until_review).min(RECHECK_INTERVAL), environment);
     }
 
     fn schedule_in(&mut self, wait: Duration, environment: ConsumerEnv) {
@@ -120,6 +179,7 @@ impl RetrySchedule {
         }
         let made_progress =
             result.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
-        if made_progress || self.search.is_active() { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
+        let has_more = self.search.is_active() || result.blocked_after.is_some();
+        if made_progress || has_more { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
     }
 }

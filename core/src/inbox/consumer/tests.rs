@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use super::ConsumerInput::{Delivered, Drain, StandBy, Start, Tick, WaitingChanged, Written};
 use super::*;
-use crate::inbox::apply::retries::DeliveryOutcome;
-use crate::inbox::store::waiting::WaitingSummary;
+use crate::inbox::apply::retries::{DeliveryOutcome, RetryRequest};
+use crate::inbox::store::waiting::summary::WaitingSummary;
 use crate::inbox::types::{Disposition, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
@@ -43,10 +43,13 @@ impl Fixture {
 fn describe(effect: &ConsumerEffect<char>) -> String {
     let failing = |failure: &Option<String>| if failure.is_some() { " failing" } else { "" };
     match effect {
-        ConsumerEffect::Write(ConsumerJob::Apply { range, forced_failure, may_wait, .. }) => {
-            format!("apply {range:?}{}{}", failing(forced_failure), if *may_wait { " lazily" } else { "" })
+        ConsumerEffect::Write(ConsumerJob {
+            work: ConsumerWork::Apply { range, forced_failure, .. }, pace, ..
+        }) => {
+            format!("apply {range:?}{}{}", failing(forced_failure), if *pace == Pace::MayWait { " lazily" } else { "" })
         }
-        ConsumerEffect::Write(ConsumerJob::RetryWaiting { completed, limit, forced_failure }) => {
+        ConsumerEffect::Write(ConsumerJob { work: ConsumerWork::Retry(request), .. }) => {
+            let RetryRequest { completed, limit, forced_failure, .. } = request;
             format!("retry {limit} with {}{}", completed.len(), failing(forced_failure))
         }
         ConsumerEffect::Committed { became_full: true, .. } => "full".into(),
@@ -184,13 +187,40 @@ fn full_inbox_applies_no_batch_until_half_of_the_events_are_processed() {
 }
 
 #[test]
-fn only_a_full_inbox_gives_up_its_batches_at_shutdown() {
+fn only_a_full_inbox_gives_up_its_batches_at_once_at_shutdown() {
     assert_eq!(Fixture::started().step(Drain), "");
     let mut consumer = Fixture::started();
     consumer.step(batch('a', 1));
     consumer.step(committed(1, limits::INBOX_WAITING));
     assert_eq!(consumer.step(Drain), "unsubscribe");
-    assert_eq!(consumer.step(delivered(1)), "retry 256 with 1");
+    assert_eq!(consumer.step(delivered(1)), "retry 1 with 1");
+}
+
+#[test]
+fn drain_ends_inside_a_batch_and_still_records_deliveries() {
+    let mut consumer = Fixture::started();
+    consumer.step(batch('a', 1));
+    consumer.step(batch('b', 9));
+    assert_eq!(consumer.step(Drain), "");
+    assert_eq!(consumer.step(committed(1, 0)), "committed, ack 1 of a, apply 0..9");
+    consumer.step(batch('c', 9));
+    assert_eq!(consumer.tick_at(1_999), "");
+    assert_eq!(consumer.step(committed(2, 0)), "committed, apply 2..9");
+    assert_eq!(consumer.tick_at(2_000), "", "the running transaction is awaited");
+    assert_eq!(consumer.step(committed(2, 5)), "committed, unsubscribe");
+    assert_eq!(consumer.tick_at(9_000), "", "waiting events are not retried either");
+    assert_eq!(consumer.step(delivered(1)), "retry 1 with 1");
+    assert_eq!(consumer.step(committed(1, 4)), "committed");
+}
+
+#[test]
+fn drain_does_not_outlast_a_backoff() {
+    let mut consumer = Fixture::started();
+    consumer.step(batch('a', 1));
+    consumer.step(Drain);
+    consumer.tick_at(1_950);
+    assert_eq!(consumer.step(unavailable()), "failed, wake at 2000");
+    assert_eq!(consumer.tick_at(2_000), "unsubscribe");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! An event waits for a retry, a missing table, an earlier event of its aggregate, or its HTTP delivery. It is kept in
 //! the database because the stream's limits could delete it, and because an unacknowledged message uses up the
-//! consumer's window. [`WaitingSummary::is_full`] keeps the table from filling the disk.
+//! consumer's window. [`summary::WaitingSummary::is_full`] keeps the table from filling the disk.
 //!
 //! The rows of an aggregate form a queue, in the order of their ids. Removing the oldest row makes the next one due.
 //! [`state`] says how a row stores what its event waits for.
@@ -12,6 +12,7 @@
 //! releases need no new columns.
 
 pub mod state;
+pub mod summary;
 
 use rusqlite::{Connection, Transaction, params};
 
@@ -20,11 +21,11 @@ use crate::inbound::identity::identify;
 use crate::inbox::store::columns;
 use crate::inbox::types::{MAX_RETRY_DELAY, Wait};
 use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
-use state::{AWAITING_DELIVERY, WaitColumns};
+use state::{AWAITING_DELIVERY, BLOCKED, WaitColumns};
+use summary::RemovedRow;
 
 const STEP: &str = "store a waiting inbound event";
 
@@ -56,45 +57,6 @@ pub(crate) struct WaitingEvent {
     pub message: InboundMessage,
 }
 
-/// Statistics on the waiting events of one inbox.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct WaitingSummary {
-    pub events: u64,
-    /// The total size of their headers and payloads.
-    pub bytes: u64,
-    /// How many of them are ready for HTTP delivery.
-    pub awaiting_delivery: u64,
-    /// The time of the earliest retry.
-    pub next_retry_at: Option<Millis>,
-    /// The reason of the event that is retried next, or else of a dead letter that blocks others.
-    pub reason: String,
-}
-
-impl WaitingSummary {
-    /// Returns whether the inbox must stop consuming. If it `was_full`, it stays full until the backlog is below half
-    /// of the limits.
-    pub fn is_full(&self, was_full: bool) -> bool {
-        let divisor = if was_full { 2 } else { 1 };
-        self.events >= limits::INBOX_WAITING / divisor || self.bytes >= limits::INBOX_WAITING_BYTES / divisor
-    }
-}
-
-/// Summarizes the waiting events of `inbox`.
-pub(crate) fn summary(tx: &Transaction<'_>, inbox: &str) -> Result<WaitingSummary> {
-    const SQL: &str = "SELECT count(*), total(bytes), min(CASE WHEN retry_at >= 0 THEN retry_at END), coalesce(
-            (SELECT reason FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at > 0 ORDER BY retry_at LIMIT 1),
-            (SELECT reason FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL LIMIT 1), ''),
-            count(CASE WHEN retry_at < 0 THEN 1 END)
-        FROM outboxd_inbox_waiting WHERE inbox = ?1";
-    let read = |row: &rusqlite::Row<'_>| {
-        let events = row.get::<_, i64>(0)?.unsigned_abs();
-        let bytes = row.get::<_, f64>(1)? as u64;
-        let awaiting_delivery = row.get::<_, i64>(4)?.unsigned_abs();
-        Ok(WaitingSummary { events, bytes, awaiting_delivery, next_retry_at: row.get(2)?, reason: row.get(3)? })
-    };
-    tx.fetch_one(SQL, [inbox], read).step("count the waiting inbound events")
-}
-
 /// Returns whether any event of the inbox is waiting.
 pub(crate) fn exists(conn: &Connection, inbox: &str) -> Result<bool> {
     const SQL: &str = "SELECT EXISTS (SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1)";
@@ -107,15 +69,19 @@ pub(crate) fn has_earlier(conn: &Connection, inbox: &str, lane: &str, row: Optio
     conn.exists(SQL, (inbox, lane, row.unwrap_or(i64::MAX))).step("check for waiting inbound events")
 }
 
-/// Inserts a waiting event, or updates its row. The row of a dead letter takes the event's content and headers again.
-pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<()> {
+/// Inserts a waiting event, or updates its row if its wait has changed. Returns the id of the row.
+///
+/// The row of a dead letter takes the event's content and headers again.
+pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
          bytes)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12, length(?12) + coalesce(octet_length(?11), 0))
         ON CONFLICT (id) DO UPDATE SET retry_at = excluded.retry_at, failures = excluded.failures, reason = excluded.reason,
             letter = excluded.letter, payload = excluded.payload, bytes = excluded.bytes,
-            headers_json = iif(letter IS NULL, headers_json, excluded.headers_json)";
+            headers_json = iif(letter IS NULL, headers_json, excluded.headers_json)
+        WHERE (retry_at, failures, reason, letter)
+            IS NOT (excluded.retry_at, excluded.failures, excluded.reason, excluded.letter)";
     let Entry { id, inbox, lane, stream, message, failures } = entry;
     let WaitColumns { retry_at, reason, letter } = WaitColumns::of(wait);
     // A dead letter already stores the payload.
@@ -124,7 +90,8 @@ pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: 
     let headers = headers_with_note(message, now);
     let row =
         params![id, inbox, lane, retry_at, failures, reason, letter, stream, seq, message.subject, headers, payload];
-    tx.execute_cached(SQL, row).map(drop).step(STEP)
+    tx.execute_cached(SQL, row).step(STEP)?;
+    Ok(id.unwrap_or_else(|| tx.last_insert_rowid()))
 }
 
 /// Returns the value of `headers_json` for an event that begins to wait.
@@ -144,6 +111,31 @@ pub(crate) const DUE: &str =
 /// Returns the next event that is due for a retry.
 pub(crate) fn next_due(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<Option<WaitingEvent>> {
     tx.fetch_optional(DUE, (inbox, now), read_event).step("read a waiting inbound event")
+}
+
+/// Returns whether [`next_due`] would find an event.
+pub(crate) fn has_due(conn: &Connection, inbox: &str, now: Millis) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at BETWEEN 0 AND ?2";
+    conn.exists(SQL, (inbox, now)).step("check for waiting inbound events")
+}
+
+/// Returns whether any event is [blocked](Wait::Blocked).
+pub(crate) fn has_blocked(conn: &Connection, inbox: &str) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2";
+    conn.exists(SQL, (inbox, BLOCKED)).step("check for waiting inbound events")
+}
+
+/// Returns the oldest blocked event with an id above `after`.
+pub(crate) fn next_blocked(conn: &Connection, inbox: &str, after: i64) -> Result<Option<WaitingEvent>> {
+    // The index is not in the order of ids. Without it, all calls together read the table once.
+    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting NOT INDEXED
+        WHERE id > ?1 AND inbox = ?2 AND retry_at = ?3 ORDER BY id LIMIT 1";
+    if !has_blocked(conn, inbox)? {
+        return Ok(None);
+    }
+    let id =
+        conn.fetch_optional(SQL, (after, inbox, BLOCKED), |row| row.get(0)).step("read a waiting inbound event")?;
+    id.map_or(Ok(None), |id| get(conn, id))
 }
 
 /// Returns the event in row `id`, or `None` if the row is gone or represents a dead letter.
@@ -172,7 +164,7 @@ fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
     })
 }
 
-/// Returns the ids of the rows that are ready for HTTP delivery. [`limits::INBOX_WAITING`] bounds their number.
+/// Returns the ids of the rows that are ready for HTTP delivery. [`crate::limits::INBOX_WAITING`] bounds their number.
 pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str) -> Result<Vec<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 ORDER BY id";
     conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY), |row| row.get(0)).step("read the events awaiting HTTP delivery")
@@ -202,38 +194,56 @@ pub(crate) fn move_to_inbox(tx: &Transaction<'_>, dead_letter_id: i64, inbox: &s
 
 /// Caps retry times that are too far in the future, which were written while the system clock was ahead.
 pub(crate) fn clamp_retry_times(tx: &Transaction<'_>, inbox: &str, now: Millis) -> Result<()> {
-    const SQL: &str = "UPDATE outboxd_inbox_waiting SET retry_at = ?2 WHERE inbox = ?1 AND retry_at > ?2";
+    const SQL: &str =
+        "UPDATE outboxd_inbox_waiting SET retry_at = ?2 WHERE inbox = ?1 AND retry_at > ?2 AND retry_at < ?3";
     let latest = now.saturating_add(MAX_RETRY_DELAY.as_millis().try_into().unwrap_or(Millis::MAX));
-    tx.execute_cached(SQL, (inbox, latest)).map(drop).step(STEP)
+    tx.execute_cached(SQL, (inbox, latest, BLOCKED)).map(drop).step(STEP)
 }
 
 /// Removes a row. If it was the oldest of its aggregate, the next event becomes due, unless that is a dead letter. An
 /// earlier event keeps its retry time, or its place in the queue for HTTP delivery.
-pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<()> {
-    const SQL: &str = "DELETE FROM outboxd_inbox_waiting WHERE id = ?1 RETURNING inbox, lane";
+pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<Option<RemovedRow>> {
+    const SQL: &str = "DELETE FROM outboxd_inbox_waiting WHERE id = ?1 RETURNING inbox, lane, bytes";
     const NEXT: &str = "UPDATE outboxd_inbox_waiting SET retry_at = 0
         WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)
             AND letter IS NULL AND retry_at IS NULL";
     const STEP: &str = "remove a waiting inbound event";
-    let removed: Option<(String, Option<String>)> = tx.fetch_optional(SQL, [id], |row| row.try_into()).step(STEP)?;
-    if let Some((inbox, Some(aggregate))) = removed {
+    let removed: Option<(String, Option<String>, i64)> =
+        tx.fetch_optional(SQL, [id], |row| row.try_into()).step(STEP)?;
+    let Some((inbox, lane, bytes)) = removed else { return Ok(None) };
+    if let Some(aggregate) = lane {
         tx.execute_cached(NEXT, [inbox, aggregate]).step(STEP)?;
     }
-    Ok(())
+    Ok(Some(RemovedRow { id, bytes: bytes.unsigned_abs() }))
 }
 
 /// Unblocks the aggregate of a dead letter that an operator has retried or discarded.
 pub(crate) fn unblock(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<()> {
-    find_by_dead_letter(tx, dead_letter_id)?.map_or(Ok(()), |id| remove(tx, id))
+    if let Some(id) = find_by_dead_letter(tx, dead_letter_id)? {
+        remove(tx, id)?;
+    }
+    Ok(())
+}
+
+/// Returns whether a dead letter of any inbox holds its aggregate.
+fn has_held(conn: &Connection) -> Result<bool> {
+    const SQL: &str = "SELECT 1 FROM outboxd_inbox_waiting WHERE letter IS NOT NULL";
+    conn.exists(SQL, []).step("read the dead letters that block events")
 }
 
 /// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
-/// `block_on_dead` is false, unblocks all of them.
+/// `block_on_dead` is false, unblocks all of them. This may read all rows of the inbox.
 pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
-    // The unary plus makes SQLite use the index on `letter`, which has few entries.
-    const SQL: &str = "SELECT letter FROM outboxd_inbox_waiting WHERE +inbox = ?1 AND letter IS NOT NULL
-        AND NOT (?2 AND letter IN (SELECT id FROM inbox_events WHERE state = 'dead'))";
-    let dead_letter_ids: Vec<i64> =
+    // The unary plus keeps SQLite from using the index on `letter`, which has the rows of the other inboxes too.
+    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND +letter IS NOT NULL
+        AND NOT (?2 AND EXISTS (SELECT 1 FROM inbox_events WHERE inbox_events.id = letter AND state = 'dead'))";
+    if !has_held(tx)? {
+        return Ok(());
+    }
+    let ids: Vec<i64> =
         tx.fetch_all(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
-    dead_letter_ids.into_iter().try_for_each(|dead_letter_id| unblock(tx, dead_letter_id))
+    for id in ids {
+        remove(tx, id)?;
+    }
+    Ok(())
 }

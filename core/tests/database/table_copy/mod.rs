@@ -25,6 +25,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, session};
 use outboxd_core::inbox::commands;
 use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_core::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
 use outboxd_core::inbox::types::{
@@ -227,9 +228,12 @@ impl Receiver {
     /// Retries every waiting event once, and finishes the sweeps.
     fn retry(&mut self) {
         self.now += MAX_RETRY_DELAY.as_millis() as Millis;
+        let mut blocked_after = Some(0);
         loop {
-            let retry = |tx: &Transaction<'_>| apply::retries::retry_waiting(tx, &self.inbox, &[], 100, None, self.now);
-            let result = self.site.write(|tx| capture::inline::suppressed(tx, || retry(tx)));
+            let request = apply::retries::RetryRequest { blocked_after, limit: 100, ..Default::default() };
+            let job = ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None };
+            let result = self.site.write(|tx| job.run(tx, &self.inbox, self.now));
+            blocked_after = result.blocked_after;
             if result.dispositions.is_empty() && !result.is_sweeping {
                 return;
             }

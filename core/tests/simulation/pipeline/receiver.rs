@@ -9,7 +9,9 @@ use std::time::Duration;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{InboundBatch, session};
-use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine};
+use outboxd_core::inbox::consumer::{
+    ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, ConsumerWork,
+};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
@@ -269,7 +271,7 @@ impl Simulator {
         } else {
             self.inbox.write(|tx| job.run(tx, &self.receiver.inbox, now))
         };
-        if let (ConsumerJob::Apply { batch, range, .. }, Ok(result)) = (job, &result) {
+        if let (ConsumerWork::Apply { batch, range, .. }, Ok(result)) = (&job.work, &result) {
             for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {
                 self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
                 match is_replaying {

@@ -80,7 +80,7 @@ fn accepted_request_is_recorded_although_its_handler_is_gone() {
             event: Some(Fingerprint::new("plant", "e-a-1")),
             outcome: DeliveryOutcome::Accepted,
         }];
-        let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
+        let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, now)).unwrap();
         assert_eq!(dispositions, [Disposition::Applied]);
         assert_eq!((fixture.int("SELECT count(*) FROM processed_events"), fixture.int(WAITING)), (1, 0));
     }
@@ -97,7 +97,7 @@ fn result_of_a_request_is_dropped_if_a_restore_has_changed_its_row() {
     };
     // The first row names another event now, and the second is behind its predecessor again.
     let posted = [accepted(1, "e-b-1"), accepted(2, "e-a-2")];
-    let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, 100, None, now)).unwrap();
+    let dispositions = fixture.write(|tx, inbox, now| retry_waiting(tx, inbox, &posted, now)).unwrap();
     assert_eq!((dispositions, fixture.int(WAITING)), (Vec::new(), 2));
     assert_eq!(fixture.events_to_post(), "e-a-1");
 }

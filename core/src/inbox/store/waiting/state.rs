@@ -5,6 +5,7 @@
 //! | `Behind` | NULL, and 0 once its turn has come | a fixed text | NULL |
 //! | `Delivery` | -1 | empty | NULL |
 //! | `Retry` | its time | its reason | NULL |
+//! | `Blocked` | the largest integer, a time that never comes | its reason | NULL |
 //! | `Held` | NULL | its reason | the id of the dead letter |
 
 use rusqlite::Row;
@@ -15,6 +16,7 @@ use crate::event::Millis;
 use crate::inbox::types::Wait;
 
 pub(super) const AWAITING_DELIVERY: Millis = -1;
+pub(crate) const BLOCKED: Millis = Millis::MAX;
 
 const BEHIND: &str = Wait::BEHIND;
 
@@ -32,6 +34,7 @@ impl<'a> WaitColumns<'a> {
             Wait::Behind => Self { retry_at: None, reason, letter: None },
             Wait::Delivery => Self { retry_at: Some(AWAITING_DELIVERY), reason, letter: None },
             Wait::Retry { at, .. } => Self { retry_at: Some(*at), reason, letter: None },
+            Wait::Blocked { .. } => Self { retry_at: Some(BLOCKED), reason, letter: None },
             Wait::Held { letter, .. } => Self { retry_at: None, reason, letter: Some(*letter) },
         }
     }
@@ -65,7 +68,7 @@ impl WaitCause {
 /// Returns a subquery of the waiting events, with the derived columns `event_type`, `since`, `cause` and `why`.
 ///
 /// An event without a reason is due, and so is one that has reached the head of its aggregate (`retry_at = 0`) without
-/// a failure. A handler that is blocked counts no failure either, but sets a retry time.
+/// a failure. A handler that is blocked counts no failure either, but has another `retry_at`.
 ///
 /// A row of an earlier release has no note. Its type comes from its headers, and its age is unknown.
 pub(crate) fn events() -> String {
@@ -78,9 +81,10 @@ pub(crate) fn events() -> String {
                 CASE WHEN retry_at < 0 THEN 3
                     WHEN retry_at = 0 AND failures = 0 THEN 4
                     WHEN retry_at >= 0 THEN iif(reason = '', 4, 0)
-                    WHEN (inbox, lane) IN (SELECT inbox, lane FROM outboxd_inbox_waiting WHERE letter IS NOT NULL)
+                    WHEN (SELECT head.letter FROM outboxd_inbox_waiting AS head
+                        WHERE head.inbox = own.inbox AND head.lane = own.lane ORDER BY head.id LIMIT 1) IS NOT NULL
                     THEN 1 ELSE 2 END AS cause
-                FROM outboxd_inbox_waiting WHERE letter IS NULL))"#
+                FROM outboxd_inbox_waiting AS own WHERE letter IS NULL))"#
     )
 }
 
@@ -111,6 +115,7 @@ mod tests {
             assert_eq!(cause(Some(0), 1, reason), WaitCause::Handler);
             assert_eq!(cause(Some(5_000), 0, reason), WaitCause::Handler);
             assert_eq!(cause(Some(5_000), 1, reason), WaitCause::Handler);
+            assert_eq!(cause(Some(BLOCKED), 0, reason), WaitCause::Handler);
         }
         assert_eq!(cause(Some(-1), 1, ""), WaitCause::Delivery);
         assert_eq!(cause(Some(0), 1, ""), WaitCause::Due);
