@@ -337,6 +337,18 @@ groups:
             is blocking the later events of its aggregate. `outboxd status` shows the reason.
           runbook_url: docs/troubleshooting.md#outboxdinboxwaiting
 
+      # A first start, an import and an outage leave a backlog that shrinks. A busy inbox has a small one at all times.
+      - alert: OutboxdInboxBehind
+        expr: min_over_time(outboxd_inbox_lag[15m]) > 1000 and deriv(outboxd_inbox_lag[15m]) >= 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: the inbox {{ $labels.durable }} on {{ $labels.instance }} is behind its stream and not catching up
+          description: >-
+            Its handlers are slower than the senders, or it has stopped pulling because too many events are waiting. The
+            stream keeps the messages unless its limits drop them. `outboxd status` shows the lag.
+          runbook_url: docs/troubleshooting.md#outboxdinboxbehind
+
       - alert: OutboxdCopyMayDiffer
         expr: outboxd_problems{kind=~"copy_diverged|copy_sources_mixed|resync_due"} > 0
         for: 15m

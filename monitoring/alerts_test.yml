@@ -328,3 +328,18 @@ tests:
         eval_time: 170m
         exp_samples:
           - { value: 1, labels: '{alertname="OutboxdDiskFillsUp", instance="both grow"}' }
+  - name: only a backlog of an inbox that does not shrink fires an alert
+    interval: 1m
+    input_series:
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="growing", durable="a"}', values: 0+100x180 }
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="stuck", durable="a"}', values: 11015x180 }
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="first start", durable="a"}', values: 900000-100x180 }
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="import", durable="a"}', values: 0x30 900000-100x150 }
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="outage", durable="a"}', values: NaN+0x30 90000-100x150 }
+      - { series: 'outboxd_inbox_lag{job="outboxd", instance="busy", durable="a"}', values: 200+1x180 }
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="OutboxdInboxBehind", alertstate="firing"}[3h]))
+        eval_time: 170m
+        exp_samples:
+          - { value: 1, labels: '{instance="growing"}' }
+          - { value: 1, labels: '{instance="stuck"}' }

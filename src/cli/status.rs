@@ -264,7 +264,8 @@ pub(crate) fn text(status: &Status) -> String {
     let is_single = status.tenants.is_none() && status.tenant.is_none();
     let can_have_inbox = status.nats.enabled && is_single;
     if can_have_inbox || !inbox.durables.is_empty() {
-        line("inbox", &join(&[connected, &inbox.reason, &summary, &emptied, &stale, &missed, &own, &unmatched]));
+        let lag = describe_lag(inbox.durables.iter().map(|durable| &durable.consumer));
+        line("inbox", &join(&[connected, &inbox.reason, &lag, &summary, &emptied, &stale, &missed, &own, &unmatched]));
     }
     if !inbox.hint.is_empty() {
         line("", &inbox.hint);
@@ -278,7 +279,8 @@ pub(crate) fn text(status: &Status) -> String {
             // The database keeps the position of a durable that has been replaced, but no consumer runs for it.
             let is_unused = status.pid.is_some() && *consumer == ConsumerStatus::default();
             let unused = if is_unused { "not in use" } else { "" };
-            line("", &join(&[&summary, unused, &waiting, &to_post, &consumer.trouble]));
+            let lag = if inbox.durables.len() > 1 { describe_lag([consumer]) } else { String::new() };
+            line("", &join(&[&summary, unused, &lag, &waiting, &to_post, &consumer.trouble]));
         }
     }
     for DurableStatus { counts, .. } in &inbox.durables {
@@ -411,6 +413,16 @@ fn join(parts: &[&str]) -> String {
 /// Formats a number with its label, or returns an empty string if it is zero.
 fn count_if_nonzero(number: u64, label: &str) -> String {
     if number == 0 { String::new() } else { format!("{number} {label}") }
+}
+
+/// Describes how far the running consumers are behind their streams together. It is empty if they have caught up.
+fn describe_lag<'a>(consumers: impl IntoIterator<Item = &'a ConsumerStatus>) -> String {
+    let running = consumers.into_iter().filter(|consumer| **consumer != ConsumerStatus::default());
+    match running.map(|consumer| consumer.lag).sum() {
+        None => "lag unknown".into(),
+        Some(0) => String::new(),
+        Some(lag) => format!("{} behind", count(lag, "message")),
+    }
 }
 
 fn describe_replay(replay: &ReplayStatus) -> String {

@@ -236,6 +236,7 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             latency_p95_seconds: webhook_latency(0.95),
             ..backlog
         });
+        let last_known_waiting = || live.database.inboxes.iter().map(|inbox| inbox.waiting + inbox.to_post).sum();
         services.database.history.add(Sample {
             at,
             pending: outbox.map(|outbox| outbox.pending),
@@ -246,7 +247,7 @@ pub(crate) async fn run(services: Services, store: CurrentStore) {
             applied_per_second: rate(now.totals.applied, last.totals.applied),
             latency_p50_seconds: latency(0.5),
             latency_p95_seconds: latency(0.95),
-            inbox_waiting: live.database.inboxes.iter().map(|inbox| inbox.waiting + inbox.to_post).sum(),
+            inbox_waiting: counts.as_ref().map_or_else(last_known_waiting, |counts| counts.waiting.events),
             dead_letters: counts.map(|counts| counts.inbox.dead),
             nats_connected: nats.connected,
             nats_unreachable: nats.enabled && !nats.connected && !startup::is_connecting(&live, at),

@@ -23,6 +23,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("problems.js", "text/javascript", include_str!("dashboard/problems.js")),
     ("overview.js", "text/javascript", include_str!("dashboard/overview.js")),
     ("events.js", "text/javascript", include_str!("dashboard/events.js")),
+    ("inbox.js", "text/javascript", include_str!("dashboard/inbox.js")),
     ("lists.js", "text/javascript", include_str!("dashboard/lists.js")),
     ("webhooks.js", "text/javascript", include_str!("dashboard/webhooks.js")),
     ("requests.js", "text/javascript", include_str!("dashboard/requests.js")),

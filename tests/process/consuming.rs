@@ -1,5 +1,6 @@
 //! Tests of the inbox under server restarts, daemon crashes and failover.
 
+mod backlog;
 mod changes;
 mod limits;
 mod mistakes;

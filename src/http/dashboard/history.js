@@ -3,6 +3,7 @@
 
 import { chart } from "./chart.js";
 import { button, h, instant, number, span, time } from "./dom.js";
+import { inUse } from "./inbox.js";
 
 /**
  * @typedef {object} Sample An entry of `/v1/history`.
@@ -34,7 +35,7 @@ import { button, h, instant, number, span, time } from "./dom.js";
  * @property {{ enabled: boolean }} nats
  * @property {{ state: string }[]} webhooks
  * @property {{ pending: number, failed: number, published: number }} outbox
- * @property {{ durables: { connected: boolean, reason: string }[] }} inbox
+ * @property {{ durables: import("./inbox.js").Durable[] }} inbox
  *
  * @typedef {{ hour: Sample[], day: Sample[] }} History
  * @typedef {{ publishes: boolean, consumes: boolean }} Roles
@@ -66,7 +67,7 @@ export const initialRange = (status) => (status.uptime_seconds < YOUNG_SECONDS ?
 /** @type {Chart[]} */
 const INBOX = [
   { title: "Applied per second", unit: "rate", series: [{ pick: (sample) => sample.applied_per_second }] },
-  { title: "Waiting messages", unit: "count", series: [{ pick: (sample) => sample.inbox_waiting }] },
+  { title: "Waiting events", unit: "count", series: [{ pick: (sample) => sample.inbox_waiting }] },
   { title: "Dead letters", unit: "count", series: [{ pick: (sample) => sample.dead_letters }] },
 ];
 
@@ -157,7 +158,7 @@ function chartGroups(status, history) {
  */
 export function roles({ outbox, inbox }, { hour, day }) {
   // A durable consumer that is no longer configured is listed too, but is not connected and gives no reason.
-  const consumes = inbox.durables.some(({ connected, reason }) => connected || reason !== "");
+  const consumes = inUse(inbox.durables).length > 0;
   const hasEvents = outbox.pending + outbox.failed + outbox.published > 0;
   const hasPublished = [...hour, ...day].some((sample) => sample.published_per_second > 0);
   return { consumes, publishes: !consumes || hasEvents || hasPublished };

@@ -3,6 +3,7 @@
 import { button, bytes, count, fact, fill, h, number, span, time } from "./dom.js";
 import { retryAll } from "./events.js";
 import { historySection, roles } from "./history.js";
+import { inUse, lagText, progressHeadline, runningReplays } from "./inbox.js";
 import { explanation, prose } from "./problems.js";
 import { preview } from "./tenants.js";
 import { cards, failures, furthestBehind, listAddress, oldestPending } from "./webhooks.js";
@@ -40,6 +41,8 @@ export function headline(status, found, { publishes }) {
   if (found.length > 0) return [found[0].level, found[0].text];
   if (status.relay.role === "standby") return ["good", "Standby: another daemon is the leader for this database"];
   if (status.nats.connecting) return ["good", "Connecting to NATS"];
+  const progress = progressHeadline(status.inbox.durables);
+  if (progress) return ["good", ...progress];
   if (!publishes && !status.inbox.connected) return ["good", "The inbox is starting"];
   if (!publishes && status.inbox.hint) return ["good", "Ready: the inbox has applied no event yet", status.inbox.hint];
   if (!publishes) return ["good", `${status.inbox.processed > 0 ? "Healthy" : "Ready"}: the inbox is receiving messages`];
@@ -66,8 +69,9 @@ export function overview(root, { status, span: covered, history, log, worst }, t
   const oldest = oldestPending(status);
   const posted = hasBroker && history.hour.at(-1)?.webhooks;
   const { total: failed, blocked: held, address, retrying, blockedByRetries, retryingAddress } = failures(status);
-  const { dead, processed, duplicates, durables } = status.inbox;
-  const waiting = durables.reduce((total, durable) => total + durable.waiting + durable.to_post, 0);
+  const { dead, processed, duplicates, durables, waiting } = status.inbox;
+  const lag = lagText(inUse(durables));
+  const replays = runningReplays(durables);
   // Rates, history and the log exist only for the whole daemon.
   const isTenant = Boolean(status.tenant);
   const parts = [
@@ -75,7 +79,7 @@ export function overview(root, { status, span: covered, history, log, worst }, t
     ["verdict", [headline(status, found, does), found], ([[level, text, hint]]) => verdict(level, text, hint, found, tools)],
     [
       "figures",
-      [outbox, rates, dead, processed, duplicates, waiting, does, delivered, failures(status), backlog, oldest, posted],
+      [outbox, rates, dead, processed, duplicates, waiting, lag, replays, does, delivered, failures(status), backlog, oldest, posted],
       () =>
         h(
           "dl",
@@ -109,11 +113,14 @@ export function overview(root, { status, span: covered, history, log, worst }, t
               address,
             ),
           ],
-          !does.publishes && [
-            figure("Applied", `${number(rates.applied_per_second)}/s`, "over the last 30 seconds"),
+          !does.publishes && figure("Applied", `${number(rates.applied_per_second)}/s`, "over the last 30 seconds"),
+          does.consumes && figure("Inbox lag", lag, lag === "unknown" ? "not connected" : "messages in the stream"),
+          replays.map(({ durable, percent, events }) =>
+            figure("Replay", `${percent} %`, `${durable}: ${count(events, "event")} so far`),
+          ),
+          (!does.publishes || waiting > 0) &&
             figure("Waiting", number(waiting), "received, not yet applied", false, "#/waiting"),
-            figure("Duplicates", number(duplicates), "received again, skipped"),
-          ],
+          !does.publishes && figure("Duplicates", number(duplicates), "received again, skipped"),
           ((hasBroker && !isTenant && !status.tenants) || dead > 0) &&
             figure("Dead letters", number(dead), `${number(processed)} applied`, dead > 0 && "warn", "#/inbox"),
         ),
@@ -223,9 +230,9 @@ function facts(status, pause) {
         ["Since", time(nats.since)],
         ["Server", nats.server],
         ["Reconnects", number(nats.reconnects)],
-        ...inbox.durables.map(({ durable, connected, settled_seq: settled }) => [
+        ...inbox.durables.map(({ durable, connected, lag, settled_seq: settled }) => [
           `Inbox ${durable}`,
-          `${connected ? "pulling" : "waiting"}, at sequence ${number(settled)}`,
+          `${connected ? "pulling" : "waiting"}, at sequence ${number(settled)}${lag > 0 ? `, ${number(lag)} behind` : ""}`,
         ]),
         ["Skipped as our own", inbox.skipped_own > 0 && number(inbox.skipped_own)],
         ["Skipped as unmatched", inbox.skipped_unmatched > 0 && number(inbox.skipped_unmatched)],

@@ -74,6 +74,12 @@ impl BatchBuffer {
         self.collected.len()
     }
 
+    /// Returns the number of messages that are collected or with the inbox.
+    pub(super) fn unacked(&self) -> usize {
+        let open = self.open.iter().map(|(_, replies)| replies.subjects.len());
+        self.collected() + open.sum::<usize>()
+    }
+
     /// Returns whether a full batch's worth of bytes is collected, in which case pulling pauses.
     pub(super) fn is_at_byte_limit(&self) -> bool {
         self.bytes >= MAX_BATCH_BYTES
@@ -167,11 +173,12 @@ mod tests {
         assert!(!batches.has_batch_ready(9), "the inbox is busy and the batch is not full");
         let (_, second) = batches.take_batch(2);
         assert!(!batches.has_batch_ready(1));
+        assert_eq!(batches.unacked(), 5);
 
         receipt.complete(vec![]);
         assert_eq!(batches.next_result().await, (1, Some(vec![])));
         assert_eq!(batches.close(1).unwrap(), ["reply.1".into(), "reply.2".into()]);
-        assert_eq!(batches.close(1), None);
+        assert_eq!((batches.close(1), batches.unacked()), (None, 3));
         drop(second);
         assert_eq!(batches.next_result().await, (2, None), "dropping a receipt reports a result");
         assert_eq!(batches.discard_collected(), ["reply.5".into()]);

@@ -123,7 +123,7 @@ impl MessageSource for JetStreamSource {
             let heartbeat = shared_status.loops().register(&format!("inbox {name}"), limits::STALL);
             reconnect::run(&mut handler, &shutdown, Some(&heartbeat));
             heartbeat.deregister();
-            shared_status.update_inbox(&name, |status| status.connected = false);
+            shared_status.update_inbox(&name, ConsumerStatus::disconnect);
             drop(closing);
         };
         if let Err(error) = std::thread::Builder::new().name("outboxd-inbox".into()).spawn(work) {
@@ -188,6 +188,11 @@ impl ConsumeContext {
     /// Shows in the status up to which sequence the messages went to a lost database, if any did.
     pub(super) fn report_unread(&self, until: Option<u64>) {
         self.status.update_inbox(&self.settings.inbox.durable, |status| status.unread_until_seq = until.unwrap_or(0));
+    }
+
+    /// Shows in the status how many messages are pending or unacknowledged. `None` means that this is unknown.
+    pub(super) fn report_lag(&self, lag: Option<u64>) {
+        self.status.update_inbox(&self.settings.inbox.durable, |status| status.lag = lag);
     }
 
     /// Updates the inbox status, and logs it if it has changed.

@@ -3,7 +3,8 @@
 //! The inbox holds at most two batches, and at most three more are collected or requested. Progress acks prevent the
 //! redelivery of slow batches. After two missed heartbeats, the session checks that the consumer still exists.
 //!
-//! An idle session polls the consumer's state every few seconds, because the server does not notify clients of a pause.
+//! A session that receives nothing polls the consumer's state every few seconds, because the server does not notify
+//! clients of a pause, or of the backlog that grows behind a full inbox.
 //! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
 
 mod replay;
@@ -78,6 +79,10 @@ pub(super) struct PullSession<'a> {
     last_stored_at: Option<i64>,
     /// The batch ID and deadline of each ack that the server has not confirmed yet.
     confirmations: VecDeque<(u64, Instant)>,
+    /// The messages that this session has yet to receive, as of the last delivery or poll.
+    undelivered: Option<u64>,
+    /// The lag that the status shows.
+    shown_lag: Option<u64>,
     /// Whether the status shows the inbox as connected.
     flows: bool,
     paused: bool,
@@ -129,6 +134,8 @@ impl<'a> PullSession<'a> {
             batch_started: now,
             last_stored_at: None,
             confirmations: VecDeque::new(),
+            undelivered: None,
+            shown_lag: None,
             flows: false,
             paused: false,
             next_poll: now + SECOND_POLL_DELAY,
@@ -145,6 +152,7 @@ impl<'a> PullSession<'a> {
         loop {
             self.handle_rejection().await?;
             self.deliver_batches().await?;
+            self.show_lag();
             // Read this before pulling, so that a delay that ends in between still wakes the loop.
             let not_before = self.requests.not_before();
             let is_delayed = not_before > Instant::now();
@@ -177,10 +185,27 @@ impl<'a> PullSession<'a> {
     async fn poll(&mut self, history: &SessionHistory) {
         let Ok(Some(consumer)) = self.durable.info().await else { return };
         self.observe(&consumer);
+        self.undelivered = Some(consumer.num_pending + self.awaiting_redelivery(&consumer));
         // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
         // `num_waiting`. Ignore `num_waiting` if an unparsable message may be breaking every connection.
         if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
             self.flows();
+        }
+    }
+
+    /// Returns how many of the consumer's unacknowledged messages this session does not have.
+    fn awaiting_redelivery(&self, consumer: &ConsumerInfo) -> u64 {
+        // The server may not have counted the latest acks yet.
+        if !self.confirmations.is_empty() {
+            return 0;
+        }
+        consumer.num_ack_pending.saturating_sub(self.batches.unacked() as u64)
+    }
+
+    fn show_lag(&mut self) {
+        let lag = self.undelivered.map(|undelivered| undelivered + self.batches.unacked() as u64);
+        if std::mem::replace(&mut self.shown_lag, lag) != lag {
+            self.context.report_lag(lag);
         }
     }
 
@@ -252,6 +277,7 @@ impl<'a> PullSession<'a> {
         if !self.ready.deliveries.advance(metadata) {
             return Err(lost("a delivery was lost or went to another client; resuming at the recorded position"));
         }
+        self.undelivered = Some(metadata.pending);
         let inbound = InboundMessage {
             stream_seq: metadata.stream_seq,
             stored_at: metadata.stored_at,

@@ -102,6 +102,7 @@ pub(super) async fn run(
         Err(end) => return end,
     };
     let end = session.run(history).await.err().unwrap_or(SessionEnd::Stopped);
+    context.report_lag(None);
     if matches!(end, SessionEnd::Lost { .. } | SessionEnd::Failed { .. }) {
         // The batches that the inbox still holds determine where the next session starts.
         let _ = tokio::time::timeout(RESULT_TIMEOUT, session.await_results(history)).await;

@@ -190,6 +190,7 @@ pub(super) struct ScrapedMetrics {
     totals: Vec<Counter>,
     events: LabelFamily<&'static str, FloatGauge>,
     tenants: LabelFamily<&'static str, FloatGauge>,
+    inbox_lags: Family<[(&'static str, String); 1], FloatGauge>,
     loops: Family<[(&'static str, String); 1], FloatGauge>,
     config: Family<[(&'static str, String); 2], Gauge>,
 }
@@ -198,6 +199,10 @@ impl ScrapedMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let events = ("events", "Rows in outbox_events by state; the published count may be up to a minute old");
         let tenants = ("tenants", "Files of tenants by state, all 0 if the daemon serves a single database");
+        let inbox_lags = (
+            "inbox_lag",
+            "Messages in the stream that are pending or unacknowledged for an inbox, NaN while it is not connected",
+        );
         let loops = ("loop_last_progress_timestamp_seconds", "When each loop of the daemon last made progress");
         let config = ("config_info", "Digest and generation of the running configuration");
         Self {
@@ -207,6 +212,7 @@ impl ScrapedMetrics {
             totals: register(registry, TOTALS),
             events: register_metric(registry, events, Family::default()),
             tenants: register_metric(registry, tenants, Family::default()),
+            inbox_lags: register_metric(registry, inbox_lags, Family::default()),
             loops: register_metric(registry, loops, Family::default()),
             config: register_metric(registry, config, Family::default()),
         }
@@ -241,6 +247,10 @@ impl ScrapedMetrics {
         }
         for (state, count) in tenants_by_state(tenants(status)) {
             self.tenants.get_or_create(&[("state", state)]).set(count as f64);
+        }
+        for inbox in &status.database.inboxes {
+            let lag = inbox.lag.map_or(f64::NAN, |lag| lag as f64);
+            self.inbox_lags.get_or_create(&[("durable", inbox.durable.clone())]).set(lag);
         }
         self.loops.clear();
         for entry in loops {

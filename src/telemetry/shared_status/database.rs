@@ -90,6 +90,9 @@ pub struct ConsumerStatus {
     pub connected: bool,
     /// Why the consumer is not pulling. Empty if it is.
     pub reason: String,
+    /// The messages in the stream that are pending or unacknowledged. Null while that is unknown, because the consumer is
+    /// not connected.
+    pub lag: Option<u64>,
     /// Events queued in the database until a retry is due, a table exists, or an earlier event of their aggregate is
     /// done.
     pub waiting: u64,
@@ -106,6 +109,11 @@ impl ConsumerStatus {
     pub(crate) fn start(&mut self) {
         self.state = ConsumerState::Starting;
         self.reason = "not connected yet".into();
+    }
+
+    pub(crate) fn disconnect(&mut self) {
+        self.connected = false;
+        self.lag = None;
     }
 
     pub(crate) fn stand_by(&mut self) {

@@ -11,7 +11,13 @@ fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
     let output = world.bare_node("bench").cli(&arguments);
     let result: Value = serde_json::from_str(&output.expect("run command").ok().expect("bench")).expect("JSON");
     let copy = ["/inbox/copy/ratio_to_upsert", "/inbox/resync/ratio_to_first_copy"];
-    for field in ["/inbox/ratio_to_raw", "/inbox/raw_grown/per_second"].into_iter().chain(copy) {
+    let backlog = [
+        "/inbox/sharing/assets/ratio_to_alone/connected",
+        "/inbox/sharing/slow/longest_write_ms",
+        "/inbox/waiting/event/cpu_ms/many",
+        "/inbox/waiting/retry/cpu_ms/many",
+    ];
+    for field in ["/inbox/ratio_to_raw", "/inbox/raw_grown/per_second"].into_iter().chain(copy).chain(backlog) {
         assert!(result.pointer(field).and_then(Value::as_f64).is_some(), "{field}: {result:#}");
     }
 }

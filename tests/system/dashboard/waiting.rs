@@ -1,10 +1,10 @@
-//! The dashboard of an inbox whose events wait or are skipped.
+//! The dashboard of an inbox that is behind, or whose events wait or are skipped.
 
 use outboxd_lab::application;
 use serde_json::json;
 
 use super::{Fixture, assert_accessible};
-use crate::support::{await_status, s};
+use crate::support::{await_status, execute, run, s};
 
 /// An event type that would change the page if it were treated as markup.
 const MARKUP: &str = "order.<h1 id=injected>&x=1";
@@ -59,5 +59,35 @@ fn operator_inspects_discards_and_retries_waiting_events() {
     browser.await_text("No waiting events.");
     let applied = application::query_string(&node.database(), "SELECT group_concat(id) FROM orders");
     assert_eq!(applied.expect("a query"), "a1,a2");
+    assert_eq!(browser.console_messages(), [""; 0]);
+}
+
+#[test]
+fn overview_shows_the_lag_and_a_running_replay() {
+    const SLOW: &str = "INSERT INTO seen SELECT count(*) FROM (
+        WITH RECURSIVE c (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c WHERE i < (SELECT steps FROM work)) SELECT i FROM c)";
+    let mut fixture = Fixture::new();
+    execute(&fixture.node, "CREATE TABLE seen (n); CREATE TABLE work AS SELECT 500000 AS steps");
+    fixture.node.add_handler("order.*", "sql", SLOW).write_config().expect("config");
+    assert!(fixture.node.stop(s(30)).expect("stopped").success());
+    fixture.node.start().expect("restarted");
+    await_status(&fixture.node, "the inbox to connect", s(30), |status| status["inbox"]["connected"] == true);
+    fixture.address = format!("http://{}/", fixture.node.http_address().expect("an HTTP address"));
+    let Fixture { browser, node, nats, .. } = &fixture;
+    let client = outboxd_lab::nats_client::Client::connect(&nats.url()).expect("a client");
+    for id in 0..1_500 {
+        let event = json!({"event_id": format!("e{id}"), "event_type": "order.placed"});
+        client.publish("events.order", &[], event.to_string().as_bytes()).expect("published");
+    }
+    fixture.open_with_key();
+    browser.await_text("Inbox lag");
+    browser.await_text("messages behind its stream");
+
+    execute(node, "UPDATE work SET steps = 1");
+    await_status(node, "the inbox to catch up", s(30), |status| status["inbox"]["processed"] == 1_500);
+    execute(node, "UPDATE work SET steps = 500000");
+    run(node, "inbox replay --all --again --yes");
+    browser.await_text("Replaying: inbox");
+    browser.await_text("events so far");
     assert_eq!(browser.console_messages(), [""; 0]);
 }
