@@ -1,6 +1,9 @@
 //! Measures how fast a second node applies the events that the first has published. The baseline pulls and acks the
 //! same messages without a database.
 
+mod sharing;
+mod waiting;
+
 use std::time::Instant;
 
 use serde_json::{Value, json};
@@ -81,11 +84,16 @@ pub(super) fn inbox(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         "ratio_to_raw": ratio,
         "copy": copy,
         "resync": resync::compare(ctx, table_rate)?,
+        "sharing": sharing::compare(ctx)?,
+        "waiting": waiting::compare(ctx)?,
     }))
 }
 
 /// Counts the events that a node has applied.
 pub(super) const PROCESSED: &str = "SELECT coalesce(sum(processed), 0) FROM outboxd_inbox_position";
+
+/// Counts the events that wait in a node's database.
+pub(super) const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
 
 /// Initializes a node that consumes the fixture's stream with one handler.
 pub(super) fn receiver(
@@ -99,6 +107,15 @@ pub(super) fn receiver(
     node.write_config()?;
     node.init(&["--example"])?;
     Ok(node)
+}
+
+/// Waits until a query of the node's database counts at least `events`.
+pub(super) fn await_count(node: &Node, query: &str, events: usize) -> Result<(), LabError> {
+    let reader = application::open(&node.database())?;
+    wait::until("the inbox to receive the events", DRAIN_TIMEOUT, || {
+        let count: i64 = reader.query_row(query, [], |row| row.get(0)).map_err(cannot("poll the inbox"))?;
+        ensure(count >= events as i64, || format!("{count} of {events}"))
+    })
 }
 
 /// Runs the node until it has applied `events`.

@@ -7,11 +7,11 @@
 use serde_json::{Value, json};
 
 use crate::application::EventGenerator;
-use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog};
+use crate::bench::drain::drain_backlog;
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, BenchFixture, PAYLOAD_BYTES, inbox, micros_per_event, rate};
 use crate::node::Node;
-use crate::{LabError, application, cannot, ensure, wait};
+use crate::{LabError, application, cannot};
 
 /// The number and size of the large rows. The size is just below the server's default `max_payload`.
 const LARGE_ROWS: usize = 400;
@@ -58,7 +58,6 @@ const TARGET_GROWTH: f64 = 1.25;
 fn measure_inbox(ctx: &BenchContext<'_>, fixture: &BenchFixture) -> Result<Value, LabError> {
     const TABLE: &str = "CREATE TABLE latest (id TEXT PRIMARY KEY, data TEXT)";
     const HANDLER: (&str, &str) = ("sql", "INSERT OR REPLACE INTO latest VALUES (:aggregate_id, :data)");
-    const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
     // At this number the inbox stops pulling, and the other events wait in the stream.
     const MAX_WAITING: usize = 65_536;
     let events = ctx.options.pending;
@@ -75,7 +74,7 @@ fn measure_inbox(ctx: &BenchContext<'_>, fixture: &BenchFixture) -> Result<Value
 
     let mut node = inbox::receiver(ctx, fixture, "waiting", HANDLER)?;
     node.spawn()?;
-    let waiting = peak_at(&mut node, WAITING, events.min(MAX_WAITING))?;
+    let waiting = peak_at(&mut node, inbox::WAITING, events.min(MAX_WAITING))?;
     create_table(&node)?;
     let recovered = peak_at(&mut node, inbox::PROCESSED, events)?;
     node.stop_cleanly()?;
@@ -96,10 +95,6 @@ fn measure_inbox(ctx: &BenchContext<'_>, fixture: &BenchFixture) -> Result<Value
 
 /// Waits until the `query` counts at least `events`, and returns the daemon's peak resident memory in MiB.
 fn peak_at(node: &mut Node, query: &str, events: usize) -> Result<f64, LabError> {
-    let reader = application::open(&node.database())?;
-    wait::until("the inbox to receive the events", DRAIN_TIMEOUT, || {
-        let count: i64 = reader.query_row(query, [], |row| row.get(0)).map_err(cannot("poll the inbox"))?;
-        ensure(count >= events as i64, || format!("{count} of {events}"))
-    })?;
+    inbox::await_count(node, query, events)?;
     Ok(node.resident_bytes()?.1 as f64 / f64::from(1 << 20))
 }

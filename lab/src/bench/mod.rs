@@ -64,7 +64,8 @@ impl Benchmark {
     pub const MEMORY: Self = Self("memory", memory::memory);
     /// CPU and memory use of an idle daemon.
     pub const IDLE: Self = Self("idle", latency::idle);
-    /// Rate at which a second node applies events, and the table handler compared with an SQL upsert.
+    /// Rate at which a second node applies events, the table handler compared with an SQL upsert, and the cost of a
+    /// backlog and of waiting events.
     pub const INBOX: Self = Self("inbox", inbox::inbox);
     /// Rate of HTTP ingest, compared with direct inserts.
     pub const INGEST: Self = Self("ingest", ingest::ingest);
