@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_nats::client::RequestErrorKind;
@@ -27,6 +28,10 @@ use outboxd_core::jetstream::inbound::InboundMessage;
 
 /// Timeout of an API request.
 pub(super) const API_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A command waits for another [`API_TIMEOUT`] if it has received this much in the last one, which is more than pings.
+const MIN_BYTES_PER_PERIOD: u64 = 1_024;
+const MAX_TIMEOUT_PERIODS: u32 = 60;
 
 const KIB: usize = 1_024;
 
@@ -90,6 +95,8 @@ pub(super) struct Api {
     pub(super) domain: String,
     /// Limits the memory used by concurrent reads of stored messages. One permit is one KiB.
     room: Arc<Semaphore>,
+    /// See [`Self::for_command`].
+    pub(super) is_patient: bool,
 }
 
 impl Api {
@@ -99,7 +106,26 @@ impl Api {
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
         let room = Arc::new(Semaphore::new(limits::STREAM_READ_BYTES / KIB));
-        Self { client, denials, prefix, stream: stream.to_owned(), domain, room }
+        Self { client, denials, prefix, stream: stream.to_owned(), domain, room, is_patient: false }
+    }
+
+    /// Returns a client for a command, which has no later attempt and does not share its connection. A request does not
+    /// time out while data is still arriving, and a read of the stream is repeated after a timeout.
+    pub(super) fn for_command(self) -> Self {
+        Self { is_patient: true, ..self }
+    }
+
+    /// Completes when a response is overdue.
+    async fn overdue(&self) {
+        let statistics = self.client.statistics();
+        for _ in 0..MAX_TIMEOUT_PERIODS {
+            let before = statistics.in_bytes.load(Ordering::Relaxed);
+            tokio::time::sleep(API_TIMEOUT).await;
+            let received = statistics.in_bytes.load(Ordering::Relaxed) - before;
+            if !self.is_patient || received < MIN_BYTES_PER_PERIOD {
+                return;
+            }
+        }
     }
 
     /// Returns a client for another stream in the same domain.
@@ -161,11 +187,13 @@ impl Api {
 
     /// Sends a request and returns the raw response.
     pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, RequestError> {
-        let request = Request::new().payload(body).timeout(Some(API_TIMEOUT));
+        let request = Request::new().payload(body).timeout(None);
         let denied = self.denials.watch(&subject);
         let response = tokio::select! {
+            biased;
             response = self.client.send_request(subject, request) => response,
             denied = denied => return Err(RequestError::Denied { denied }),
+            () = self.overdue() => return Err(RequestError::Timeout { what }),
         };
         response.map_err(|error| match error.kind() {
             RequestErrorKind::TimedOut => RequestError::Timeout { what },
@@ -191,13 +219,14 @@ impl Api {
         self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
         Ok(stream::unfold((responses, denied), move |(mut responses, mut denied)| async move {
             let response = tokio::select! {
-                response = tokio::time::timeout(API_TIMEOUT, responses.next()) => match response {
-                    Ok(Some(response)) if is_no_responders(&response) => Err(self.no_responders(what)),
-                    Ok(Some(response)) => Ok(response),
-                    Ok(None) => Err(lost(&"the subscription was closed")),
-                    Err(_) => Err(RequestError::Timeout { what }),
+                biased;
+                response = responses.next() => match response {
+                    Some(response) if is_no_responders(&response) => Err(self.no_responders(what)),
+                    Some(response) => Ok(response),
+                    None => Err(lost(&"the subscription was closed")),
                 },
                 denied = &mut denied => Err(RequestError::Denied { denied }),
+                () = self.overdue() => Err(RequestError::Timeout { what }),
             };
             Some((response, (responses, denied)))
         }))

@@ -140,6 +140,7 @@ impl Inspector {
 
     fn api(&self, settings: &PublishSettings) -> Api {
         Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
+            .for_command()
     }
 
     /// Publishes a message to `subject` that the server traces but neither stores nor delivers.

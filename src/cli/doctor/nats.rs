@@ -349,7 +349,10 @@ async fn check_consumer(settings: PullSettings, position: Option<&Progress>, ins
     let durable = format!("durable {} on {}", inbox.durable, inbox.stream);
     match inspector.diagnose_consumer(settings, position).await {
         Err(error) if inspector.has_permission_errors() => Finding::fail(NAME, error.to_string(), PERMISSIONS_FIX),
-        Err(error) => Finding::fail(NAME, error.to_string(), "correct inbox.stream or inbox.domain"),
+        Err(error) => {
+            let fix = "if the server responds to other requests in time, correct inbox.stream or inbox.domain";
+            Finding::fail(NAME, error.to_string(), fix)
+        }
         Ok(ConsumerDiagnostics::NoStream) => {
             let fix = "correct inbox.stream, or let the publisher create the stream; the inbox waits until it exists";
             Finding::warn(NAME, format!("stream {} does not exist", inbox.stream), fix)

@@ -17,9 +17,8 @@ use outboxd_core::jetstream::inbound::InboundMessage;
 
 const DIRECT_GET: &str = "DIRECT.GET";
 
-/// The message and byte limits of a batch. At least one message is always returned.
+/// The maximum number of messages in a batch.
 const BATCH: usize = 1_000;
-const BATCH_BYTES: usize = 8 << 20;
 
 const STREAM: &str = "Nats-Stream";
 const SUBJECT: &str = "Nats-Subject";
@@ -62,11 +61,11 @@ pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, concurrency:
     Ok(())
 }
 
-/// Reads the start of a page with one request.
-pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>) -> Result<(), RequestError> {
+/// Reads the start of a page with one request. The first message may exceed `max_bytes`.
+pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>, max_bytes: usize) -> Result<(), RequestError> {
     let count = page.remaining().min(BATCH);
-    let request = json!({ "seq": page.next, "next_by_subj": page.filter, "batch": count, "max_bytes": BATCH_BYTES });
-    let _permit = api.room(BATCH_BYTES.max(api.client.max_payload())).await;
+    let request = json!({ "seq": page.next, "next_by_subj": page.filter, "batch": count, "max_bytes": max_bytes });
+    let _permit = api.room(max_bytes.max(api.client.max_payload())).await;
     let mut responses = pin!(api.send_for_many(DIRECT_GET, api.subject(DIRECT_GET), request.to_string().into()).await?);
     let mut previous = 0;
     while page.remaining() > 0 {

@@ -1,10 +1,18 @@
-//! Adapts reads to recent timeouts and rejections. The caller supplies the time.
+//! Adapts reads to the speed of the link, and to recent timeouts and rejections. The caller supplies the time.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 /// Concurrent requests on a fast link.
 const MAX_CONCURRENCY: usize = 64;
+
+/// The bounds on the bytes of a page, and their first value. The server closes a connection on which it cannot write its
+/// pending responses within 10 s.
+const PAGE_BYTES: RangeInclusive<usize> = 64 << 10..=8 << 20;
+const FIRST_PAGE_BYTES: usize = 512 << 10;
+
+/// A full page that takes less time is doubled, and a page that takes longer is halved.
+const PAGE_TIME: RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(1);
 
 /// How long to wait before retrying a rejected consumer or a failing range.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -15,10 +23,27 @@ const MAX_TIMEOUTS: u32 = 4;
 #[derive(Debug)]
 pub(super) struct ReadHistory {
     width: usize,
+    page_bytes: usize,
+    /// The size of the largest message of the last page.
+    largest_message: usize,
     /// When and why a temporary consumer was last rejected.
     refusal: Option<(Instant, String)>,
     /// The range in which reads without a consumer keep timing out.
     failing: Option<FailingRange>,
+}
+
+/// The messages of one read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Transfer {
+    bytes: usize,
+    largest_message: usize,
+}
+
+impl Transfer {
+    pub(super) fn add(&mut self, message_bytes: usize) {
+        self.bytes += message_bytes;
+        self.largest_message = self.largest_message.max(message_bytes);
+    }
 }
 
 #[derive(Debug)]
@@ -36,7 +61,7 @@ impl FailingRange {
 
 impl Default for ReadHistory {
     fn default() -> Self {
-        Self { width: MAX_CONCURRENCY, refusal: None, failing: None }
+        Self { width: MAX_CONCURRENCY, page_bytes: FIRST_PAGE_BYTES, largest_message: 0, refusal: None, failing: None }
     }
 }
 
@@ -44,6 +69,28 @@ impl ReadHistory {
     /// Returns how many requests to send at a time. On a slow link, fewer responses arrive before their timeout.
     pub(super) fn width(&self) -> usize {
         self.width
+    }
+
+    /// Returns how many bytes of messages a page should have.
+    pub(super) fn page_bytes(&self) -> usize {
+        self.page_bytes
+    }
+
+    /// Returns how many messages fit into a page. `mean_size` is that of the stream's messages.
+    pub(super) fn page_messages(&self, mean_size: usize) -> usize {
+        (self.page_bytes / mean_size.max(self.largest_message).max(1)).max(1)
+    }
+
+    /// Records what a read has transferred, and how long that took.
+    pub(super) fn on_transferred(&mut self, transfer: Transfer, elapsed: Duration) {
+        self.largest_message = transfer.largest_message;
+        let is_full = transfer.bytes >= self.page_bytes / 2;
+        let page_bytes = match elapsed {
+            _ if elapsed > *PAGE_TIME.end() => self.page_bytes / 2,
+            _ if elapsed < *PAGE_TIME.start() && is_full => self.page_bytes * 2,
+            _ => self.page_bytes,
+        };
+        self.page_bytes = page_bytes.clamp(*PAGE_BYTES.start(), *PAGE_BYTES.end());
     }
 
     pub(super) fn on_success(&mut self, range: &RangeInclusive<u64>) {
@@ -99,6 +146,23 @@ mod tests {
         assert!(!history.is_suspended(&(10..=40), now + RETRY_INTERVAL));
         history.on_success(&(10..=40));
         assert!(!history.is_suspended(&(10..=40), now));
+    }
+
+    #[test]
+    fn page_follows_the_speed_of_the_link_and_the_size_of_the_messages() {
+        let page_after = |bytes_per_second: f64, size: usize| {
+            let mut history = ReadHistory::default();
+            for _ in 0..20 {
+                let mut transfer = Transfer::default();
+                (0..history.page_messages(1_000)).for_each(|_| transfer.add(size));
+                history.on_transferred(transfer, Duration::from_secs_f64(transfer.bytes as f64 / bytes_per_second));
+            }
+            history.page_messages(1_000)
+        };
+        assert_eq!(page_after(1e9, 1_000), 8_388);
+        assert_eq!(page_after(1e9, 900_000), 9);
+        assert_eq!(page_after(250e3, 20_000), 6);
+        assert_eq!(page_after(250e3, 900_000), 1);
     }
 
     #[test]

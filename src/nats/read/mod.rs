@@ -26,7 +26,7 @@ pub(crate) mod verify;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -39,7 +39,7 @@ use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::lookup::LookupState;
 use connection::{ReadConnection, SharedConnection, while_open};
 use consumer::{Content, TemporaryConsumer};
-use history::ReadHistory;
+use history::{ReadHistory, Transfer};
 use outboxd_core::jetstream::inbound::InboundMessage;
 use page::{ALL_SUBJECTS, PageRead};
 pub(super) use page::{StreamEntry, msg_id};
@@ -64,6 +64,9 @@ const EXPECTED_MESSAGE_FACTOR: usize = 4;
 /// How many timeouts a search by subject tolerates. The server may have to load every block of a long stream, and keeps
 /// their indexes for the next attempt.
 const SEARCH_TIMEOUTS: u32 = 5;
+
+/// How many timeouts in a row a command's read tolerates.
+const READ_TIMEOUTS: u32 = 2;
 
 /// The delay between attempts, which lets a lagging replica catch up.
 const REPLICA_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -96,7 +99,7 @@ impl ReadContext {
 impl Inspector {
     /// Returns a reader for a stream, or `None` if the stream does not exist.
     pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<StreamReader>, StreamReadError> {
-        let api = Api::new(self.client.clone(), self.permission_errors.clone(), domain, stream);
+        let api = Api::new(self.client.clone(), self.permission_errors.clone(), domain, stream).for_command();
         let info = api.find_stream().await.map_err(|error| StreamReadError(format!("stream {stream}: {error}")))?;
         Ok(info.map(|info| StreamReader::new(ReadContext::new(api, self.nats.clone()), info)))
     }
@@ -159,6 +162,12 @@ impl StreamReader {
     /// Returns how many reads to run at a time.
     pub(super) fn concurrency(&self) -> usize {
         self.history().width()
+    }
+
+    /// Returns how many messages are expected to fit into a page.
+    fn page_messages(&self) -> usize {
+        let mean_size = self.info.state.bytes / self.info.state.messages.max(1);
+        self.history().page_messages(usize::try_from(mean_size).unwrap_or(usize::MAX))
     }
 
     /// Passes every message in the range to `each`, once and in any order.
@@ -289,8 +298,34 @@ impl StreamReader {
 
     /// Advances the page by at least one sequence.
     async fn read(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
+        let start = page.next;
+        // A search by subject has its own attempts.
+        let mut retries = if self.context.api.is_patient && page.filter == ALL_SUBJECTS { READ_TIMEOUTS } else { 0 };
+        loop {
+            // Every method passes its messages on in order, so the next attempt repeats none.
+            match self.read_once(page).await {
+                Err(RequestError::Timeout { .. }) if retries > 0 && page.next > start => return Ok(()),
+                Err(RequestError::Timeout { .. }) if retries > 0 => retries -= 1,
+                result => return result,
+            }
+        }
+    }
+
+    /// Makes one attempt to advance the page, and learns from its result.
+    async fn read_once(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
         let range = page.next..=page.last;
-        let result = if self.is_limited() { self.read_limited(page).await } else { self.read_unlimited(page).await };
+        let began = Instant::now();
+        let mut transfer = Transfer::default();
+        let on_entry = &mut |entry: StreamEntry| {
+            transfer.add(entry.message.approx_size());
+            (page.on_entry)(entry);
+        };
+        let mut part = PageRead { next: page.next, last: page.last, filter: page.filter, limit: page.limit, on_entry };
+        let result =
+            if self.is_limited() { self.read_limited(&mut part).await } else { self.read_unlimited(&mut part).await };
+        page.next = part.next;
+        page.limit = part.limit;
+        self.history().on_transferred(transfer, began.elapsed());
         match result {
             Ok(()) => self.history().on_success(&(*range.start()..=page.next - 1)),
             Err(RequestError::Timeout { .. }) => self.history().on_timeout(),
@@ -394,11 +429,14 @@ impl StreamReader {
         }
         let api = self.second_connection().await?;
         let concurrency = self.concurrency();
+        let page_bytes = self.history().page_bytes();
         Some(match method {
             ReplicaRead::Direct if self.route.batches && page.remaining() > 1 => {
-                while_open(&api, direct::read_batch(&api, page)).await
+                while_open(&api, direct::read_batch(&api, page, page_bytes)).await
             }
-            ReplicaRead::Direct => while_open(&api, direct::read_singly(&api, page, concurrency)).await,
+            ReplicaRead::Direct => {
+                while_open(&api, direct::read_singly(&api, page, concurrency.min(self.page_messages()))).await
+            }
             ReplicaRead::Consumer(content) => {
                 match TemporaryConsumer::create(&api, page.next, page.filter, content).await {
                     Ok(consumer) => {
@@ -430,17 +468,23 @@ impl StreamReader {
             return self.read_leader_next(page).await;
         }
         let concurrency = self.concurrency();
-        let end = page.next + page.remaining().min(concurrency * LEADER_PAGE) as u64;
+        let messages = page.remaining().min(concurrency * LEADER_PAGE).min(self.page_messages());
+        let end = page.next + messages as u64;
+        // The messages may be larger than expected, so no request is added once the page is full.
+        let page_bytes = self.history().page_bytes();
+        let received = AtomicUsize::new(0);
+        let sequences = (page.next..end).take_while(|_| received.load(Ordering::Relaxed) < page_bytes);
         let read = |seq: u64| self.context.api.get_message(json!({ "seq": seq }));
-        let mut responses = stream::iter(page.next..end).map(read).buffer_unordered(concurrency);
+        let mut responses = stream::iter(sequences).map(read).buffered(concurrency);
         let mut is_empty = true;
         while let Some(response) = responses.try_next().await? {
+            page.next += 1;
             if let Some(message) = response {
                 is_empty = false;
+                received.fetch_add(message.approx_size(), Ordering::Relaxed);
                 (page.on_entry)(StreamEntry::with_payload(message));
             }
         }
-        page.next = end;
         // Skip a long run of deleted messages with one request.
         if is_empty && page.remaining() > 0 { self.read_leader_next(page).await } else { Ok(()) }
     }
