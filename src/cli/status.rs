@@ -274,7 +274,7 @@ pub(crate) fn text(status: &Status) -> String {
         if inbox.durables.len() > 1 || !consumer.trouble.is_empty() || consumer.to_post > 0 {
             let DurableCounts { durable, settled_seq, inbox: InboxCounts { processed, dead, .. }, .. } = counts;
             let summary = format!("{durable}: {processed} processed, {dead} dead, acknowledged up to {settled_seq}");
-            let waiting = count_if_nonzero(consumer.waiting, "waiting");
+            let waiting = count_if_nonzero(inbox.waiting_events_of(consumer), "waiting");
             let to_post = count_if_nonzero(consumer.to_post, "queued for HTTP delivery");
             // The database keeps the position of a durable that has been replaced, but no consumer runs for it.
             let is_unused = status.pid.is_some() && *consumer == ConsumerStatus::default();
@@ -502,7 +502,8 @@ mod tests {
     #[test]
     fn durable_without_a_consumer_is_marked() {
         let mut live = LiveStatus::healthy_leader();
-        live.database.inboxes = vec![ConsumerStatus { durable: "new".into(), connected: true, ..Default::default() }];
+        let consumer = ConsumerStatus { durable: "new".into(), connected: true, lag: Some(0), ..Default::default() };
+        live.database.inboxes = vec![consumer];
         let mut stats = DatabaseStats::default();
         let counts = |name: &str| DurableCounts { durable: name.into(), ..DurableCounts::default() };
         stats.counts.durables = vec![counts("new"), counts("old")];

@@ -184,6 +184,13 @@ pub(crate) struct InboxStatus {
     pub durables: Vec<DurableStatus>,
 }
 
+impl InboxStatus {
+    /// Returns the waiting events of a consumer. Its own count includes the dead letters that hold their aggregates.
+    pub(crate) fn waiting_events_of(&self, consumer: &ConsumerStatus) -> u64 {
+        consumer.waiting.min(self.waiting.events)
+    }
+}
+
 /// The stored statistics and the live state of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct DurableStatus {

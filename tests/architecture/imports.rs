@@ -89,8 +89,8 @@ const INBOX_ORDER: Order = &[&["types"], &["rules"], &["store"], &["handlers"], 
 
 const INBOX_STORE_ORDER: Order = &[
     &["columns", "dedupe_table", "position", "quota", "skipped"],
-    &["dedupe_records", "durables", "replay", "waiting"],
-    &["given_up", "messages", "record_summary"],
+    &["dedupe_records", "durables", "waiting"],
+    &["given_up", "messages", "record_summary", "replay"],
     &["earlier_durables", "given_up_index"],
 ];
 

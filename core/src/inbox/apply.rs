@@ -9,7 +9,7 @@
 //! - An event waits as long as an earlier event of its aggregate is waiting.
 //! - A waiting event is not skipped for lack of a handler, and an event that blocks its aggregate keeps its content.
 //! - An event that returns with a refilled or restored stream has no effect if the consumer has passed it or given it up.
-//! - During a [replay], the position does not move.
+//! - During a [replay], the position does not move, and a waiting event does not run before the replay has reached it.
 
 mod attempt;
 mod continuity;
@@ -44,6 +44,7 @@ use crate::inbox::store::replay::{self, Replay};
 use crate::inbox::store::skipped::{self, SkippedCounts};
 use crate::inbox::store::waiting;
 use crate::inbox::store::waiting::summary::{WaitingChanges, WaitingSummary};
+use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
@@ -94,8 +95,8 @@ pub struct ApplyResult {
     pub waiting_changes: WaitingChanges,
     /// The waiting events after this transaction. The consumer's job fills it in.
     pub waiting: WaitingSummary,
-    /// The schema cookie at the start of a retry. The consumer's job fills it in too.
-    pub schema_cookie: Option<i64>,
+    /// What the blocked events depended on at the start of a retry. The consumer's job fills it in too.
+    pub obstacles: Option<Obstacles>,
     /// Where the next retry continues its recheck of the blocked events, if that is unfinished.
     pub blocked_after: Option<i64>,
     pub copy_notices: Vec<CopyNotice>,
@@ -103,6 +104,13 @@ pub struct ApplyResult {
     pub is_sweeping: bool,
     /// The replay that this transaction has completed or interrupted.
     pub ended_replay: Option<Box<Replay>>,
+}
+
+/// The parts of the database whose change can release a [blocked](crate::inbox::types::Wait::Blocked) event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Obstacles {
+    pub(crate) schema_cookie: i64,
+    pub(crate) first_unreached_seq: Option<u64>,
 }
 
 /// An event whose handler has changed nothing.
@@ -134,7 +142,7 @@ pub fn apply(
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     match job.replay.take().filter(|replay| replay.conflict_with(&settings.durable, &recorded).is_none()) {
         Some(replay) => return job.apply_replayed(replay, batch, range, attempt),
-        None => inbox.given_up.clear(),
+        None => inbox.clear_replay_indexes(),
     }
     continuity::check(&settings.durable, &recorded, batch, range.clone())?;
     let mut acked = recorded.acked_seq;
@@ -195,6 +203,8 @@ struct ApplyJob<'a> {
     now: Millis,
     timestamp: String,
     replay: Option<Replay>,
+    /// The sequences of the waiting events that have to wait for the replay.
+    unreached: Option<Unreached>,
     /// The time of new dedupe records during a replay.
     replay_timestamp: Option<String>,
     started: Instant,
@@ -232,6 +242,7 @@ impl<'a> ApplyJob<'a> {
             now,
             timestamp: time::format_stored(now),
             replay_timestamp: replay.as_ref().map(|replay| time::format_stored(replay.record_time(now))),
+            unreached: replay.as_ref().and_then(Replay::unreached),
             replay,
             started: Instant::now(),
             has_waiting,

@@ -53,6 +53,7 @@ pub const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// An event or command for a consumer. `R` is the receipt by which the caller acknowledges a batch.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "an input is passed once and never stored")]
 pub enum ConsumerInput<R> {
     /// This daemon has become the leader, and has subscribed to the stream.
     Start,

@@ -65,7 +65,7 @@ pub enum Wait {
     Delivery,
     /// The time of its next attempt.
     Retry { at: Millis, reason: String },
-    /// A change of the schema or the handlers. The event has no timer.
+    /// A change of the schema or the handlers, or the progress of a replay. The event has no timer.
     Blocked { reason: String },
     /// An operator. The event is the dead letter with this id, and holds its aggregate.
     Held { letter: i64, reason: String },

@@ -125,7 +125,11 @@ pub(in crate::cli) struct ReplayOptions {
     /// Events of this aggregate, such as order/7
     #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Events created at or after TIME: a UTC timestamp, an age such as 2h, or a date (start of the day, UTC)
+    /// Events of this sender
+    #[arg(long, value_name = "SOURCE")]
+    pub(super) source: Option<String>,
+    /// Events whose own time and whose time in the stream are both at or after TIME: a UTC timestamp, an age such as
+    /// 2h, or a date (start of the day, UTC)
     #[arg(long, visible_alias = "since", value_name = "TIME")]
     pub(super) from: Option<String>,
     /// All events that the inbox has read and the stream still has
@@ -144,4 +148,4 @@ pub(in crate::cli) struct ReplayOptions {
     pub(super) change: ChangeFlags,
 }
 
-const SELECTORS: [&str; 4] = ["event_types", "aggregate", "from", "all"];
+const SELECTORS: [&str; 5] = ["event_types", "aggregate", "source", "from", "all"];

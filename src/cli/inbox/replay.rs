@@ -15,12 +15,13 @@ use crate::nats::consume::PullSettings;
 use crate::nats::consume::history::HistoryError;
 use crate::nats::inspector::Inspector;
 use outboxd_core::inbox::commands::replay;
-use outboxd_core::inbox::commands::replay::preview::{Preview, Refusal, ReplayPlan};
+use outboxd_core::inbox::commands::replay::preview::{Preview, PreviewSettings, Refusal, ReplayPlan};
 use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, list as list_replays};
 use outboxd_core::maintenance::direct;
 use outboxd_core::suggest;
+use outboxd_core::suggestion::{Command, Suggestion};
 use report::{CancelReport, ReplayReport};
 
 pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {
@@ -40,7 +41,22 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
         Some(order) => Some(control::change(context, &Request::InboxReplay { order: Box::new(order) })?),
         None => None,
     };
-    options.change.json.print(&ReplayReport::new(config, &selection, plan, dry_run, replay))
+    let command = (dry_run && may_run).then(|| next_command(&selection, options.inbox.as_deref()));
+    options.change.json.print(&ReplayReport::new(config, &selection, plan, dry_run, command, replay))
+}
+
+/// Returns the command that replays what a dry run has shown. An age in `--from` has become the time that it stood for.
+fn next_command(selection: &Selection, inbox: Option<&str>) -> String {
+    let inbox = inbox.map(|name| ("--inbox", Some(name.to_owned())));
+    let mut command = Suggestion::new(Command::InboxReplay);
+    for (name, value) in selection.options().into_iter().chain(inbox) {
+        command = match value {
+            // A separate word that starts with a hyphen would be read as another option.
+            Some(value) if value.starts_with('-') => command.arg(&format!("{name}={value}")),
+            value => command.arg(name).args(value),
+        };
+    }
+    command.to_string()
 }
 
 impl ReplayOptions {
@@ -48,6 +64,7 @@ impl ReplayOptions {
         Ok(Selection {
             event_types: self.event_types.clone(),
             aggregate: self.aggregate.as_deref().map(args::parse_aggregate).transpose()?,
+            source: self.source.clone(),
             from: self.from.as_deref().map(|text| time_arg::parse_time(text, context::now())).transpose()?,
             is_again: self.again,
         })
@@ -86,7 +103,11 @@ fn preview(
     dry_run: bool,
 ) -> Result<ReplayPlan, CliError> {
     let from = selection.from;
-    let mut preview = Preview::new(conn, inbox, selection, config.deliver == Deliver::New, context::now())?;
+    let settings = PreviewSettings {
+        is_only_new: config.deliver == Deliver::New,
+        published_retention: context.config().retention.published,
+    };
+    let mut preview = Preview::new(conn, inbox, selection, settings, context::now())?;
     let settings = PullSettings::new(context.config(), config, &context.source(conn)?);
     verify::runtime()?.block_on(async {
         let inspector = Inspector::connect(&settings.nats).await.map_err(unavailable)?;

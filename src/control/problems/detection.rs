@@ -343,7 +343,12 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
         found.add(InboxDisconnected, || inbox::disconnected(&inbox.reason));
     }
     for durable in &inbox.durables {
-        let describe = |reason| inbox::waiting(durable.consumer.waiting, Some(&durable.counts.durable), reason);
+        let events = inbox.waiting_events_of(&durable.consumer);
+        let is_only_held = events == 0 && durable.consumer.waiting > 0 && durable.counts.inbox.dead > 0;
+        let describe = move |reason| match is_only_held {
+            true => inbox::held(&durable.counts.durable, reason),
+            false => inbox::waiting(events, Some(&durable.counts.durable), reason),
+        };
         found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
         let until = durable.consumer.unread_until_seq;
         if until > 0 {

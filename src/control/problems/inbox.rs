@@ -22,6 +22,11 @@ pub(super) fn waiting(events: u64, durable: Option<&str>, reason: &str) -> Descr
     Description::with_fix(&headline, &cause, &format!("see `{}`", suggest!(InboxList)))
 }
 
+pub(super) fn held(durable: &str, reason: &str) -> Description {
+    let fix = format!("see `{}`", suggest!(InboxList));
+    Description::with_fix("Dead letters hold their aggregates", &format!("{durable}: {reason}"), &fix)
+}
+
 pub(super) fn history_missing(durable: &str, until_seq: u64) -> Description {
     let cause = format!("{durable}: {}", unread_history(until_seq));
     Description::with_fix("The inbox lacks earlier events", &cause, &unread_history_advice(durable))
@@ -41,13 +46,21 @@ pub(crate) fn unread_history_advice(durable: &str) -> String {
 }
 
 pub(super) fn replay_stopped(durable: &str, replay: &ReplayStatus) -> Description {
-    let ReplayStatus { selection, replayed_seq, end_seq, interrupted, .. } = replay;
+    const REPEAT: &str = "repeat the repair as in docs/consuming/replay.md#an-interrupted-replay";
+    let ReplayStatus { selection, replayed_seq, end_seq, interrupted, missing_messages, .. } = replay;
+    let cancel = suggest!(InboxReplay, "--cancel", "--inbox", durable);
+    if *missing_messages > 0 {
+        let missing = count(*missing_messages, "selected message");
+        let cause = format!("{durable}: the replay of {selection} has ended without {missing}: {interrupted}");
+        let fix = format!(
+            "if they were erased, end this report with `{cancel}`, because a backup would bring the erased data back; \
+             otherwise see docs/consuming/replay.md#an-interrupted-replay"
+        );
+        return Description::with_fix("A replay is incomplete", &cause, &fix);
+    }
     let why = if interrupted.is_empty() { "no enabled inbox has that durable" } else { interrupted };
     let cause = format!("{durable}: the replay of {selection} ended after sequence {replayed_seq} of {end_seq}: {why}");
-    let fix = format!(
-        "repeat the repair as in docs/consuming/replay.md#an-interrupted-replay, or give it up with `{}`",
-        suggest!(InboxReplay, "--cancel", "--inbox", durable)
-    );
+    let fix = format!("{REPEAT}, or give it up with `{cancel}`");
     Description::with_fix("A replay is incomplete", &cause, &fix)
 }
 

@@ -206,8 +206,9 @@ impl ConsumerState {
 }
 
 /// Reads a waiting event and posts it to the application.
-async fn deliver(store: &Store, inbox: &Inbox, client: &DeliveryClient, id: i64, now: Millis) -> DeliveryAttempt {
-    let (message, failures) = match store.read(move |conn| retries::message_to_deliver(conn, id)).await {
+async fn deliver(store: &Store, inbox: &Arc<Inbox>, client: &DeliveryClient, id: i64, now: Millis) -> DeliveryAttempt {
+    let owner = Arc::clone(inbox);
+    let (message, failures) = match store.read(move |conn| retries::message_to_deliver(conn, &owner, id)).await {
         Ok(Some(row)) => row,
         Ok(None) => return DeliveryAttempt::NotPending,
         Err(error) => {

@@ -70,6 +70,7 @@ pub(super) fn log_end(replay: &Replay) {
             events,
             replayed_seq = replay.cursor,
             end_seq = replay.end,
+            missing_messages = replay.shortfall(),
             %reason,
             "inbox: the replay was interrupted, and the inbox continues with new events; see `{}`",
             suggest!(Doctor)

@@ -375,7 +375,6 @@ impl<'a> PullSession<'a> {
         let batch = self.batch_size.get();
         while self.batches.has_batch_ready(batch) {
             // Check once per batch rather than once per message.
-            self.refresh_first_seq().await?;
             self.verify_consumer_identity().await?;
             if self.batches.is_idle() {
                 self.batch_started = Instant::now();

@@ -123,6 +123,7 @@ fn full_exposition() -> String {
     shared_status.process.update(|status| status.config.digest = "..".into());
     let _heartbeats = LOOPS.map(|name| shared_status.database.loops().register(name, Duration::from_secs(1)));
     shared_status.database.update(|status| status.webhooks.insert("billing".into(), Default::default()));
+    shared_status.database.update_inbox("billing", |status| status.lag = Some(0));
     metrics.set_problems(&[("stuck", "fail", 0), ("paused", "warn", 0)]);
     let mut stats = DatabaseStats::default();
     stats.counts.webhooks = vec![WebhookCounts { name: "billing".into(), ..WebhookCounts::default() }];
@@ -191,7 +192,7 @@ fn labels(exposition: &str, name: &str) -> String {
         values.sort_unstable();
         values.dedup();
         match label {
-            "digest" | "generation" | "kind" | "version" | "loop" | "webhook" => format!("`{label}`"),
+            "digest" | "durable" | "generation" | "kind" | "version" | "loop" | "webhook" => format!("`{label}`"),
             _ => format!("`{label}`: {}", values.join(", ")),
         }
     });
@@ -217,7 +218,8 @@ fn metrics_reference_matches_the_exposition() {
 
 #[test]
 fn labels_cannot_contain_event_data() {
-    // The only free-form label values are the digest, the generation, the version, and the names of loops and webhooks.
+    // The only free-form label values are the digest, the generation, the version, and the names of loops, webhooks
+    // and durables.
     let text = full_exposition();
     let labels: std::collections::BTreeSet<&str> = text
         .lines()
@@ -227,5 +229,8 @@ fn labels_cannot_contain_event_data() {
         .filter_map(|pair| pair.split_once('=').map(|(name, _)| name))
         .collect();
     let known = ["actor", "digest", "generation", "holder", "le", "reason", "result", "state", "table", "version"];
-    assert!(labels.iter().all(|l| known.contains(l) || ["kind", "level", "loop", "webhook"].contains(l)), "{labels:?}");
+    assert!(
+        labels.iter().all(|l| known.contains(l) || ["durable", "kind", "level", "loop", "webhook"].contains(l)),
+        "{labels:?}"
+    );
 }

@@ -94,7 +94,7 @@ pub struct ConsumerStatus {
     /// not connected.
     pub lag: Option<u64>,
     /// Events queued in the database until a retry is due, a table exists, or an earlier event of their aggregate is
-    /// done.
+    /// done, and the dead letters that hold their aggregates.
     pub waiting: u64,
     /// Events queued for HTTP delivery to the application, with no error so far.
     pub to_post: u64,

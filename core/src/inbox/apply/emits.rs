@@ -4,7 +4,7 @@
 //! | the event comes from | its handler may have run before if |
 //! |---|---|
 //! | the stream | a restore has taken the position back from its message |
-//! | a replay | the replay has `--again` |
+//! | a replay | the replay has `--again`. If the event was stored, the next row applies too |
 //! | the waiting table or a dead letter | either of those has let it wait, or it may have been stored in a restored backup |
 
 use super::ApplyJob;
@@ -23,7 +23,10 @@ pub(super) struct OutboxEnd(Option<Seq>);
 
 impl ApplyJob<'_> {
     pub(super) fn outbox_end(&self, origin: Origin) -> Result<OutboxEnd> {
-        let is_first_run = matches!(origin, Origin::Stream { is_undone: false } | Origin::Replay { is_again: false });
+        let is_first_run = matches!(
+            origin,
+            Origin::Stream { is_undone: false } | Origin::Replay { is_again: false, was_stored: false, .. }
+        );
         Ok(OutboxEnd(if is_first_run { None } else { Some(generation::highest_seq(self.tx)?) }))
     }
 
@@ -40,8 +43,10 @@ impl ApplyJob<'_> {
     fn may_have_run(&self, candidate: &Candidate<'_>) -> Result<bool> {
         match candidate.origin {
             Origin::Stream { is_undone } => Ok(is_undone),
-            Origin::Replay { is_again } => Ok(is_again),
-            Origin::Waiting { .. } | Origin::DeadLetter { .. } => Ok(self.was_replayed(candidate)?
+            Origin::Replay { is_again: true, .. } => Ok(true),
+            Origin::Replay { was_stored: false, .. } => Ok(false),
+            Origin::Replay { .. } | Origin::Waiting { .. } | Origin::DeadLetter { .. } => Ok(self
+                .was_replayed(candidate)?
                 || self.was_undone(candidate.message.stream_seq)?
                 || repeats::may_precede_restore(self.tx, own_time(candidate.message))?),
         }

@@ -1,5 +1,7 @@
 //! Collects what the database knows about a replayed event. The preview and the replay use the same evidence.
 
+use std::sync::Arc;
+
 use rusqlite::Connection;
 
 use crate::event::{Millis, time};
@@ -12,6 +14,8 @@ use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::given_up_index::GivenUpIndex;
 use crate::inbox::store::replay::deferral_key;
+use crate::inbox::store::waiting::index::{RowPlace, WaitingIndex};
+use crate::inbox::store::waiting::unreached::Unreached;
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
 
@@ -21,6 +25,8 @@ pub(in crate::inbox) struct Findings {
     pub facts: ReplayFacts,
     /// The ids of its dead letters.
     pub dead_letters: Vec<i64>,
+    /// The rows in which it waits.
+    pub waiting_rows: Vec<RowPlace>,
 }
 
 /// The evidence within one transaction.
@@ -28,6 +34,7 @@ pub(in crate::inbox) struct Evidence<'a> {
     conn: &'a Connection,
     inbox: &'a Inbox,
     given_up: GivenUpIndex<'a>,
+    waiting: Arc<WaitingIndex>,
     is_again: bool,
     old_until: String,
     horizon: ExpiryHorizon,
@@ -43,9 +50,10 @@ impl<'a> Evidence<'a> {
         pruned_until: Option<Millis>,
     ) -> Result<Self> {
         let given_up = inbox.given_up.read(conn, &inbox.settings, old_until)?;
+        let waiting = inbox.waiting_index.read(conn, inbox.name(), old_until)?;
         let old_until = time::format_stored(old_until);
         let horizon = ExpiryHorizon::of_deleted_records(pruned_until);
-        Ok(Self { conn, inbox, given_up, is_again, old_until, horizon })
+        Ok(Self { conn, inbox, given_up, waiting, is_again, old_until, horizon })
     }
 
     pub(in crate::inbox) fn examine(
@@ -53,10 +61,11 @@ impl<'a> Evidence<'a> {
         records: &DedupeRecords<'_>,
         message: &InboundMessage,
         event: &InboundEvent<'_>,
+        unreached: Option<&Unreached>,
     ) -> Result<Findings> {
         let handler = self.handler_kind(event);
         let facts = ReplayFacts { is_again: self.is_again, handler, ..ReplayFacts::default() };
-        let mut found = Findings { facts, dead_letters: Vec::new() };
+        let mut found = Findings { facts, dead_letters: Vec::new(), waiting_rows: Vec::new() };
         if handler != HandlerKind::Other {
             return Ok(found);
         }
@@ -68,6 +77,8 @@ impl<'a> Evidence<'a> {
         found.facts.is_discarded = given_up.is_discarded;
         found.facts.is_dead_letter = !given_up.dead_letters.is_empty();
         found.dead_letters = given_up.dead_letters;
+        found.waiting_rows = self.waiting.find(self.conn, Fingerprint::of(event), unreached)?;
+        found.facts.is_waiting = !found.waiting_rows.is_empty();
         Ok(found)
     }
 

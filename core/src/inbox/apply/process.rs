@@ -3,6 +3,7 @@
 //! | the event | result |
 //! |---|---|
 //! | has been accepted over HTTP | its dedupe record is written |
+//! | waits, and a replay has yet to reach it | it goes on waiting |
 //! | is a waiting refill of an event that was given up | a duplicate |
 //! | has no handler, or is an own event | as its [route](super::route) says |
 //! | is behind an earlier event of its aggregate | it waits, unless it is a duplicate |
@@ -14,6 +15,7 @@ use super::{ApplyJob, StaleEvent};
 use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::handlers::{HandlerError, HttpHandler};
 use crate::inbox::rules::fingerprint::aggregate_key;
+use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::waiting::{self, Entry};
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL, Wait};
 use crate::jetstream::inbound::InboundMessage;
@@ -23,30 +25,22 @@ use crate::sqlite::error::Result;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     /// With `is_undone`, a restore of the database has undone whatever the message had led to.
-    Stream {
-        is_undone: bool,
-    },
-    Replay {
-        is_again: bool,
-    },
+    Stream { is_undone: bool },
+    /// An event that `was_stored` has been waiting, or a dead letter. It keeps a `row` that the replay has passed.
+    Replay { is_again: bool, was_stored: bool, row: Option<i64> },
     /// A row of the waiting table.
-    Waiting {
-        row: i64,
-        failures: u32,
-    },
+    Waiting { row: i64, failures: u32 },
     /// An operator's retry of a dead letter, which has a `row` if it holds its aggregate.
-    DeadLetter {
-        row: Option<i64>,
-    },
+    DeadLetter { row: Option<i64> },
 }
 
 impl Origin {
     /// Returns the event's row in the waiting table.
     pub(super) fn row(self) -> Option<i64> {
         match self {
-            Self::Stream { .. } | Self::Replay { .. } => None,
+            Self::Stream { .. } => None,
             Self::Waiting { row, .. } => Some(row),
-            Self::DeadLetter { row } => row,
+            Self::Replay { row, .. } | Self::DeadLetter { row } => row,
         }
     }
 
@@ -147,6 +141,9 @@ impl ApplyJob<'_> {
             let result = self.attempt(message, event, &HttpHandler { is_delivered: true })?;
             return self.judge(result, origin);
         }
+        if matches!(origin, Origin::Waiting { .. }) && self.is_unreached(message.stream_seq) {
+            return Ok(Outcome::Wait(Wait::blocked("a replay has yet to reach this event")));
+        }
         let is_waiting = origin.row().is_some();
         // The original of a refilled event may have been given up while the refill was waiting behind it.
         if is_waiting && self.is_refill_given_up(message, event)? {
@@ -177,11 +174,25 @@ impl ApplyJob<'_> {
 
     /// Returns whether an earlier event of the aggregate waits or holds it. This is the inbox's only check of order.
     pub(super) fn is_behind(&self, candidate: &Candidate<'_>) -> Result<bool> {
-        match &candidate.aggregate {
-            Some(lane) if self.has_waiting => {
-                waiting::has_earlier(self.tx, self.inbox.name(), lane, candidate.origin.row())
-            }
-            _ => Ok(false),
+        let Some(lane) = &candidate.aggregate else { return Ok(false) };
+        if !self.has_waiting {
+            return Ok(false);
+        }
+        match self.rows_to_pass(candidate.origin) {
+            Some(unreached) => unreached.has_passed_row(self.tx, self.inbox.name(), lane),
+            None => waiting::has_earlier(self.tx, self.inbox.name(), lane, candidate.origin.row()),
+        }
+    }
+
+    pub(super) fn is_unreached(&self, stream_seq: u64) -> bool {
+        self.unreached.as_ref().is_some_and(|unreached| unreached.contains(stream_seq))
+    }
+
+    /// Returns the waiting events that come after an event without a row. Only a replayed event has any.
+    fn rows_to_pass(&self, origin: Origin) -> Option<&Unreached> {
+        match origin {
+            Origin::Replay { row: None, .. } => self.unreached.as_ref(),
+            _ => None,
         }
     }
 
@@ -223,8 +234,12 @@ impl ApplyJob<'_> {
 
     /// Stores an event in the waiting table.
     pub(super) fn defer(&mut self, candidate: &Candidate<'_>, failures: u32, wait: Wait) -> Result<Disposition> {
+        let reserved_id = match (self.rows_to_pass(candidate.origin), &candidate.aggregate) {
+            (Some(unreached), Some(lane)) => unreached.make_room(self.tx, self.inbox.name(), lane)?,
+            _ => None,
+        };
         let entry = Entry {
-            id: candidate.origin.row(),
+            id: candidate.origin.row().or(reserved_id),
             inbox: self.inbox.name(),
             lane: candidate.aggregate.as_deref(),
             stream: &self.stream,
@@ -234,6 +249,7 @@ impl ApplyJob<'_> {
         let row = waiting::upsert(self.tx, &entry, &wait, self.now)?;
         self.has_waiting = true;
         let changes = &mut self.result.waiting_changes;
+        changes.has_used_reserved_ids |= reserved_id.is_some();
         match &wait {
             Wait::Delivery => changes.ready_for_delivery.push(row),
             Wait::Held { reason, .. } => changes.held_reason = Some(reason.clone()),

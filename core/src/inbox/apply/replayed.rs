@@ -12,6 +12,7 @@ use crate::inbox::rules::admission::{self, Admission, Arrival};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
+use crate::inbox::store::waiting::index::{self, RowPlace};
 use crate::inbox::types::Disposition;
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema::meta;
@@ -56,9 +57,7 @@ impl ApplyJob<'_> {
         if replay.selection.is_again {
             self.result.first_stale = None;
         }
-        // Messages that are missing between others have been erased, which a replay must respect.
-        let has_lost_oldest = replay.expected.messages > 0 && batch.backlog.first_seq > replay.began_after + 1;
-        if replay.cursor == replay.end && has_lost_oldest {
+        if replay.cursor == replay.end && replay.expected.messages > 0 {
             replay.interruption = Some(Interruption::MessagesRemoved);
         }
         let is_complete = replay.cursor == replay.end && replay.interruption.is_none();
@@ -104,7 +103,9 @@ impl ApplyJob<'_> {
         event: &InboundEvent<'_>,
         attempt: Attempt<'_>,
     ) -> Result<Disposition> {
-        let Findings { facts, dead_letters } = evidence.examine(&self.dedupe, message, event)?;
+        self.unreached = replay.unreached_from(message.stream_seq);
+        let findings = evidence.examine(&self.dedupe, message, event, self.unreached.as_ref())?;
+        let Findings { facts, dead_letters, waiting_rows } = findings;
         match admission::decide(Arrival::Replayed(facts)) {
             Admission::Process => {}
             // A failure must not bring the record back, or the event would count as a duplicate when it is retried.
@@ -122,7 +123,9 @@ impl ApplyJob<'_> {
         for id in &dead_letters {
             self.inbox.quota.release(self.tx, *id)?;
         }
-        let origin = Origin::Replay { is_again: replay.selection.is_again };
+        let row = self.take_over_rows(waiting_rows, &dead_letters)?;
+        let was_stored = facts.is_waiting || facts.is_dead_letter;
+        let origin = Origin::Replay { is_again: replay.selection.is_again, was_stored, row };
         let message = without_places(message);
         let disposition = self.process_event(Candidate::new(&message, event, origin), attempt)?;
         replay.counts.events += 1;
@@ -138,6 +141,19 @@ impl ApplyJob<'_> {
         replay.counts.unchanged += u64::from(is_unchanged);
         // A repeat that changes nothing is no reason for the alert about stale events.
         Ok(if is_unchanged && replay.selection.is_again { Disposition::Skipped } else { disposition })
+    }
+
+    /// Removes the unreached rows of a replayed event, whose turn is now. Returns the first of its rows that the replay
+    /// has passed, which is an earlier turn.
+    fn take_over_rows(&mut self, mut rows: Vec<RowPlace>, dead_letters: &[i64]) -> Result<Option<i64>> {
+        for id in dead_letters {
+            rows.extend(index::holding_row(self.tx, self.inbox.name(), *id)?);
+        }
+        let (unreached, passed): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| self.is_unreached(row.stream_seq));
+        for row in unreached {
+            self.remove_row(Some(row.id))?;
+        }
+        Ok(passed.iter().map(|row| row.id).min())
     }
 
     /// Notes that an event now has a new row, which takes the place of its earlier dead letters.

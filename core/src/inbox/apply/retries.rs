@@ -12,8 +12,8 @@ use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::{Handler, HandlerError};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::messages::StoredMessage;
-use crate::inbox::store::position;
 use crate::inbox::store::waiting::{self, Entry, WaitingEvent};
+use crate::inbox::store::{position, replay};
 use crate::inbox::types::{Disposition, Wait};
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
@@ -45,12 +45,17 @@ impl From<std::result::Result<(), String>> for DeliveryOutcome {
 
 /// Returns the ids of the rows that are ready for HTTP delivery. Use [`message_to_deliver`] to load one.
 pub fn awaiting_delivery(conn: &Connection, inbox: &Inbox) -> Result<Vec<i64>> {
-    waiting::awaiting_delivery(conn, inbox.name())
+    let unreached = replay::read_unreached(conn, &inbox.settings)?;
+    waiting::awaiting_delivery(conn, inbox.name(), unreached.as_ref())
 }
 
 /// Loads a message for HTTP delivery, with the number of its failures. Returns `None` if it is no longer ready.
-pub fn message_to_deliver(conn: &Connection, id: i64) -> Result<Option<(InboundMessage, u32)>> {
-    Ok(waiting::get(conn, id)?.filter(|due| due.awaits_delivery).map(|due| (due.message, due.failures)))
+pub fn message_to_deliver(conn: &Connection, inbox: &Inbox, id: i64) -> Result<Option<(InboundMessage, u32)>> {
+    let Some(row) = waiting::get(conn, id)? else { return Ok(None) };
+    let unreached = replay::read_unreached(conn, &inbox.settings)?;
+    let is_unreached = unreached.is_some_and(|unreached| unreached.contains(row.message.stream_seq));
+    let is_ready = row.awaits_delivery && !is_unreached;
+    Ok(is_ready.then_some((row.message, row.failures)))
 }
 
 /// The work of one transaction on the waiting events.

@@ -823,7 +823,7 @@ impl Fixture {
     /// Returns the row id and event id of each event that is ready for delivery.
     fn to_post(&self) -> Vec<(i64, String)> {
         let event = |id| {
-            let (message, _) = message_to_deliver(&self.conn, id).unwrap().unwrap();
+            let (message, _) = message_to_deliver(&self.conn, &self.inbox, id).unwrap().unwrap();
             let event = identify(&message).unwrap();
             assert!(self.inbox.http_target(&event.event_type).is_some());
             (id, event.event_id.into_owned())

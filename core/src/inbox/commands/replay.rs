@@ -6,12 +6,14 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
+use crate::inbound::identity::identify;
 use crate::inbox::handlers::inboxes::{Inbox, Inboxes};
 use crate::inbox::rules::digest;
 use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::replay::{
     Expected, INTERRUPTED, REPLAYS, Replay, ReplayCounts, ReplayStatus, decoded, read_running,
 };
+use crate::inbox::store::waiting::unreached::EarlierRows;
 use crate::inbox::store::{position, waiting};
 use crate::inbox::types::InboxPosition;
 use crate::outbox::audit;
@@ -32,7 +34,7 @@ pub struct ReplayOrder {
     stored_until: i64,
     newest_record: Option<Millis>,
     pruned_until: Option<Millis>,
-    /// See [`digest::of_handlers`].
+    /// See [`digest_for`].
     handlers: u64,
 }
 
@@ -41,7 +43,7 @@ pub struct ReplayOrder {
 /// # Errors
 /// Returns a [`Refusal`] if something has changed since the preview.
 pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &str, now: Millis) -> Result<Replay> {
-    if digest::of_handlers(&inbox.settings) != order.handlers {
+    if digest_for(inbox, &order.selection) != order.handlers {
         return Err(Refusal::OtherHandlers.into());
     }
     if order.expected.has_lost_subjects(&inbox.settings) {
@@ -51,6 +53,7 @@ pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &s
     if position.stream_created != order.stream_created || position.acked_seq < order.expected.until_seq {
         return Err(Refusal::StreamChanged.into());
     }
+    check_deliveries(tx, inbox, &order.selection, order.after_seq)?;
     // Repeats raise the counters from which the preview has derived this time.
     if !meta::INBOX_PRUNED_UNTIL.exists(tx)? {
         meta::INBOX_PRUNED_UNTIL.set(tx, order.pruned_until.unwrap_or(0))?;
@@ -67,6 +70,7 @@ pub fn begin(tx: &Transaction<'_>, inbox: &Inbox, order: &ReplayOrder, actor: &s
         stored_until: order.stored_until.max(position.last_seen.stored_at),
         old_until: order.newest_record.map_or(now, |newest| newest.max(now)),
         expected: order.expected.clone(),
+        earlier_rows: EarlierRows::reserve_ids(tx, inbox.name(), position.acked_seq - order.after_seq)?,
         counts: ReplayCounts::default(),
         interruption: None,
     };
@@ -86,10 +90,25 @@ fn check_inbox(conn: &Connection, inbox: &Inbox) -> Result<InboxPosition> {
     if read_running(conn, &inbox.settings)?.is_some_and(|running| running.durable == *durable) {
         return Err(Refusal::AlreadyRunning { durable: durable.clone() }.into());
     }
-    if waiting::exists(conn, inbox.name())? {
-        return Err(Refusal::EventsWait.into());
-    }
     position::read(conn, durable)?.ok_or_else(|| Refusal::NeverRan { durable: durable.clone() }.into())
+}
+
+/// Refuses a replay while a selected event is queued for HTTP delivery, because its request may be in flight.
+fn check_deliveries(conn: &Connection, inbox: &Inbox, selection: &Selection, after_seq: u64) -> Result<()> {
+    for id in waiting::awaiting_delivery(conn, inbox.name(), None)? {
+        let Some(row) = waiting::get(conn, id)? else { continue };
+        let Ok(event) = identify(&row.message) else { continue };
+        if row.message.stream_seq > after_seq && selection.contains_at_any_time(&event) {
+            return Err(Refusal::AwaitsDelivery { event_type: event.event_type.into_owned() }.into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the [digest](digest::of_handlers) that the daemon's handlers must have. It differs for a selection by source,
+/// so that a daemon of an earlier release refuses the replay instead of running the events of all sources.
+fn digest_for(inbox: &Inbox, selection: &Selection) -> u64 {
+    digest::of_handlers(&inbox.settings) ^ u64::from(selection.source.is_some())
 }
 
 /// Returns the key of a durable's replay in progress, or else of its interrupted one. The durable need not be configured

@@ -6,10 +6,10 @@ use rusqlite::Transaction;
 
 use crate::event::Millis;
 use crate::inbox::apply::retries::{self, RetryRequest};
-use crate::inbox::apply::{self, ApplyResult, InboundBatch};
+use crate::inbox::apply::{self, ApplyResult, InboundBatch, Obstacles};
 use crate::inbox::handlers::inboxes::Inbox;
-use crate::inbox::store::waiting;
 use crate::inbox::store::waiting::summary::{self, PreviousSummary};
+use crate::inbox::store::{replay, waiting};
 use crate::sqlite::error::Result;
 use crate::{capture, schema};
 
@@ -50,12 +50,17 @@ impl ConsumerJob {
             })?,
             ConsumerWork::Retry(request) => self.retry(tx, inbox, request, now)?,
         };
-        result.waiting = summary::read(tx, inbox.name(), self.previous.as_ref(), &result.waiting_changes)?;
+        let exempt = replay::read_unreached(tx, &inbox.settings)?.map(|unreached| unreached.earlier_rows);
+        let changes = &result.waiting_changes;
+        result.waiting = summary::read(tx, inbox.name(), self.previous.as_ref(), changes, exempt.unwrap_or_default())?;
         Ok(result)
     }
 
     fn retry(&self, tx: &Transaction<'_>, inbox: &Inbox, request: &RetryRequest, now: Millis) -> Result<ApplyResult> {
-        let schema_cookie = Some(schema::cookie(tx)?);
+        let obstacles = Some(Obstacles {
+            schema_cookie: schema::cookie(tx)?,
+            first_unreached_seq: replay::read_unreached(tx, &inbox.settings)?.map(|rest| *rest.sequences.start()),
+        });
         waiting::clamp_retry_times(tx, inbox.name(), now)?;
         if self.previous.is_none() {
             waiting::unblock_resolved(tx, inbox.name(), inbox.settings.block_on_dead)?;
@@ -65,6 +70,6 @@ impl ConsumerJob {
             true => capture::inline::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now))?,
             false => ApplyResult::default(),
         };
-        Ok(ApplyResult { schema_cookie, ..result })
+        Ok(ApplyResult { obstacles, ..result })
     }
 }

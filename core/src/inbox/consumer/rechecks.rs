@@ -1,4 +1,4 @@
-//! When the events that wait for a table, a column or a handler are tried again.
+//! When the events that wait for a table, a column, a handler or a replay are tried again.
 //!
 //! These events have no timer, because each attempt writes pages even if it fails. A *recheck* tries them all once, in as
 //! many transactions as it takes. The pause since the end of the previous recheck depends on the cause:
@@ -6,13 +6,13 @@
 //! | cause | pause |
 //! |---|---|
 //! | a start or a reload | none |
-//! | a change of the schema | [`RECHECK_INTERVAL`], so that constant changes leave time for other events |
+//! | a change of the schema, or the progress of a replay | [`RECHECK_INTERVAL`], which leaves time for other events |
 //! | an operator's command | the same, or 2 ms per waiting event, because a bulk retry is thousands of commands |
 //! | none, for an obstacle that a program's own handler has met elsewhere | 30 s, or 10 s per waiting event |
 
 use std::time::Duration;
 
-use crate::inbox::apply::ApplyResult;
+use crate::inbox::apply::{ApplyResult, Obstacles};
 use crate::inbox::types::{MAX_RETRY_DELAY, RECHECK_INTERVAL};
 
 /// Why the next recheck is needed, from the least to the most urgent.
@@ -21,7 +21,7 @@ pub(super) enum RecheckCause {
     #[default]
     Routine,
     Operator,
-    Schema,
+    Obstacles,
     Settings,
 }
 
@@ -30,7 +30,7 @@ impl RecheckCause {
         let per_event = |millis: u64| Duration::from_millis(waiting_events.saturating_mul(millis));
         match self {
             Self::Settings => Duration::ZERO,
-            Self::Schema => RECHECK_INTERVAL,
+            Self::Obstacles => RECHECK_INTERVAL,
             Self::Operator => per_event(2).max(RECHECK_INTERVAL),
             Self::Routine => per_event(10_000).max(MAX_RETRY_DELAY),
         }
@@ -44,7 +44,7 @@ pub(super) struct Rechecks {
     cursor: Option<i64>,
     next_cause: RecheckCause,
     ended_at: Duration,
-    schema_cookie: Option<i64>,
+    obstacles: Option<Obstacles>,
 }
 
 impl Rechecks {
@@ -78,9 +78,9 @@ impl Rechecks {
             self.cursor = result.blocked_after;
             self.ended_at = now;
         }
-        let previous_cookie = std::mem::replace(&mut self.schema_cookie, result.schema_cookie);
-        if previous_cookie.is_some() && previous_cookie != result.schema_cookie {
-            self.request(RecheckCause::Schema);
+        let previous = std::mem::replace(&mut self.obstacles, result.obstacles);
+        if previous.is_some() && previous != result.obstacles {
+            self.request(RecheckCause::Obstacles);
         }
     }
 }

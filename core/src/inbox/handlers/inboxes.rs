@@ -12,6 +12,7 @@ use crate::inbox::rules::routes::HandlerRoutes;
 use crate::inbox::store::durables;
 use crate::inbox::store::given_up_index::GivenUpCache;
 use crate::inbox::store::quota::DeadLetterQuota;
+use crate::inbox::store::waiting::index::WaitingIndexCache;
 use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
 use crate::sqlite::error::Result;
 
@@ -24,6 +25,7 @@ pub struct Inbox {
     pub(crate) restorer: Arc<dyn Handler>,
     pub(crate) quota: DeadLetterQuota,
     pub(crate) given_up: GivenUpCache,
+    pub(crate) waiting_index: WaitingIndexCache,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -42,13 +44,19 @@ impl Inbox {
             .map(|(pattern, action)| (pattern.as_str(), handlers::for_action(pattern, action, copier)));
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
-        let (quota, given_up) = Default::default();
-        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota, given_up }
+        let (quota, given_up, waiting_index) = Default::default();
+        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota, given_up, waiting_index }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
     pub fn on_rollback(&self) {
         self.quota.invalidate();
+    }
+
+    /// Frees what a replay keeps between its transactions.
+    pub(crate) fn clear_replay_indexes(&self) {
+        self.given_up.clear();
+        self.waiting_index.clear();
     }
 
     /// Whether any handler posts events to the application.

@@ -22,7 +22,7 @@
 //! | It has an older record, with `--again` | processed without that record |
 //! | It has an older record | skipped: `Applied` |
 //! | It was discarded | skipped: `GivenUp` |
-//! | Its record may have expired, and it is no dead letter, without `--again` | skipped: `Expired` |
+//! | Its record may have expired, and it neither waits nor is a dead letter, without `--again` | skipped: `Expired` |
 //! | Any other | processed |
 
 /// What the [earlier durables](crate::inbox::store::earlier_durables) say about a message.
@@ -62,6 +62,7 @@ pub(crate) struct ReplayFacts {
     pub record: Record,
     pub is_discarded: bool,
     pub is_dead_letter: bool,
+    pub is_waiting: bool,
     pub may_have_expired: bool,
 }
 
@@ -127,9 +128,9 @@ pub(crate) fn decide(arrival: Arrival) -> Admission {
             ReplayFacts { record: Record::Old, is_again: true, .. } => ProcessAgain,
             ReplayFacts { record: Record::Old, .. } => Skip(SkipReason::Applied),
             ReplayFacts { is_discarded: true, .. } => Skip(SkipReason::GivenUp),
-            ReplayFacts { may_have_expired: true, is_dead_letter: false, is_again: false, .. } => {
-                Skip(SkipReason::Expired)
-            }
+            ReplayFacts {
+                may_have_expired: true, is_dead_letter: false, is_waiting: false, is_again: false, ..
+            } => Skip(SkipReason::Expired),
             ReplayFacts { .. } => Process,
         },
     }

@@ -30,7 +30,8 @@ impl Fingerprint {
         aggregate_key(event).map_or_else(|| Self::of(event), |key| Self::of_text(&key))
     }
 
-    fn of_text(text: &str) -> Self {
+    /// Returns the hash of any text, such as an [`aggregate_key`].
+    pub(crate) fn of_text(text: &str) -> Self {
         Self(XxHash64::oneshot(0, text.as_bytes()))
     }
 }

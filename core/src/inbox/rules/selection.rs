@@ -18,8 +18,10 @@ use crate::text;
 pub struct Selection {
     /// Patterns in which `*` stands for any text.
     pub event_types: Vec<String>,
-    /// The type and id of an aggregate, from any source.
+    /// The type and id of an aggregate.
     pub aggregate: Option<(String, String)>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
     /// The earliest [`event_time`].
     pub from: Option<Millis>,
     /// Whether the events that were applied run again.
@@ -28,13 +30,18 @@ pub struct Selection {
 
 impl Selection {
     pub(in crate::inbox) fn contains(&self, message: &InboundMessage, event: &InboundEvent<'_>) -> bool {
+        self.contains_at_any_time(event) && self.from.is_none_or(|from| event_time(message) >= from)
+    }
+
+    /// Returns whether the event meets all conditions except `from`.
+    pub(in crate::inbox) fn contains_at_any_time(&self, event: &InboundEvent<'_>) -> bool {
         let has_type = |pattern: &String| text::matches_pattern(pattern, &event.event_type);
         let has_aggregate = |(kind, id): &(String, String)| {
             event.aggregate_type.as_deref() == Some(kind) && event.aggregate_id.as_deref() == Some(id)
         };
         (self.event_types.is_empty() || self.event_types.iter().any(has_type))
             && self.aggregate.as_ref().is_none_or(has_aggregate)
-            && self.from.is_none_or(|from| event_time(message) >= from)
+            && self.source.as_deref().is_none_or(|source| event.source == source)
     }
 
     /// Returns whether a replay of this selection repeats one of `other`.
@@ -44,28 +51,34 @@ impl Selection {
             self.event_types.is_empty() || !other.event_types.is_empty() && other.event_types.iter().all(is_covered);
         let has_aggregate = self.aggregate.is_none() || self.aggregate == other.aggregate;
         let has_period = self.from.is_none_or(|from| other.from.is_some_and(|other| from <= other));
-        has_types && has_aggregate && has_period && (self.is_again || !other.is_again)
+        let has_source = self.source.is_none() || self.source == other.source;
+        has_types && has_aggregate && has_source && has_period && (self.is_again || !other.is_again)
     }
 
-    /// Returns whether an event can run without the later events of its aggregate.
-    pub fn is_partial(&self) -> bool {
-        !self.is_again || !self.event_types.is_empty()
+    /// Returns the options of the command, each with its value if it has one.
+    pub fn options(&self) -> Vec<(&'static str, Option<String>)> {
+        let mut options = Vec::from_iter(self.event_types.iter().map(|pattern| ("--type", Some(pattern.clone()))));
+        options.extend(self.aggregate.iter().map(|(kind, id)| ("--aggregate", Some(format!("{kind}/{id}")))));
+        options.extend(self.source.iter().map(|source| ("--source", Some(source.clone()))));
+        options.extend(self.from.map(|from| ("--from", Some(time::rfc3339(from)))));
+        if options.is_empty() {
+            options.push(("--all", None));
+        }
+        if self.is_again {
+            options.push(("--again", None));
+        }
+        options
     }
 }
 
 /// Writes the options of the command.
 impl fmt::Display for Selection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut options = Vec::from_iter(self.event_types.iter().map(|pattern| shell::option("--type", pattern)));
-        options.extend(self.aggregate.iter().map(|(kind, id)| shell::option("--aggregate", &format!("{kind}/{id}"))));
-        options.extend(self.from.map(|from| shell::option("--from", &time::rfc3339(from))));
-        if options.is_empty() {
-            options.push("--all".into());
-        }
-        if self.is_again {
-            options.push("--again".into());
-        }
-        f.write_str(&options.join(" "))
+        let words = self.options().into_iter().map(|(name, value)| match value {
+            Some(value) => shell::option(name, &value),
+            None => name.to_owned(),
+        });
+        f.write_str(&Vec::from_iter(words).join(" "))
     }
 }
 
@@ -123,7 +136,16 @@ mod tests {
     fn selection_is_written_as_options() {
         assert_eq!(Selection { is_again: true, ..Selection::default() }.to_string(), "--all --again");
         let aggregate = Some(("order".into(), "7".into()));
-        let selection = Selection { event_types: vec!["order.*".into()], aggregate, from: Some(0), is_again: false };
-        assert_eq!(selection.to_string(), "--type 'order.*' --aggregate order/7 --from 1970-01-01T00:00:00.000Z");
+        let selection = Selection {
+            event_types: vec!["order.*".into()],
+            aggregate,
+            source: Some("shop".into()),
+            from: Some(0),
+            is_again: false,
+        };
+        assert_eq!(
+            selection.to_string(),
+            "--type 'order.*' --aggregate order/7 --source shop --from 1970-01-01T00:00:00.000Z"
+        );
     }
 }

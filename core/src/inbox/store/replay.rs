@@ -6,6 +6,7 @@
 //! - The position never moves back. A [`Replay`] has its own cursor, which commits with each batch.
 //! - A session starts at the cursor, so later events wait until the replay has ended.
 //! - A batch is refused unless it continues from the cursor. That fences the batches of an earlier session.
+//! - Events that were waiting keep their rows, and [take their turn](super::waiting::unreached) in the stream's order.
 //! - Deleting the record is always safe. The inbox then continues at its position.
 //! - The record of an interrupted replay moves to another key, where it only serves as a report.
 
@@ -19,6 +20,7 @@ use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::position;
+use crate::inbox::store::waiting::unreached::{EarlierRows, Unreached};
 use crate::inbox::types::{HandlerAction, InboxPosition, InboxSettings, MessageMarker};
 use crate::jetstream::subject;
 use crate::schema::meta::{self, Family, Json};
@@ -47,6 +49,8 @@ pub struct Replay {
     /// The dedupe records up to this time are from before the replay. All new ones get a later time.
     pub(crate) old_until: Millis,
     pub(crate) expected: Expected,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) earlier_rows: Option<EarlierRows>,
     pub counts: ReplayCounts,
     /// Set if the replay has stopped without running all of its events.
     pub interruption: Option<Interruption>,
@@ -141,7 +145,7 @@ pub enum Interruption {
     StreamDropsMessages,
     #[error("the NATS user may not delete the durable consumer, which has to be recreated")]
     ConsumerKept,
-    #[error("the stream has removed its oldest messages before the replay reached them")]
+    #[error("the stream has removed messages before the replay reached them")]
     MessagesRemoved,
     #[error("the handler of a selected event was removed, or its event_type was changed")]
     HandlerRemoved,
@@ -163,6 +167,22 @@ impl Replay {
         } else {
             None
         }
+    }
+
+    /// Returns the sequences after the cursor. Returns `None` if no waiting event can have one of them.
+    pub(crate) fn unreached(&self) -> Option<Unreached> {
+        self.unreached_from(self.cursor + 1)
+    }
+
+    /// Like [`Self::unreached`], for a cursor that has passed everything before `first`.
+    pub(crate) fn unreached_from(&self, first: u64) -> Option<Unreached> {
+        let earlier_rows = self.earlier_rows?;
+        Some(Unreached { sequences: first..=self.end, began_after: self.began_after, earlier_rows })
+    }
+
+    /// Returns the number of selected messages that the command has counted and the finished replay has not met.
+    pub fn shortfall(&self) -> u64 {
+        if self.interruption == Some(Interruption::MessagesRemoved) { self.expected.messages } else { 0 }
     }
 
     /// Returns the time for a new dedupe record, which is after that of every old one even if the clock has gone back.
@@ -189,6 +209,11 @@ pub(crate) fn deferral_key(settings: &InboxSettings, event: Fingerprint) -> Stri
 /// Returns the inbox's replay in progress.
 pub fn read_running(conn: &Connection, settings: &InboxSettings) -> Result<Option<Replay>> {
     REPLAYS.of(settings.stored_name()).get(conn)
+}
+
+/// Returns the [unreached](Replay::unreached) sequences of the inbox's replay in progress.
+pub(crate) fn read_unreached(conn: &Connection, settings: &InboxSettings) -> Result<Option<Unreached>> {
+    Ok(read_running(conn, settings)?.and_then(|replay| replay.unreached()))
 }
 
 /// Checks the replay at the start of a session, after the position has been compared with the stream. Interrupts it if
@@ -238,6 +263,8 @@ pub struct ReplayStatus {
     pub events: u64,
     /// Why the replay has stopped without running all of its events. Empty if it has not.
     pub interrupted: String,
+    /// If it was interrupted because the stream has removed selected messages, their number. Otherwise 0.
+    pub missing_messages: u64,
 }
 
 impl From<&Replay> for ReplayStatus {
@@ -250,6 +277,7 @@ impl From<&Replay> for ReplayStatus {
             end_seq: replay.end,
             events: replay.counts.events,
             interrupted: replay.interruption.map(|why| why.to_string()).unwrap_or_default(),
+            missing_messages: replay.shortfall(),
         }
     }
 }

@@ -5,14 +5,16 @@
 //! consumer's window. [`summary::WaitingSummary::is_full`] keeps the table from filling the disk.
 //!
 //! The rows of an aggregate form a queue, in the order of their ids. Removing the oldest row makes the next one due.
-//! [`state`] says how a row stores what its event waits for.
+//! [`state`] says how a row stores what its event waits for, and [`unreached`] how a replay keeps that order.
 //!
 //! `headers_json` has one member that is not a header: `":waiting"`, with the event's type and the time since which it
 //! waits. No header name contains a colon and every release ignores a member that is an object, so files of earlier
 //! releases need no new columns.
 
+pub(crate) mod index;
 pub mod state;
 pub mod summary;
+pub mod unreached;
 
 use rusqlite::{Connection, Transaction, params};
 
@@ -26,6 +28,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 use state::{AWAITING_DELIVERY, BLOCKED, WaitColumns};
 use summary::RemovedRow;
+use unreached::Unreached;
 
 const STEP: &str = "store a waiting inbound event";
 
@@ -164,10 +167,15 @@ fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
     })
 }
 
-/// Returns the ids of the rows that are ready for HTTP delivery. [`crate::limits::INBOX_WAITING`] bounds their number.
-pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str) -> Result<Vec<i64>> {
-    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2 ORDER BY id";
-    conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY), |row| row.get(0)).step("read the events awaiting HTTP delivery")
+/// Returns the ids of the rows that are ready for HTTP delivery, without the `unreached` ones.
+/// [`crate::limits::INBOX_WAITING`] bounds their number.
+pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str, unreached: Option<&Unreached>) -> Result<Vec<i64>> {
+    const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2
+        AND (?3 IS NULL OR stream_seq NOT BETWEEN ?3 AND ?4) ORDER BY id";
+    let first = unreached.map(|unreached| sql_seq(*unreached.sequences.start()));
+    let last = unreached.map(|unreached| sql_seq(*unreached.sequences.end()));
+    conn.fetch_all(SQL, (inbox, AWAITING_DELIVERY, first, last), |row| row.get(0))
+        .step("read the events awaiting HTTP delivery")
 }
 
 /// Returns the row through which a dead letter blocks its aggregate.

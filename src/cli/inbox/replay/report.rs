@@ -7,7 +7,9 @@ use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
 use outboxd_core::event::time;
-use outboxd_core::inbox::commands::replay::preview::{Forecast, HandlerForecast, ReplayPlan, SideEffect};
+use outboxd_core::inbox::commands::replay::preview::{
+    Forecast, HandlerForecast, ReplayPlan, SideEffect, SourceForecast,
+};
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
 use outboxd_core::suggest;
@@ -19,6 +21,10 @@ pub(super) struct ReplayReport {
     dry_run: bool,
     #[serde(flatten)]
     forecast: Forecast,
+    /// The time that `--from` stands for, in RFC 3339.
+    from: Option<String>,
+    /// After a dry run, the command that replays the same selection.
+    command: Option<String>,
     /// The replay that has begun. `None` after a dry run, or if no event is selected.
     replay: Option<ReplayStatus>,
     warnings: Vec<String>,
@@ -30,22 +36,21 @@ impl ReplayReport {
         selection: &Selection,
         plan: ReplayPlan,
         dry_run: bool,
+        command: Option<String>,
         replay: Option<ReplayStatus>,
     ) -> Self {
         let mut warnings = warnings(selection, &plan);
         if !config.enabled {
             warnings.push("this inbox is not enabled, so nothing is replayed until it is".into());
         }
-        Self { inbox: config.durable.clone(), dry_run, forecast: plan.forecast, replay, warnings }
+        let from = selection.from.map(time::rfc3339);
+        Self { inbox: config.durable.clone(), dry_run, forecast: plan.forecast, from, command, replay, warnings }
     }
 }
 
 fn warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
-    let Forecast { events, handlers, .. } = &plan.forecast;
-    let mut warnings = Vec::new();
-    if plan.order.is_none() {
-        warnings.push("the stream has no event that matches, among those that the inbox has read".into());
-    }
+    let handlers = &plan.forecast.handlers;
+    let mut warnings = selection_warnings(selection, plan);
     if !plan.unhandled_types.is_empty() {
         let types = Vec::from_iter(plan.unhandled_types.iter().map(|event_type| format!("{event_type:?}")));
         warnings.push(format!("no handler matches selected types such as {}", types.join(", ")));
@@ -53,26 +58,52 @@ fn warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
     for HandlerForecast { event_type, problem, .. } in handlers {
         warnings.extend(problem.iter().map(|problem| format!("the events of {event_type:?} would wait: {problem}")));
     }
-    if *events > 0 {
-        warnings.extend(order_warnings(selection, &plan.forecast));
-    }
+    warnings.extend(order_warnings(&plan.forecast));
     if selection.is_again {
-        warnings.extend(repeat_warnings(selection, plan));
+        warnings.extend(repeat_warnings(plan));
     }
     warnings
 }
 
-fn order_warnings(selection: &Selection, forecast: &Forecast) -> Vec<String> {
-    const PARTIAL: &str = "applying only some of an aggregate's events can bring back an old state";
+fn selection_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
+    let Forecast { sources, late_events, .. } = &plan.forecast;
+    let mut warnings = Vec::new();
+    let period = if selection.from.is_some() { " since --from" } else { "" };
+    if plan.order.is_none() {
+        warnings.push(format!("the stream has no event that matches, among those that the inbox has read{period}"));
+    }
+    for pattern in &plan.unmatched_patterns {
+        warnings.push(format!("--type {pattern:?} matches no event that the inbox has read{period}"));
+    }
+    if selection.aggregate.is_some() && sources.len() > 1 {
+        warnings.push("several sources have an aggregate of this type and id; select one of them with --source".into());
+    }
+    if *late_events > 0 && selection.is_again {
+        warnings.push(format!(
+            "--from leaves out {} that arrived later, because their own time is earlier; keep their effects, or \
+             choose an earlier --from",
+            count(*late_events, "applied event")
+        ));
+    }
+    warnings
+}
+
+fn order_warnings(forecast: &Forecast) -> Vec<String> {
     let mut warnings = Vec::new();
     if forecast.overtaken_aggregates > 0 {
         warnings.push(format!(
-            "in {}, a selected event is followed by an applied event that is not replayed; {PARTIAL}. To keep the \
-             order, select every type that changes the same rows, with --again",
+            "in {}, a selected event is followed by an applied event that is not replayed; applying only some of an \
+             aggregate's events can bring back an old state. To keep the order, select every type that changes the \
+             same rows, with --again",
             count(forecast.overtaken_aggregates, "aggregate")
         ));
-    } else if selection.is_partial() {
-        warnings.push(format!("{PARTIAL}; so far, this selection leaves out no later event that was applied"));
+    }
+    if forecast.held_aggregates > 0 {
+        warnings.push(format!(
+            "dead letters that are not selected hold {}, whose later events go on waiting; select their types too, or \
+             retry them after the replay",
+            count(forecast.held_aggregates, "selected aggregate")
+        ));
     }
     if forecast.unordered_aggregates > 0 {
         warnings.push(format!(
@@ -83,15 +114,17 @@ fn order_warnings(selection: &Selection, forecast: &Forecast) -> Vec<String> {
     warnings
 }
 
-fn repeat_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
-    let Forecast { events, handlers, missing_events, unprocessed_events, skipped, .. } = &plan.forecast;
-    let mut warnings = Vec::new();
-    if *events > 0 {
-        warnings.push(
-            "--again repeats the effects of applied events, and brings back data that was erased only here".into(),
-        );
+fn repeat_warnings(plan: &ReplayPlan) -> Vec<String> {
+    let Forecast { handlers, old_emitting_events, missing_events, unprocessed_events, skipped, .. } = &plan.forecast;
+    let mut warnings = Vec::from_iter(handlers.iter().filter_map(describe_repeat));
+    if *old_emitting_events > 0 {
+        warnings.push(format!(
+            "emitting handlers would get {} older than retention.published. The outbox has forgotten what they \
+             emitted then, and receivers forget too, so even derived ids can take effect twice. Make sure that the \
+             handlers keep their own record, as in docs/consuming.md#emit-an-event",
+            count(*old_emitting_events, "event")
+        ));
     }
-    warnings.extend(handlers.iter().filter_map(describe_repeat));
     if *unprocessed_events > 0 {
         warnings.push(format!(
             "the application has yet to process {}, and would get the selected ones twice; let it finish first",
@@ -104,8 +137,12 @@ fn repeat_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
              were erased, have their senders refill the stream first",
             count(*missing_events, "event")
         ));
-    } else if plan.has_seen_loss && selection.from.is_some() {
-        warnings.push("the stream has lost messages; a replay brings back only those that were refilled".into());
+    } else if plan.may_lack_lost_events {
+        warnings.push(
+            "the stream was replaced or has lost messages since this inbox began, and a replay brings back only the \
+             events that it has now; remove no effects of others"
+                .into(),
+        );
     }
     warnings.extend(describe_stream_head(plan));
     if skipped.classic > 0 {
@@ -139,6 +176,17 @@ fn describe_repeat(handler: &HandlerForecast) -> Option<String> {
     Some(format!("the handler of {:?} {effect}", handler.event_type))
 }
 
+/// Names the sources if there are several.
+fn describe_sources(sources: &[SourceForecast], events: u64) -> Option<String> {
+    let describe = |SourceForecast { source, events }: &SourceForecast| format!("{events} from {source:?}");
+    let mut parts = Vec::from_iter(sources.iter().map(describe));
+    let others = events - sources.iter().map(|source| source.events).sum::<u64>();
+    if others > 0 {
+        parts.push(format!("{others} from others"));
+    }
+    (parts.len() > 1).then(|| format!("sources: {}", parts.join(", ")))
+}
+
 fn describe_skipped(SkipCounts { applied, no_handler, discarded, classic, expired }: SkipCounts) -> Option<String> {
     let reasons = [
         (applied, "already applied (see --again)"),
@@ -154,7 +202,7 @@ fn describe_skipped(SkipCounts { applied, no_handler, discarded, classic, expire
 
 impl Report for ReplayReport {
     fn text(&self, out: &mut Output) {
-        let Forecast { events, handlers, dead_letters, skipped, .. } = &self.forecast;
+        let Forecast { events, handlers, sources, dead_letters, waiting_events, skipped, .. } = &self.forecast;
         let rows = handlers.iter().map(|handler| {
             let also = match handler.side_effect {
                 None => "",
@@ -167,16 +215,25 @@ impl Report for ReplayReport {
         if !handlers.is_empty() {
             out.table(&Listing::of(["events", "handler", "side effect"], rows));
         }
+        out.lines(describe_sources(sources, *events));
+        out.lines(self.from.iter().map(|from| {
+            format!(
+                "from: {from}, by each event's own time, or the time at which the stream stored it if that is earlier"
+            )
+        }));
         out.lines(describe_skipped(*skipped));
         let mut amount = count(*events, "event");
-        if *dead_letters > 0 {
-            amount += &format!(", including {}", count(*dead_letters, "dead letter"));
+        let stored = [(*dead_letters, "dead letter"), (*waiting_events, "waiting event")];
+        let stored = Vec::from_iter(stored.into_iter().filter(|(n, _)| *n > 0).map(|(n, noun)| count(n, noun)));
+        if !stored.is_empty() {
+            amount += &format!(", including {}", stored.join(" and "));
         }
         out.line(match (&self.replay, self.dry_run) {
             (Some(_), _) => format!("the daemon will replay {amount}; `{}` shows the progress", suggest!(Status)),
             (None, true) => format!("would replay {amount}; dry run, nothing was changed"),
             (None, false) => "nothing to replay".into(),
         });
+        out.lines(self.command.iter().map(|command| format!("to replay this selection, run: {command}")));
         out.notes(self.warnings.iter().map(|warning| format!("warning: {warning}")));
     }
 }
@@ -201,6 +258,6 @@ impl Report for CancelReport {
         out.line(format!(
             "{inbox}: {action} the replay of {selection} after {events}, at sequence {replayed_seq} of {end_seq}"
         ));
-        out.note("if you have removed old effects, the tables stay incomplete until you repeat the whole repair");
+        out.note("the other events need another replay; if you have removed old effects, repeat the whole repair");
     }
 }

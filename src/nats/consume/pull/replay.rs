@@ -30,14 +30,6 @@ impl PullSession<'_> {
         }
     }
 
-    /// Reads the stream's first sequence if a replay has skipped sequences. That shows whether they have expired.
-    pub(super) async fn refresh_first_seq(&mut self) -> StepResult {
-        if self.ready.deliveries.skipped && self.is_replaying() {
-            self.ready.backlog.first_seq = self.durable.api.stream_info().await?.state.first_seq;
-        }
-        Ok(())
-    }
-
     fn is_replaying(&self) -> bool {
         self.ready.replay.as_ref().is_some_and(|replay| self.ready.after < replay.end)
     }

@@ -1,8 +1,10 @@
 //! Tests for replays. The process tests cover their sessions.
 
+mod waiting;
+
 use super::*;
 use crate::inbox::commands::browse::WaitingId;
-use crate::inbox::commands::replay::preview::{Preview, ReplayPlan, SideEffect, StreamHead};
+use crate::inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};
 use crate::inbox::rules::selection::Selection;
 use crate::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
 use crate::inbox::store::replay::{Interruption, SkipCounts};
@@ -50,7 +52,8 @@ impl Fixture {
         selection: Selection,
         keeps_for: Option<Millis>,
     ) -> Result<ReplayPlan> {
-        let mut preview = Preview::new(&self.conn, &self.inbox, selection, false, self.now)?;
+        let settings = PreviewSettings { is_only_new: false, published_retention: Duration::from_secs(30 * 60) };
+        let mut preview = Preview::new(&self.conn, &self.inbox, selection, settings, self.now)?;
         preview.add(stream)?;
         let first_stored_at = stream[0].stored_at / 1_000_000;
         preview.finish(StreamHead { first_seq: stream[0].stream_seq, first_stored_at, keeps_for, now: self.now })
@@ -196,7 +199,7 @@ fn repeated_event_that_has_to_wait_is_no_duplicate_later() {
     fixture.apply(stream[1..].to_vec());
     fixture.conn.execute_batch("DROP TABLE log").unwrap();
     fixture.replay(&stream, again());
-    assert!(fixture.refusal(&stream, again()).contains("are waiting"));
+    assert_eq!(fixture.preview(&stream, again()).unwrap().forecast.waiting_events, 2);
     fixture.conn.execute_batch("CREATE TABLE log (id)").unwrap();
     fixture.after(MAX_RETRY_DELAY);
     assert_eq!(fixture.take_log(), "a1 a2", "a1 was given up once, as a refill without a handler");
@@ -352,6 +355,8 @@ fn events_whose_records_may_have_expired_need_again_or_from() {
             let advice = format!("--from {}", time::rfc3339(NOW + 1));
             assert!(fixture.refusal(stream, Selection::default()).contains(&advice));
         }
+        let leaves_nothing = |stream| fixture.refusal(stream, Selection::default()).contains("nothing to replay");
+        assert_eq!([&stream[..], &stream[3..]].map(leaves_nothing), [false, true]);
         fixture.replay(&stream, Selection { from: Some(NOW + 1), ..Selection::default() });
         assert_eq!(fixture.take_log(), "c1");
         fixture.replay(&stream, again());
@@ -436,22 +441,16 @@ fn emptied_assets_table_is_rebuilt_with_the_last_versions() {
 }
 
 #[test]
-fn replay_is_incomplete_if_its_oldest_messages_expire_but_not_if_others_are_erased() {
+fn replay_is_incomplete_if_any_counted_message_is_gone() {
     let stream = stream_of(&["a1", "a2", "a3"]);
-    for (remaining, first_seq, expected) in [
-        (vec![1, 2], 2, Some(Interruption::MessagesRemoved)),
-        (vec![], 4, Some(Interruption::MessagesRemoved)),
-        (vec![0, 2], 1, None),
-        (vec![0, 1, 2], 3, None),
-    ] {
+    for (remaining, missing) in [(vec![1, 2], 1), (vec![], 3), (vec![0, 2], 1), (vec![0, 1, 2], 0)] {
         let mut fixture = having_read(&stream, "*", RECORD);
         fixture.begin(&stream, again());
         let messages = Vec::from_iter(remaining.iter().map(|index| stream[*index].clone()));
-        let backlog = Backlog { first_seq, last_seq: 3 };
-        let batch = InboundBatch { previous_seq: 0, backlog, ..fixture.batch(messages) };
-        fixture.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..remaining.len(), None, now)).unwrap();
+        fixture.deliver(0, &messages).unwrap();
         let left = replay::list(&fixture.conn).unwrap();
-        assert_eq!(left.first().map(|replay| replay.interruption.unwrap()), expected, "{remaining:?}");
+        let expected = (missing > 0).then_some((Interruption::MessagesRemoved, missing));
+        assert_eq!(left.first().map(|replay| (replay.interruption.unwrap(), replay.shortfall())), expected);
     }
 }
 
@@ -591,5 +590,90 @@ fn replay_is_refused_if_the_daemon_has_another_url_or_other_foreign_keys() {
         let tx = fixture.conn.transaction().unwrap();
         let refusal = commands::replay::begin(&tx, &fixture.inbox, &order, "root", NOW).err();
         assert_eq!(refusal.is_some_and(|refusal| refusal.to_string().contains("other handlers")), is_refused);
+    }
+}
+
+fn from_source(source: &str, mut message: InboundMessage) -> InboundMessage {
+    let others = message.headers.iter().filter(|(name, _)| *name != "ce-source");
+    message.headers = others.chain([("ce-source", source)]).collect();
+    message
+}
+
+#[test]
+fn preview_names_the_sources_and_the_types_that_match_nothing() {
+    let mut stream = stream_of(&["a1", "a2", "a3"]);
+    stream[1] = from_source("kiosk", stream[1].clone());
+    let mut fixture = having_read(&stream, "*", RECORD);
+    fixture.take_log();
+    let selection = Selection { event_types: vec!["asset.*".into(), "aset.*".into()], ..again() };
+    let plan = fixture.preview(&stream, selection).unwrap();
+    let sources = Vec::from_iter(plan.forecast.sources.iter().map(|it| (it.source.as_str(), it.events)));
+    assert_eq!((sources, plan.unmatched_patterns), (vec![("kiosk", 1), ("plant", 2)], vec!["aset.*".to_owned()]));
+    fixture.replay(&stream, Selection { source: Some("plant".into()), ..again() });
+    assert_eq!(fixture.take_log(), "a1 a3");
+}
+
+#[test]
+fn preview_counts_the_events_of_a_late_sender_but_not_a_second_copy() {
+    let mut stream =
+        vec![at(1, "a1", "x", "a"), at(70, "b1", "x", "b"), at(71, "a1", "x", "a"), at(72, "c1", "x", "c")];
+    for message in &mut stream[..3] {
+        message.headers.push("ce-time", &time::rfc3339(NOW));
+    }
+    let mut fixture = having_read(&stream[..1], "*", RECORD);
+    fixture.now += 20 * MINUTE;
+    fixture.apply(stream[1..].to_vec());
+    let forecast = fixture.preview(&stream, Selection { from: Some(NOW + 65 * MINUTE), ..again() }).unwrap().forecast;
+    assert_eq!((forecast.events, forecast.late_events), (1, 1));
+}
+
+#[test]
+fn preview_counts_the_events_whose_emitted_events_the_outbox_has_forgotten() {
+    const EMIT: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type) VALUES ('t', 1, 't')";
+    let stream = [at(1, "a1", "x", "a"), at(2, "a2", "y", "a"), at(59, "a3", "x", "a")];
+    let mut fixture = having_read(&stream, "other", RECORD);
+    fixture.change(|settings| settings.handlers = vec![("y".into(), sql(RECORD)), ("x".into(), sql(EMIT))]);
+    let old_events = |selection| fixture.preview(&stream, selection).unwrap().forecast.old_emitting_events;
+    assert_eq!([again(), Selection::default()].map(old_events), [1, 0]);
+}
+
+#[test]
+fn time_that_is_suggested_for_expired_records_outlasts_the_next_expiry() {
+    let stream = Vec::from_iter((1..=60).map(|seq| at(seq, &format!("a{seq}"), "x", "a")));
+    let mut fixture = having_read(&[], "*", RECORD);
+    fixture.change(|settings| settings.dedupe_retention = Duration::from_secs(40 * 60));
+    for (message, minute) in stream.iter().zip(1..) {
+        fixture.now = NOW + minute * MINUTE;
+        fixture.apply(vec![message.clone()]);
+    }
+    fixture.prune(fixture.now - 40 * MINUTE);
+    let from = NOW + 40 * MINUTE;
+    assert!(fixture.refusal(&stream, Selection::default()).contains(&format!("--from {}", time::rfc3339(from))));
+    fixture.now += 5 * MINUTE;
+    fixture.prune(fixture.now - 40 * MINUTE);
+    assert!(fixture.preview(&stream, Selection { from: Some(from), ..Selection::default() }).is_ok());
+}
+
+#[test]
+fn earlier_stream_is_reported_once_the_records_cannot_show_that_it_was_refilled() {
+    let stream = stream_of(&["a1", "a2"]);
+    for (is_replaced, is_pruned) in [(true, true), (true, false), (false, true)] {
+        let mut fixture = having_read(&stream, "*", RECORD);
+        let position = position::read(&fixture.conn, "hub").unwrap().unwrap();
+        let mut progress = position::read_progress(&fixture.conn, "hub").unwrap().unwrap();
+        if is_replaced {
+            progress.passed.add_range("t0", position.last_seen);
+        }
+        let tx = fixture.conn.transaction().unwrap();
+        session::write_progress(&tx, &fixture.inbox, &progress).unwrap();
+        tx.commit().unwrap();
+        if is_pruned {
+            fixture.prune(fixture.now + 1);
+        }
+        assert_eq!(fixture.preview(&stream, again()).unwrap().may_lack_lost_events, is_replaced && is_pruned);
+        // The loss is still known after the durable has been renamed.
+        fixture.change(|settings| settings.durable = "hub2".into());
+        fixture.reset(|_| ());
+        assert_eq!(fixture.preview(&stream, again()).unwrap().may_lack_lost_events, is_replaced && is_pruned);
     }
 }

@@ -2,22 +2,25 @@
 //!
 //! The caller passes the stream's messages up to the position to a [`Preview`], in order.
 
+mod coverage;
 mod forecast;
+mod placement;
 mod refusal;
 mod stream_head;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use rusqlite::Connection;
 
-use super::{ReplayOrder, check_inbox};
+use super::{ReplayOrder, check_deliveries, check_inbox, digest_for};
 use crate::event::Millis;
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::apply::evidence::Evidence;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::sql;
-use crate::inbox::rules::admission::{self, Admission, Arrival, SkipReason};
+use crate::inbox::rules::admission::{self, Admission, Arrival, ReplayFacts, SkipReason};
 use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::passed::{self, Prehistory};
@@ -26,13 +29,16 @@ use crate::inbox::rules::start::Progress;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::record_summary::RecordSummary;
 use crate::inbox::store::replay::Expected;
+use crate::inbox::store::waiting::index;
 use crate::inbox::store::{durables, position};
-use crate::inbox::types::{HandlerAction, MessageMarker};
+use crate::inbox::types::{HandlerAction, InboxPosition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-pub use forecast::{Forecast, HandlerForecast, SideEffect};
+use coverage::Coverage;
+pub use forecast::{Forecast, HandlerForecast, SideEffect, SourceForecast};
+use placement::Placement;
 pub use refusal::Refusal;
 pub use stream_head::StreamHead;
 
@@ -42,6 +48,15 @@ const SHOWN_TYPES: usize = 5;
 
 /// The end of the year 9999. Every record that a preview sees will be old when the replay begins.
 const END_OF_TIME: Millis = 253_402_300_799_999;
+
+/// The settings outside the inbox's own that a preview depends on.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PreviewSettings {
+    /// Whether `inbox.deliver` is `new`.
+    pub is_only_new: bool,
+    /// `retention.published`. Zero keeps the events for ever.
+    pub published_retention: Duration,
+}
 
 /// The result of a preview.
 #[derive(Clone, Debug)]
@@ -55,8 +70,10 @@ pub struct ReplayPlan {
     pub is_expiring: bool,
     /// A value of `--from` for which both of these are false.
     pub safe_from: Millis,
-    /// Whether the stream has lost messages that the inbox had read.
-    pub has_seen_loss: bool,
+    /// Whether the stream has lost messages that the inbox had read, and the records cannot show that they are back.
+    pub may_lack_lost_events: bool,
+    /// The patterns of `--type` that match no event.
+    pub unmatched_patterns: Vec<String>,
     /// A few types of the selected events for which no handler is configured.
     pub unhandled_types: BTreeSet<String>,
 }
@@ -88,6 +105,14 @@ struct AggregateState {
     is_overtaken: bool,
 }
 
+/// The events that one handler would get.
+#[derive(Clone, Copy, Debug, Default)]
+struct HandlerEvents {
+    all: u64,
+    /// Those that may have been applied, and are older than `retention.published`.
+    old: u64,
+}
+
 /// Collects the findings about one replay.
 pub struct Preview<'a> {
     conn: &'a Connection,
@@ -95,7 +120,12 @@ pub struct Preview<'a> {
     selection: Selection,
     progress: Progress,
     prehistory: Prehistory,
+    has_seen_loss: bool,
     records: RecordSummary,
+    /// The outbox may have forgotten the events that were emitted before this time.
+    emitted_since: Option<Millis>,
+    placement: Placement,
+    coverage: Coverage,
     now: Millis,
     first_selected: Option<u64>,
     selected_messages: u64,
@@ -104,14 +134,14 @@ pub struct Preview<'a> {
     stored_until: i64,
     /// When the stream stored the first event that would run.
     first_run_at: Option<Millis>,
-    /// The time of the earliest selected event. It is only needed without `--from`.
-    earliest: Option<Millis>,
+    /// The times of the events that would run.
+    running: TimeSpan,
     /// The events that have been counted, up to [`limits::REPLAY_PREVIEW_EVENTS`].
     seen: HashSet<Fingerprint>,
     /// The same limit applies.
     aggregates: HashMap<Fingerprint, AggregateState>,
-    /// The number of events by the index of their handler.
-    handlers: BTreeMap<usize, u64>,
+    /// The events by the index of their handler.
+    handlers: BTreeMap<usize, HandlerEvents>,
     forecast: Forecast,
     table_event_type: Option<String>,
     unhandled_types: BTreeSet<String>,
@@ -120,27 +150,30 @@ pub struct Preview<'a> {
 }
 
 impl<'a> Preview<'a> {
-    /// `is_only_new` says whether `inbox.deliver` is `new`.
-    ///
     /// # Errors
     /// Returns a [`Refusal`] if the state of the database rules a replay out.
     pub fn new(
         conn: &'a Connection,
         inbox: &'a Inbox,
         selection: Selection,
-        is_only_new: bool,
+        settings: PreviewSettings,
         now: Millis,
     ) -> Result<Self> {
         let snapshot = conn.unchecked_transaction().step(STEP)?;
         let position = check_inbox(&snapshot, inbox)?;
         let passed = position::read_passed(&snapshot, &inbox.settings.durable)?;
         let records = RecordSummary::read(&snapshot, &inbox.settings, now)?;
-        inbox.given_up.clear();
+        let retention = settings.published_retention;
+        inbox.clear_replay_indexes();
         Ok(Self {
             conn,
             inbox,
+            coverage: Coverage::new(&selection),
             selection,
-            prehistory: passed.prehistory(&position.stream_created, is_only_new),
+            prehistory: passed.prehistory(&position.stream_created, settings.is_only_new),
+            has_seen_loss: has_seen_loss(&snapshot, inbox, &position)?,
+            emitted_since: (!retention.is_zero()).then(|| now.saturating_sub(millis(retention))),
+            placement: Placement::new(index::read_rows(&snapshot, inbox.name())?, position.acked_seq),
             progress: Progress { position, passed },
             records,
             now,
@@ -149,7 +182,7 @@ impl<'a> Preview<'a> {
             recorded_events: 0,
             stored_until: 0,
             first_run_at: None,
-            earliest: None,
+            running: TimeSpan::default(),
             seen: HashSet::new(),
             aggregates: HashMap::new(),
             handlers: BTreeMap::new(),
@@ -174,13 +207,17 @@ impl<'a> Preview<'a> {
         let records = DedupeRecords::new(&snapshot);
         for message in messages {
             self.stored_until = self.stored_until.max(message.stored_at);
-            let Ok(event) = identify(message) else { continue };
+            let identified = identify(message);
+            self.placement.on_message(message.stream_seq, || identified.as_ref().ok().map(Fingerprint::of));
+            let Ok(event) = identified else { continue };
+            self.coverage.on_event(&event);
             let is_selected = self.selection.contains(message, &event);
             if is_selected {
                 self.first_selected.get_or_insert(message.stream_seq);
                 self.selected_messages += 1;
             }
-            let is_counted = is_selected || self.needs_everything();
+            let is_late = !is_selected && coverage::is_late(&self.selection, self.inbox, &records, message, &event)?;
+            let is_counted = is_selected || is_late || self.needs_everything();
             if is_counted && !self.is_first_message(&event) {
                 continue;
             }
@@ -188,12 +225,13 @@ impl<'a> Preview<'a> {
                 self.recorded_events += u64::from(records.contains(&self.inbox.dedupe_key(&event))?);
             }
             if !is_selected {
+                self.forecast.late_events += u64::from(is_late);
                 self.add_left_out(&records, &event)?;
                 continue;
             }
-            let facts = evidence.examine(&records, message, &event)?.facts;
+            let facts = evidence.examine(&records, message, &event, None)?.facts;
             match admission::decide(Arrival::Replayed(facts)) {
-                Admission::Process | Admission::ProcessAgain => self.add_run(message, &event, facts.is_dead_letter),
+                Admission::Process | Admission::ProcessAgain => self.add_run(message, &event, facts),
                 Admission::Skip(reason) => {
                     self.add_skipped(message, &event, reason);
                     self.add_left_out(&records, &event)?;
@@ -217,12 +255,20 @@ impl<'a> Preview<'a> {
         }
     }
 
-    fn add_run(&mut self, message: &InboundMessage, event: &InboundEvent<'_>, is_dead_letter: bool) {
+    fn add_run(&mut self, message: &InboundMessage, event: &InboundEvent<'_>, facts: ReplayFacts) {
         self.forecast.events += 1;
         self.first_run_at.get_or_insert(passed::millis(MessageMarker::of(message)));
-        self.forecast.dead_letters += u64::from(is_dead_letter);
+        self.forecast.dead_letters += u64::from(facts.is_dead_letter);
+        self.forecast.waiting_events += u64::from(facts.is_waiting);
+        self.coverage.on_run(event);
+        self.placement.on_run(event);
+        let at = event_time(message);
+        self.running.add(at);
         if let Some(index) = self.inbox.handler_index(&event.event_type) {
-            *self.handlers.entry(index).or_default() += 1;
+            let may_be_applied = facts.is_again && !facts.is_dead_letter && !facts.is_waiting;
+            let events = self.handlers.entry(index).or_default();
+            events.all += 1;
+            events.old += u64::from(may_be_applied && self.emitted_since.is_some_and(|since| at < since));
         }
         if event.aggregate_id.is_some() && self.aggregates.len() < limits::REPLAY_PREVIEW_EVENTS {
             let aggregate = self.aggregates.entry(Fingerprint::of_aggregate(event)).or_default();
@@ -233,8 +279,6 @@ impl<'a> Preview<'a> {
         if self.selection.from.is_some() {
             return;
         }
-        let at = event_time(message);
-        self.earliest = Some(self.earliest.map_or(at, |earliest| earliest.min(at)));
         if self.prehistory.contains(message.stream_seq, at) {
             self.before_inbox.add(at);
         }
@@ -270,10 +314,15 @@ impl<'a> Preview<'a> {
         if let Some(refusal) = self.find_refusal(head) {
             return Err(refusal.into());
         }
+        if let Some(first) = self.first_selected {
+            check_deliveries(self.conn, self.inbox, &self.selection, first.saturating_sub(1))?;
+        }
         let forecast = self.complete_forecast()?;
-        let Progress { position, passed } = self.progress;
+        let has_all_records = self.records.pruned_until.is_none_or(|until| until == 0);
+        let can_count_missing = self.needs_everything() && has_all_records;
+        let handlers = digest_for(self.inbox, &self.selection);
+        let position = self.progress.position;
         let may_lack_history = self.selection.from.is_some_and(|from| head.may_have_removed(from));
-        let has_seen_loss = passed.has_seen_loss(&position.stream_created);
         let configured = self.handlers.keys().filter_map(|index| self.inbox.settings.handlers.get(*index));
         let expected = Expected {
             until_seq: position.acked_seq,
@@ -290,7 +339,7 @@ impl<'a> Preview<'a> {
             stored_until: self.stored_until,
             newest_record: self.records.newest,
             pruned_until: self.records.pruned_until,
-            handlers: digest::of_handlers(&self.inbox.settings),
+            handlers,
         });
         Ok(ReplayPlan {
             forecast,
@@ -298,7 +347,8 @@ impl<'a> Preview<'a> {
             may_lack_history,
             is_expiring: self.first_run_at.is_some_and(|stored_at| head.removes_soon(stored_at)),
             safe_from: head.safe_from(),
-            has_seen_loss,
+            may_lack_lost_events: self.has_seen_loss && !can_count_missing,
+            unmatched_patterns: self.coverage.unmatched_patterns,
             unhandled_types: self.unhandled_types,
         })
     }
@@ -312,23 +362,42 @@ impl<'a> Preview<'a> {
             return Some(Refusal::TableHandler { event_type: event_type.clone() });
         }
         if let Some(times) = self.expired.times() {
-            return Some(Refusal::RecordsExpired { events: self.expired.events, until: *times.end() });
+            let from = self.unexpired_from().max(times.end() + 1);
+            let leaves_nothing = self.running.times().is_none_or(|times| *times.end() < from);
+            return Some(Refusal::RecordsExpired { events: self.expired.events, from, leaves_nothing });
         }
         if let Some(times) = self.before_inbox.times() {
             return Some(Refusal::BeforeInbox { events: self.before_inbox.events, times });
         }
-        let earliest = self.earliest.unwrap_or(self.now);
+        let aggregates = self.placement.count_unplaced(self.has_seen_loss);
+        if aggregates > 0 {
+            return Some(Refusal::UnplacedEvents { aggregates });
+        }
+        let earliest = self.running.times().map_or(self.now, |times| *times.start());
         let history_gone = Refusal::HistoryGone { first_seq: head.first_seq, safe_from: head.safe_from(), earliest };
         (self.needs_everything() && head.has_removed_messages()).then_some(history_gone)
     }
 
+    /// Returns a time whose records retention keeps while the operator prepares the next command.
+    fn unexpired_from(&self) -> Millis {
+        match millis(self.inbox.settings.dedupe_retention) {
+            0 => Millis::MIN,
+            retention => self.now.saturating_sub(retention) + (retention / 2).min(stream_head::MAX_MARGIN),
+        }
+    }
+
     fn complete_forecast(&self) -> Result<Forecast> {
-        let handlers = Vec::from_iter(self.handlers.iter().map(|(index, events)| self.describe(*index, *events)));
+        let handlers = Vec::from_iter(self.handlers.iter().map(|(index, events)| self.describe(*index, events.all)));
+        let emits = |(handler, _): &(&HandlerForecast, _)| handler.side_effect == Some(SideEffect::Emits);
+        let old_emitting_events = handlers.iter().zip(self.handlers.values()).filter(emits).map(|(_, it)| it.old).sum();
         let count = |is: fn(&AggregateState) -> bool| self.aggregates.values().filter(|state| is(state)).count() as u64;
         let stores = handlers.iter().any(|handler| handler.side_effect == Some(SideEffect::Stores));
         let missing_events = self.records.events.saturating_sub(self.recorded_events);
         Ok(Forecast {
             handlers,
+            sources: self.coverage.sources(),
+            old_emitting_events,
+            held_aggregates: self.placement.count_held(),
             overtaken_aggregates: count(|state| state.is_overtaken),
             unordered_aggregates: count(|state| state.is_unordered),
             missing_events: if self.needs_everything() { missing_events } else { 0 },
@@ -366,4 +435,20 @@ impl<'a> Preview<'a> {
         }
         handler
     }
+}
+
+/// Returns whether any durable of the inbox has read a stream, or an end of one, that has been lost since.
+fn has_seen_loss(conn: &Connection, inbox: &Inbox, current: &InboxPosition) -> Result<bool> {
+    for durable in durables::all_of(conn, &inbox.settings)? {
+        let Some(Progress { position, passed }) = position::read_progress(conn, &durable)? else { continue };
+        let has_left_stream = position.stream_created != current.stream_created && position.acked_seq > 0;
+        if has_left_stream || passed.has_seen_loss(&current.stream_created) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn millis(duration: Duration) -> Millis {
+    Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
 }

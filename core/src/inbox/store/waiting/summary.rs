@@ -11,6 +11,7 @@
 use rusqlite::{Connection, Row};
 
 use super::state::{AWAITING_DELIVERY, BLOCKED};
+use super::unreached::EarlierRows;
 use crate::event::Millis;
 use crate::limits;
 use crate::sqlite::error::{Result, Step};
@@ -33,6 +34,9 @@ pub struct WaitingSummary {
     pub retry_reason: Option<String>,
     /// The reason of a dead letter that holds its aggregate.
     pub held_reason: Option<String>,
+    /// The rows that were waiting when the running replay began. They do not count towards the limits, or a full inbox
+    /// would never read its replay.
+    pub exempt: EarlierRows,
     /// No row that is included has a higher id.
     pub last_id: i64,
     /// Whether all rows were read for this summary.
@@ -44,7 +48,9 @@ impl WaitingSummary {
     /// of the limits.
     pub fn is_full(&self, was_full: bool) -> bool {
         let divisor = if was_full { 2 } else { 1 };
-        self.events >= limits::INBOX_WAITING / divisor || self.bytes >= limits::INBOX_WAITING_BYTES / divisor
+        let events = self.events.saturating_sub(self.exempt.events);
+        let bytes = self.bytes.saturating_sub(self.exempt.bytes);
+        events >= limits::INBOX_WAITING / divisor || bytes >= limits::INBOX_WAITING_BYTES / divisor
     }
 
     /// Returns why events wait. It is empty if nothing is in their way.
@@ -75,6 +81,8 @@ pub struct WaitingChanges {
     pub ready_for_delivery: Vec<i64>,
     /// The reason of a dead letter that has begun to hold its aggregate.
     pub held_reason: Option<String>,
+    /// Whether a row has got an id that is reserved for a replay, so that the newest ids are not those of the new rows.
+    pub has_used_reserved_ids: bool,
 }
 
 /// Summarizes the waiting events of `inbox`. Without a `previous` summary, it reads all of them.
@@ -83,6 +91,7 @@ pub(crate) fn read(
     inbox: &str,
     previous: Option<&PreviousSummary>,
     changes: &WaitingChanges,
+    exempt: EarlierRows,
 ) -> Result<WaitingSummary> {
     const LAST_ID: &str = "SELECT coalesce(max(id), 0) FROM outboxd_inbox_waiting";
     const NEXT_RETRY: &str = "SELECT min(retry_at) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at >= 0";
@@ -92,7 +101,7 @@ pub(crate) fn read(
     if !super::exists(conn, inbox)? {
         return Ok(WaitingSummary::default());
     }
-    let derived = previous.map(|previous| derive(conn, inbox, previous, changes)).transpose()?.flatten();
+    let derived = previous.map(|previous| derive(conn, inbox, previous, changes, exempt)).transpose()?.flatten();
     let totals = derived.map_or_else(|| count(conn, inbox), Ok)?;
     let next_retry_at: Option<Millis> = conn.fetch_one(NEXT_RETRY, [inbox], |row| row.get(0)).step(STEP)?;
     Ok(WaitingSummary {
@@ -100,6 +109,7 @@ pub(crate) fn read(
         next_retry_at: next_retry_at.filter(|at| *at != BLOCKED),
         retry_reason: conn.fetch_optional(REASON, [inbox], |row| row.get(0)).step(STEP)?,
         last_id: conn.fetch_one(LAST_ID, [], |row| row.get(0)).step(STEP)?,
+        exempt,
         ..totals
     })
 }
@@ -115,12 +125,13 @@ fn derive(
     inbox: &str,
     PreviousSummary { waiting, is_full }: &PreviousSummary,
     changes: &WaitingChanges,
+    exempt: EarlierRows,
 ) -> Result<Option<WaitingSummary>> {
     // Ids are never reused.
     const ADDED: &str =
         "SELECT count(*), coalesce(sum(bytes), 0) FROM outboxd_inbox_waiting NOT INDEXED WHERE id > ?1 AND inbox = ?2";
-    if waiting.events == 0 {
-        // All rows are new.
+    let are_all_new = waiting.events == 0;
+    if are_all_new || changes.has_used_reserved_ids {
         return Ok(None);
     }
     let (added_events, added_bytes) = conn.fetch_one(ADDED, (waiting.last_id, inbox), read_totals).step(STEP)?;
@@ -128,6 +139,7 @@ fn derive(
         events: waiting.events + added_events,
         bytes: waiting.bytes + added_bytes,
         held_reason: waiting.held_reason.clone().or_else(|| changes.held_reason.clone()),
+        exempt,
         ..WaitingSummary::default()
     };
     for row in changes.removed.iter().filter(|row| row.id <= waiting.last_id) {
@@ -138,11 +150,16 @@ fn derive(
     Ok(if needs_count { None } else { Some(totals) })
 }
 
+/// Returns the number and size of the rows of an inbox.
+pub(super) fn count_rows(conn: &Connection, inbox: &str) -> Result<(u64, u64)> {
+    const SQL: &str = "SELECT count(*), coalesce(sum(bytes), 0) FROM outboxd_inbox_waiting WHERE inbox = ?1";
+    conn.fetch_one(SQL, [inbox], read_totals).step(STEP)
+}
+
 /// Counts the totals.
 fn count(conn: &Connection, inbox: &str) -> Result<WaitingSummary> {
-    const ALL: &str = "SELECT count(*), coalesce(sum(bytes), 0) FROM outboxd_inbox_waiting WHERE inbox = ?1";
     const HELD: &str = "SELECT reason FROM outboxd_inbox_waiting WHERE inbox = ?1 AND +letter IS NOT NULL LIMIT 1";
-    let (events, bytes) = conn.fetch_one(ALL, [inbox], read_totals).step(STEP)?;
+    let (events, bytes) = count_rows(conn, inbox)?;
     let held_reason = match super::has_held(conn)? {
         true => conn.fetch_optional(HELD, [inbox], |row| row.get(0)).step(STEP)?,
         false => None,

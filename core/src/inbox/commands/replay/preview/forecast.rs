@@ -12,10 +12,21 @@ pub struct Forecast {
     pub events: u64,
     /// The same by handler, in the order of the configuration.
     pub handlers: Vec<HandlerForecast>,
+    /// The same for up to 20 sources, by name.
+    pub sources: Vec<SourceForecast>,
     /// Those of the events that are dead letters.
     pub dead_letters: u64,
+    /// Those of the events that are waiting.
+    pub waiting_events: u64,
+    /// Those of the events that go to an emitting handler, and are older than `retention.published`. Only counted with
+    /// `--again`.
+    pub old_emitting_events: u64,
+    /// The events that `--from` leaves out for their own time, although they have been stored and applied since.
+    pub late_events: u64,
     /// The aggregates of which a replayed event is followed by an applied event that is not replayed.
     pub overtaken_aggregates: u64,
+    /// The aggregates of replayed events that stay held by a dead letter which is not selected.
+    pub held_aggregates: u64,
     /// The aggregates whose replayed events are not in the order of their versions.
     pub unordered_aggregates: u64,
     /// The applied events of any type that the stream lacks. Only counted with `--again` and without `--from`.
@@ -24,6 +35,14 @@ pub struct Forecast {
     pub unprocessed_events: u64,
     /// The selected events that are left out.
     pub skipped: SkipCounts,
+}
+
+/// The events of one source that would run.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct SourceForecast {
+    /// Empty for the events that have none.
+    pub source: String,
+    pub events: u64,
 }
 
 /// The events that one handler would get.

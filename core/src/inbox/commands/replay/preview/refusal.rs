@@ -16,12 +16,21 @@ pub enum Refusal {
     )]
     AlreadyRunning { durable: String },
     #[error(
-        "events of this inbox are waiting, and would take effect among the replayed ones; let the daemon apply them, \
-         and retry or discard the dead letters that hold their aggregates. `{list}` shows both. If you have \
-         already removed old effects, remove them again afterwards",
+        "selected events of type {event_type:?} are waiting for HTTP delivery, and could be posted twice; let the \
+         daemon deliver them, or leave them out with --type. `{list}` shows them. If new ones keep arriving, hold them \
+         back with `nats consumer pause` until the replay has begun. If you have already removed old effects, remove \
+         them again afterwards",
         list = suggest!(InboxList)
     )]
-    EventsWait,
+    AwaitsDelivery { event_type: String },
+    #[error(
+        "{aggregates} of the selected aggregates have waiting events that have no place in the stream's order, as after \
+         the stream has lost messages; `{list}` shows what they wait for. If only a replay can fix that, set \
+         inbox.on_failed = \"skip\" and inbox.max_deliver = 1, run `{reload}`, rebuild with --again once no event \
+         waits, and set both back. That releases every held aggregate of this inbox",
+        list = suggest!(InboxList), reload = suggest!(Reload)
+    )]
+    UnplacedEvents { aggregates: u64 },
     #[error("the inbox {durable} has not read its stream yet, so there is nothing to replay; start the daemon")]
     NeverRan { durable: String },
     #[error(
@@ -51,10 +60,10 @@ pub enum Refusal {
     TableHandler { event_type: String },
     #[error(
         "the deduplication records of {events} of the selected events may have expired, so they may have been applied; \
-         leave those events out with --from {after}, or remove the old effects and add --again",
-        after = time::rfc3339(until + 1)
+         {advice}",
+        advice = advise_on_expiry(*from, *leaves_nothing)
     )]
-    RecordsExpired { events: u64, until: Millis },
+    RecordsExpired { events: u64, from: Millis, leaves_nothing: bool },
     #[error(
         "the inbox began after {events} of the selected events, so another program may have applied them; leave those \
          events out with --from {after}, or include them with --from {first}",
@@ -68,6 +77,16 @@ pub enum Refusal {
         safe_from = time::rfc3339(*safe_from), earliest = time::rfc3339(*earliest)
     )]
     HistoryGone { first_seq: u64, safe_from: Millis, earliest: Millis },
+}
+
+/// `from` leaves out the events whose records have expired or will soon. With `leaves_nothing`, no other event would run.
+fn advise_on_expiry(from: Millis, leaves_nothing: bool) -> String {
+    const REBUILD: &str = "remove the old effects and add --again";
+    let from = time::rfc3339(from);
+    match leaves_nothing {
+        true => format!("{REBUILD}. Leaving them out with --from {from} would leave nothing to replay"),
+        false => format!("leave out those events, and any whose records expire next, with --from {from}, or {REBUILD}"),
+    }
 }
 
 impl From<Refusal> for StoreError {

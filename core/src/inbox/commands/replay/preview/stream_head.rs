@@ -4,7 +4,7 @@ use crate::event::Millis;
 
 /// The time that an operator is given between the dry run and the replay, unless the stream keeps its messages for less
 /// than ten times as long.
-const MAX_MARGIN: Millis = 3_600_000;
+pub(super) const MAX_MARGIN: Millis = 3_600_000;
 
 /// What a stream has removed from its beginning, and how fast it goes on. All times are the server's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
