@@ -80,7 +80,7 @@ pub(super) struct Oracle {
 }
 
 /// Returns the index of the event with this event id or message id.
-fn index_of(id: &str) -> usize {
+pub(super) fn index_of(id: &str) -> usize {
     let number = id.rsplit_once('e').and_then(|(_, number)| number.parse::<usize>().ok());
     number.expect("the id of an event") - 1
 }

@@ -4,16 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::commands::replay;
-use outboxd_core::inbox::commands::replay::preview::{Preview, StreamHead};
+use outboxd_core::inbox::commands::replay::preview::{Preview, PreviewSettings, StreamHead};
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{Replay, read_running};
 use outboxd_core::inbox::types::Disposition;
 use outboxd_core::jetstream::inbound::InboundMessage;
 
 use super::super::rng::Rng;
-use super::oracle::{Invariant, Oracle};
+use super::oracle::{Invariant, Oracle, index_of};
 use super::receiver::{HANDLED_TYPE, LATER_TYPE};
 use super::simulator::{NOBODY, Simulator};
+
+/// The sequence and event id of each row that the sender's events have in the waiting table.
+const WAITING_ROWS: &str = r#"SELECT stream_seq || ' ' || (headers_json ->> '$."ce-id"') FROM outboxd_inbox_waiting
+    WHERE headers_json ->> '$."ce-source"' = 'plant-a' ORDER BY id"#;
 
 /// What the oracle expects of the replay in progress. Events are named by their indexes.
 #[derive(Debug, Default)]
@@ -24,6 +28,15 @@ pub(super) struct ExpectedReplay {
     pub(super) due: BTreeSet<usize>,
     /// The sequence at which each event has run.
     pub(super) has_run: BTreeMap<usize, u64>,
+    /// The first sequence of each unapplied event that was waiting, or holding its aggregate, at the command.
+    waited: BTreeMap<usize, u64>,
+}
+
+impl ExpectedReplay {
+    /// Returns the sequence at which an event has its turn.
+    fn turn_of(&self, index: usize) -> Option<u64> {
+        self.has_run.get(&index).into_iter().chain(self.waited.get(&index)).min().copied()
+    }
 }
 
 impl Simulator {
@@ -33,6 +46,7 @@ impl Simulator {
         let selection = Selection {
             event_types: event_types.into_iter().collect(),
             aggregate: None,
+            source: None,
             from: rng.one_in(2).then_some(1),
             is_again: rng.one_in(2),
         };
@@ -41,6 +55,10 @@ impl Simulator {
         let handlers = &self.receiver.inbox.settings.handlers;
         let has_handler = |event_type: &str| handlers.iter().any(|(pattern, _)| pattern == event_type);
         self.oracle.on_replay_began(&selection, &messages, has_handler);
+        for row in self.query_inbox(WAITING_ROWS) {
+            let (seq, event_id) = row.split_once(' ').expect("two columns");
+            self.oracle.on_waiting_at_replay(event_id, seq.parse().expect("a sequence"));
+        }
         if selection.is_again {
             // The handler has a new bug for some of the events that it had applied.
             for event_id in self.oracle.applied_ids().into_iter().filter(|_| rng.one_in(8)) {
@@ -59,8 +77,8 @@ impl Simulator {
         let can_read = self.is_server_up() && !self.settings.is_work_queue;
         let stream = self.server.stream.as_ref().filter(|_| can_read)?;
         let (inbox, now) = (&self.receiver.inbox, self.system_time());
-        let mut preview =
-            Preview::new(self.inbox.conn(), inbox, selection.clone(), self.settings.is_only_new, now).ok()?;
+        let settings = PreviewSettings { is_only_new: self.settings.is_only_new, ..PreviewSettings::default() };
+        let mut preview = Preview::new(self.inbox.conn(), inbox, selection.clone(), settings, now).ok()?;
         let recorded = preview.progress().clone();
         if self.decide_start(stream, Some(&recorded)).progress.position != recorded.position {
             return None;
@@ -117,6 +135,27 @@ impl Oracle {
         self.replay = expected;
     }
 
+    fn on_waiting_at_replay(&mut self, event_id: &str, stream_seq: u64) {
+        let index = index_of(event_id);
+        if !self.events[index].is_applied {
+            self.replay.waited.entry(index).or_insert(stream_seq);
+        }
+    }
+
+    /// Lets the waiting events of an aggregate that the replay has yet to reach follow a replayed event.
+    fn queue_unreached_behind(&mut self, index: usize, stream_seq: u64) {
+        let aggregate = self.events[index].aggregate;
+        let mut unreached = Vec::from_iter(self.replay.waited.iter().map(|(other, seq)| (*seq, *other)));
+        unreached.retain(|(seq, other)| {
+            let event = &self.events[*other];
+            *seq > stream_seq && *other != index && event.aggregate == aggregate && event.queued_as.is_some()
+        });
+        unreached.sort_unstable();
+        for (_, other) in unreached {
+            self.on_queued(other);
+        }
+    }
+
     fn applied_ids(&self) -> Vec<String> {
         self.events.iter().zip(1..).filter(|(event, _)| event.is_applied).map(|(_, n)| format!("e{n}")).collect()
     }
@@ -127,6 +166,7 @@ impl Oracle {
             return;
         }
         self.on_queued(index);
+        self.queue_unreached_behind(index, message.stream_seq);
         let event = &mut self.events[index];
         let stays_discarded = event.is_discarded && !event.is_applied;
         event.is_replayed = true;
@@ -141,16 +181,17 @@ impl Oracle {
         }
     }
 
-    /// Checks that no event of the aggregate that has run later in the replay has taken effect before this one.
+    /// Checks that no event of the aggregate whose turn in the replay is later has taken effect before this one. That
+    /// includes the events that were waiting at the command.
     pub(super) fn check_replay_order(&mut self, index: usize) {
-        let has_run = &self.replay.has_run;
-        let is_ahead = |(other, seq): (&usize, &u64)| {
-            let is_later = has_run.get(&index).is_some_and(|own| seq > own);
+        let replay = &self.replay;
+        let is_ahead = |other: &usize| {
+            let is_later = replay.has_run.contains_key(&index) && replay.turn_of(*other) > replay.turn_of(index);
             let other = &self.events[*other];
             is_later && other.aggregate == self.events[index].aggregate && other.is_applied
         };
-        if has_run.iter().any(is_ahead) {
-            self.fail(Invariant::Ordered, index, "is applied after an event that the replay has read later");
+        if replay.has_run.keys().chain(replay.waited.keys()).any(is_ahead) {
+            self.fail(Invariant::Ordered, index, "is applied after an event whose turn in the replay is later");
         }
     }
 
