@@ -11,7 +11,7 @@ use crate::bench::report::format_thousands;
 use crate::bench::{BenchContext, BenchFixture, PAYLOAD_BYTES, median_of};
 use crate::nats_client::Client;
 use crate::node::Node;
-use crate::receiver::Receiver;
+use crate::receiver::{Receiver, SigningSecret};
 use crate::{LabError, application, cannot, wait};
 
 /// The larger number of waiting events, unless `--pending` is lower. The smaller one is a hundredth of it.
@@ -82,15 +82,12 @@ fn event_cost(ctx: &BenchContext<'_>, fixture: &BenchFixture, waiting: usize, sa
     let mut application = Receiver::start()?;
     application.stop();
     let mut node = receiver(ctx, fixture, "posting", ("store", ""))?;
-    let handlers = [
-        vec![("event_type", "asset.created".to_owned()), ("apply", "http".to_owned()), ("url", application.url())],
-        vec![("event_type", "asset.updated".to_owned()), ("apply", "assets".to_owned())],
-    ];
-    let to_table =
-        |keys: Vec<(&str, String)>| keys.into_iter().map(|(key, value)| (key.into(), value.into())).collect();
-    node.set("inbox.handler", Vec::<toml::Table>::from(handlers.map(to_table)));
-    node.write_config()?;
-    node.spawn()?;
+    SigningSecret::generate().write(&node.dir().join("secret"))?;
+    let url = application.url();
+    let posted = [("event_type", "asset.created"), ("apply", "http"), ("url", &url), ("secret_file", "secret")];
+    let posted = toml::Table::from_iter(posted.map(|(key, value)| (key.into(), value.into())));
+    node.set("inbox.handler", vec![posted]).add_handler("asset.updated", "assets", "");
+    node.start()?;
     await_count(&node, WAITING, waiting)?;
     let client = Client::connect(&fixture.nats.url())?;
     let mut events = EventGenerator::new("other", 1).with_payload_size(PAYLOAD_BYTES);
