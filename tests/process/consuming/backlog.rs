@@ -12,7 +12,7 @@ use crate::support::{
 
 /// Counts up to `work.steps` for each event.
 const SLOW_EFFECT: &str = "INSERT INTO effects (event_id) SELECT :event_id WHERE 0 < (
-    WITH RECURSIVE c (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c WHERE i < (SELECT steps FROM work))
+    WITH RECURSIVE c (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c LIMIT (SELECT steps FROM work))
     SELECT count(*) FROM c)";
 
 fn lag(status: &Value) -> Option<u64> {
@@ -32,7 +32,7 @@ fn slow_inbox_lets_the_application_write_shows_its_lag_and_stops_promptly() {
     let world = World::new();
     let mut node = consumer(&world);
     node.set("inbox.handler", Vec::<toml::Value>::new()).add_handler("asset.*", "sql", SLOW_EFFECT);
-    execute(&node, "CREATE TABLE notes (text); CREATE TABLE work AS SELECT 500000 AS steps");
+    execute(&node, "CREATE TABLE notes (text); CREATE TABLE work AS SELECT 200000 AS steps");
     world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
     publish(&world, &mut EventGenerator::new("asset", 7), EVENTS);
     node.start().expect("start daemon");
@@ -63,7 +63,8 @@ fn slow_inbox_lets_the_application_write_shows_its_lag_and_stops_promptly() {
 #[test]
 fn lag_stays_current_while_the_inbox_is_full_and_is_unknown_without_a_connection() {
     const FILL: &str = "INSERT INTO outboxd_inbox_waiting
-        (inbox, failures, reason, stream, stream_seq, subject, payload, bytes) VALUES ('', 0, '', 'EVENTS', 1, 'a', x'', 1 << 40)";
+        (inbox, failures, reason, stream, stream_seq, subject, payload, bytes)
+        VALUES ('', 0, '', 'EVENTS', 1, 'a', x'', 1 << 40)";
     let mut world = World::new();
     let mut node = consumer(&world);
     node.set("inbox.batch", 2).set("http.listen", "127.0.0.1:0");

@@ -157,7 +157,9 @@ fn documented_emitting_handler_repeats_no_event_after_a_restore() {
     for by_hand in [false, true] {
         let world = World::new();
         let mut node = billing(&world);
-        node.add_handler("order.placed", "sql", code_block(&page("docs/consuming.md"), "sql", "charge.requested"));
+        let manual = page("docs/consuming.md");
+        execute(&node, code_block(&manual, "sql", "CREATE TABLE emitted_ids"));
+        node.add_handler("order.placed", "sql", code_block(&manual, "sql", "charge.requested"));
         let mut bank = world.node("bank");
         execute(&bank, "CREATE TABLE charges (id)");
         bank.set("inbox.durable", "bank").add_handler("charge.*", "sql", "INSERT INTO charges VALUES (:aggregate_id)");

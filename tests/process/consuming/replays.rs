@@ -1,5 +1,7 @@
 //! Tests of `inbox replay`.
 
+mod months;
+
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
@@ -7,8 +9,8 @@ use outboxd_lab::receiver::{Receiver, Response};
 use crate::support::doctor::DoctorReport;
 use crate::support::webhooks::write_file;
 use crate::support::{
-    World, assert_contains, await_eq, await_i64, await_log, await_published, await_status, code_block, execute,
-    has_problem, page, query_column, query_i64, raw, run, run_expecting, run_json, s, standby_node, try_run,
+    World, assert_contains, await_eq, await_i64, await_log, await_published, await_status, execute, has_problem,
+    query_column, query_i64, raw, run, run_expecting, run_json, s, standby_node, try_run,
 };
 
 const RECORD: &str = "INSERT INTO effects (event_id) VALUES (:event_id)";
@@ -156,7 +158,11 @@ fn replay_ends_although_its_last_messages_were_erased() {
         run(&node, "inbox replay --all --again");
         erased.for_each(|seq| delete_message(&world, seq));
         node.start().expect("start daemon");
-        await_log(&node, if expected.is_empty() { "removed its oldest messages" } else { COMPLETE }, s(60));
+        await_log(&node, "removed messages before the replay reached them", s(60));
+        let shortfall = if expected.is_empty() { "without 3 selected messages" } else { "without 1 selected message" };
+        DoctorReport::run(&node).assert_finding("inbox replay", "warn", shortfall, "if they were erased");
+        run(&node, "inbox replay --cancel");
+        assert!(!has_problem(&node.status().expect("status"), "inbox_replay_stopped"));
         publish(&world, &["b2"]);
         await_effects(&node, format!("{expected} b2").trim());
         assert_eq!(query_i64(&node, "SELECT missed FROM outboxd_inbox_position"), 0);
@@ -186,8 +192,8 @@ fn purge_during_a_replay_is_reported() {
     let client = world.client();
     let stream = client.stream("EVENTS").expect("read stream");
     client.block_on(stream.purge().keep(1).into_future()).expect("purge");
-    await_log(&node, "removed its oldest messages", s(60));
-    DoctorReport::run(&node).assert_finding("inbox replay", "warn", "removed its oldest messages", "repeat");
+    await_log(&node, "removed messages before", s(60));
+    DoctorReport::run(&node).assert_finding("inbox replay", "warn", "removed messages before", "an-interrupted-replay");
 }
 
 #[test]
@@ -320,12 +326,14 @@ fn preview_reads_payloads_from_a_stream_without_direct_gets() {
 }
 
 #[test]
-fn documented_emitting_handler_repeats_no_charge() {
+fn receiver_recognizes_a_derived_id_that_is_emitted_again() {
     const CHARGES: &str = "SELECT count(*) FROM charges";
-    let emit = code_block(&page("docs/consuming.md"), "sql", "charge.requested").to_owned();
+    const EMIT: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)
+        SELECT 'charge:' || :event_id, 'charge', :aggregate_id, 'charge.requested', :data
+        WHERE NOT EXISTS (SELECT 1 FROM outbox_events WHERE event_id = 'charge:' || :event_id);";
     let world = World::new();
     let mut node = billing(&world, |_| ());
-    set_handler(&mut node, "order.placed", &format!("{emit}\n{RECORD}"));
+    set_handler(&mut node, "order.placed", &format!("{EMIT}\n{RECORD}"));
     let mut bank = world.node("bank");
     execute(&bank, "CREATE TABLE charges (id)");
     bank.set("inbox.durable", "bank").add_handler("charge.*", "sql", "INSERT INTO charges VALUES (:aggregate_id)");
@@ -375,7 +383,10 @@ fn http_handler_posts_each_event_once_more_and_before_new_ones() {
     assert_eq!((&report["events"], &report["handlers"][0]["side_effect"]), (&2.into(), &"posts".into()));
     publish(&world, &["a3"]);
     await_position(&node, 4);
-    assert_contains(&run_expecting(&node, "inbox replay --all --again", 1), &["are waiting", "inbox list"]);
+    assert_contains(
+        &run_expecting(&node, "inbox replay --all --again", 1),
+        &["waiting for HTTP delivery", "inbox list"],
+    );
     application.always(Response::ok());
     await_i64(&node, "SELECT count(*) FROM outboxd_inbox_waiting", 0..=0, s(60));
     let accepted = application.accepted();

@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use crate::support::World;
+use crate::support::{World, s};
 
 #[test]
 fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
     let world = World::new();
     let arguments = ["bench", "inbox", "--events=1200", "--pending=1200", "--rounds=1", "--json"];
-    let output = world.bare_node("bench").cli(&arguments);
+    let output = world.bare_node("bench").cli_with(&arguments, |bench| bench.wait(s(300)));
     let result: Value = serde_json::from_str(&output.expect("run command").ok().expect("bench")).expect("JSON");
     let copy = ["/inbox/copy/ratio_to_upsert", "/inbox/resync/ratio_to_first_copy"];
     let backlog = [

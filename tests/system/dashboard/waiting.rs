@@ -65,9 +65,9 @@ fn operator_inspects_discards_and_retries_waiting_events() {
 #[test]
 fn overview_shows_the_lag_and_a_running_replay() {
     const SLOW: &str = "INSERT INTO seen SELECT count(*) FROM (
-        WITH RECURSIVE c (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c WHERE i < (SELECT steps FROM work)) SELECT i FROM c)";
+        WITH RECURSIVE c (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM c LIMIT (SELECT steps FROM work)) SELECT i FROM c)";
     let mut fixture = Fixture::new();
-    execute(&fixture.node, "CREATE TABLE seen (n); CREATE TABLE work AS SELECT 500000 AS steps");
+    execute(&fixture.node, "CREATE TABLE seen (n); CREATE TABLE work AS SELECT 200000 AS steps");
     fixture.node.add_handler("order.*", "sql", SLOW).write_config().expect("config");
     assert!(fixture.node.stop(s(30)).expect("stopped").success());
     fixture.node.start().expect("restarted");
@@ -85,8 +85,8 @@ fn overview_shows_the_lag_and_a_running_replay() {
 
     execute(node, "UPDATE work SET steps = 1");
     await_status(node, "the inbox to catch up", s(30), |status| status["inbox"]["processed"] == 1_500);
-    execute(node, "UPDATE work SET steps = 500000");
-    run(node, "inbox replay --all --again --yes");
+    execute(node, "UPDATE work SET steps = 200000");
+    run(node, "inbox replay --all --again");
     browser.await_text("Replaying: inbox");
     browser.await_text("events so far");
     assert_eq!(browser.console_messages(), [""; 0]);

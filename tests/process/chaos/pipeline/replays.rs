@@ -17,7 +17,12 @@ fn await_complete_history(pipeline: &Pipeline, index: usize) {
         let output = try_run(&pipeline.sites[index].node, "inbox replay --all --again --dry-run --json");
         let report: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let found = report["events"].as_u64().zip(report["skipped"]["no_handler"].as_u64());
-        if found.is_some_and(|(run, skipped)| run + skipped == committed) { Ok(()) } else { Err(format!("{output:?}")) }
+        let has_all = found.is_some_and(|(run, skipped)| run + skipped == committed);
+        if has_all && query_i64(&pipeline.sites[index].node, "SELECT count(*) FROM outboxd_inbox_waiting") == 0 {
+            Ok(())
+        } else {
+            Err(format!("{output:?}"))
+        }
     });
 }
 
