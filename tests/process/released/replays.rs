@@ -61,10 +61,15 @@ fn record(executable: &Path, fixture: &Path) {
         CREATE TRIGGER stall BEFORE INSERT ON outboxd_meta WHEN new.key = 'inbox_replay:'
         BEGIN SELECT RAISE(ABORT, 'stalled') WHERE new.value ->> 'cursor' > 2; END",
     );
+    // The command warns of an applied event that the stream lacks, and the status reports the dead letter.
+    execute(
+        &office,
+        "INSERT INTO processed_events SELECT event_id || '-erased', processed_at FROM processed_events LIMIT 1",
+    );
     office.start().expect("daemon starts");
-    let commands = ["inbox replay --type order.* --again", "inbox replay --cancel --dry-run", "status"];
-    let names = interface::output_names(&office, &commands, &[]);
+    let mut names = interface::output_names(&office, &["inbox replay --type order.* --again"], &[]);
     await_rows(&office, CURSOR, &["2"]);
+    names.extend(interface::output_names(&office, &["inbox replay --cancel --dry-run", "status"], &[]));
     office.kill().expect("killed");
     scenario::publish(&world, "live", "order.placed", None);
 
