@@ -66,9 +66,9 @@ fn consuming_node_shows_publishing_charts_only_once_it_publishes() {
     let address = start(&mut node);
     let browser = Browser::start(world.path());
     browser.open(&address);
-    await_texts(&browser, ".chart figcaption > span", &["Applied per second", "Waiting messages", "Dead letters"]);
+    await_texts(&browser, ".chart figcaption > span", &["Applied per second", "Waiting events", "Dead letters"]);
     await_texts(&browser, ".chart:last-child output", &["1"]);
-    await_texts(&browser, ".figures dt", &["Applied", "Waiting", "Duplicates", "Dead letters"]);
+    await_texts(&browser, ".figures dt", &["Applied", "Inbox lag", "Waiting", "Duplicates", "Dead letters"]);
 
     world.application(&node).commit(&EventGenerator::new("asset", 5).take(1)).expect("commit");
     browser.await_text("Published per second");

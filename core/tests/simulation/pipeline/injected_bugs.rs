@@ -34,7 +34,7 @@ pub(crate) enum InjectedBug {
     /// The receiver skips a refilled event that is older than an event that it has applied.
     CutsOffByTime,
     ReplaysEveryType,
-    /// A session of a replay starts one message after the cursor.
+    /// A session of a replay starts one message after the cursor, and does not report the shortfall.
     ReplaySkipsAhead,
 }
 
@@ -114,7 +114,9 @@ impl Simulator {
     pub(super) fn corrupt_replay(&self) {
         let change = match self.bug {
             Some(InjectedBug::ReplaysEveryType) => "'$.selection.event_types', json('[]')",
-            Some(InjectedBug::ReplaySkipsAhead) => "'$.cursor', min(value ->> 'cursor' + 1, value ->> 'end' - 1)",
+            Some(InjectedBug::ReplaySkipsAhead) => {
+                "'$.cursor', min(value ->> 'cursor' + 1, value ->> 'end' - 1), '$.expected.messages', 0"
+            }
             _ => return,
         };
         self.query_inbox(&format!(
