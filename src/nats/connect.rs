@@ -3,10 +3,12 @@
 //! Files are read again for every connection, so rotated secrets and certificates take effect without a restart.
 //!
 //! The client's automatic reconnect is disabled, because it would send queued commands long after their result was
-//! reported as unknown. Instead, a lost connection is dropped together with its runtime and a new one is opened.
+//! reported as unknown. The task of a lost client sleeps instead, and keeps its socket until its runtime is dropped. Every
+//! connection therefore has a runtime of its own: [`dial`] starts one, and the reconnect loop brings one.
 //!
 //! Secrets never appear in errors or log messages.
 
+mod client_thread;
 pub(super) mod probe;
 mod secrets;
 
@@ -19,6 +21,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Nats;
 use crate::limits;
@@ -64,6 +67,8 @@ pub(super) struct ClientEvents {
     pub(super) permission_errors: PermissionErrors,
     /// How long it took to connect, which is at least two round trips.
     handshake: Duration,
+    /// Cancelled when the connection is lost or closed.
+    ended: CancellationToken,
 }
 
 /// The permission errors that the server has reported on one connection.
@@ -119,22 +124,30 @@ impl PermissionErrors {
 /// The result of a connection attempt.
 pub(super) type DialResult = Result<(Client, ClientEvents), DialError>;
 
-/// Connects to the first address that responds, without retrying.
-pub(super) async fn dial(nats: &Nats, name: &str) -> DialResult {
-    dial_with_secrets(nats, &Secrets::read(nats)?, name).await
+/// Connects to the first address that responds, without retrying. The client runs on a thread that ends with the
+/// connection.
+pub(super) async fn dial(nats: &Nats, name: &'static str) -> DialResult {
+    dial_on_own_thread(nats, name, |options| options).await
 }
 
 /// Like [`dial`], but with small subscription buffers, for a subject that any client can flood.
-pub(super) async fn dial_for_announcements(nats: &Nats, name: &str) -> DialResult {
-    dial_with_options(nats, &Secrets::read(nats)?, name, |options| {
-        options.subscription_capacity(limits::UNREAD_ANNOUNCEMENTS)
-    })
-    .await
+pub(super) async fn dial_for_announcements(nats: &Nats, name: &'static str) -> DialResult {
+    dial_on_own_thread(nats, name, |options| options.subscription_capacity(limits::UNREAD_ANNOUNCEMENTS)).await
 }
 
-/// Like [`dial`], but with secrets that have already been read.
-pub(super) async fn dial_with_secrets(nats: &Nats, secrets: &Secrets, name: &str) -> DialResult {
+/// Like [`dial`], but the client runs on the current runtime, which the caller must drop when the connection has ended.
+pub(super) async fn dial_on_this_runtime(nats: &Nats, secrets: &Secrets, name: &str) -> DialResult {
     dial_with_options(nats, secrets, name, |options| options).await
+}
+
+async fn dial_on_own_thread(
+    nats: &Nats,
+    name: &'static str,
+    customize: fn(ConnectOptions) -> ConnectOptions,
+) -> DialResult {
+    let secrets = Secrets::read(nats)?;
+    let nats = nats.clone();
+    client_thread::run(async move || dial_with_options(&nats, &secrets, name, customize).await).await
 }
 
 async fn dial_with_options(
@@ -153,7 +166,9 @@ async fn dial_with_options(
             let (sink, errors) = mpsc::unbounded_channel();
             let permission_errors = PermissionErrors::new();
             let connected = Arc::new(AtomicBool::new(false));
-            let options = customize(base_options(nats, name, sink, permission_errors.clone(), connected.clone()));
+            let ended = CancellationToken::new();
+            let options = customize(base_options(nats, name, sink, permission_errors.clone()));
+            let options = without_reconnects(options, connected.clone(), ended.clone());
             let mut copies = Vec::new();
             let options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
             let started = Instant::now();
@@ -161,10 +176,8 @@ async fn dial_with_options(
                 Ok(client) => {
                     // Nothing can run between the connect and this store, so the first reconnect attempt sees it.
                     connected.store(true, Ordering::SeqCst);
-                    return Ok((
-                        client,
-                        ClientEvents { receiver: errors, permission_errors, handshake: started.elapsed() },
-                    ));
+                    let handshake = started.elapsed();
+                    return Ok((client, ClientEvents { receiver: errors, permission_errors, handshake, ended }));
                 }
                 Err(error)
                     if permissions::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() =>
@@ -216,7 +229,6 @@ fn base_options(
     name: &str,
     events: mpsc::UnboundedSender<Event>,
     denials: PermissionErrors,
-    connected: Arc<AtomicBool>,
 ) -> ConnectOptions {
     ConnectOptions::new()
         .name(name)
@@ -237,10 +249,20 @@ fn base_options(
             }
             std::future::ready(())
         })
-        .reconnect_delay_callback(move |_| {
-            // Try the next address immediately while connecting, but never reconnect afterwards.
-            if connected.load(Ordering::SeqCst) { Duration::from_secs(u64::from(u32::MAX)) } else { Duration::ZERO }
-        })
+}
+
+/// Makes a client try the next address immediately while it connects, and never once `connected` is set. Cancels `ended`
+/// when the client has lost its connection, or has dropped its options because it was closed.
+fn without_reconnects(options: ConnectOptions, connected: Arc<AtomicBool>, ended: CancellationToken) -> ConnectOptions {
+    const NEVER: Duration = Duration::from_secs(u32::MAX as u64);
+    let ends_when_dropped = ended.drop_guard();
+    options.reconnect_delay_callback(move |_| {
+        if !connected.load(Ordering::SeqCst) {
+            return Duration::ZERO;
+        }
+        ends_when_dropped.token().cancel();
+        NEVER
+    })
 }
 
 /// Adds the credentials. `candidate` selects one of the possible values of the password or token.

@@ -179,7 +179,7 @@ impl ReconnectSchedule {
         let secrets: &Secrets = self.secrets.insert(Secrets::read(nats)?);
         let mut attempts = FuturesUnordered::new();
         loop {
-            attempts.push(connect::dial_with_secrets(nats, secrets, name));
+            attempts.push(connect::dial_on_this_runtime(nats, secrets, name));
             if let Ok(Some(result)) = timeout(PARALLEL_ATTEMPT_DELAY, attempts.next()).await {
                 return result;
             }

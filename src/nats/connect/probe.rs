@@ -10,7 +10,6 @@ use async_nats::message::OutboundMessage;
 use async_nats::{Client, Event};
 use bytes::Bytes;
 use futures_util::SinkExt;
-use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use super::{ClientEvents, dial};
@@ -67,15 +66,9 @@ pub(in crate::nats) struct CurrentLimits {
 
 /// Reads `max_payload` and runs each probe on its own connection. Returns partial results after `time_limit`.
 pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<SizeProbe>, time_limit: Duration) -> CurrentLimits {
-    // A disconnected client keeps its task and socket until its runtime shuts down, so use a separate runtime.
-    let on_own_runtime = move || {
-        let runtime = Builder::new_current_thread().enable_all().build().ok()?;
-        let mut current = CurrentLimits::default();
-        runtime.block_on(async { timeout(time_limit, query_limits(&nats, &probes, &mut current)).await.ok() });
-        runtime.shutdown_background();
-        Some(current)
-    };
-    tokio::task::spawn_blocking(on_own_runtime).await.ok().flatten().unwrap_or_default()
+    let mut current = CurrentLimits::default();
+    let _ = timeout(time_limit, query_limits(&nats, &probes, &mut current)).await;
+    current
 }
 
 async fn query_limits(nats: &Nats, probes: &[SizeProbe], current: &mut CurrentLimits) {
