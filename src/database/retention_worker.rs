@@ -50,7 +50,7 @@ pub(crate) struct RetentionWorkerState {
     /// The table being scanned, as an index into [`RetentionPeriods`].
     class_index: usize,
     cursor: i64,
-    backlog: UndeliveredBacklog,
+    kept: KeptRows,
     pacer: Pacer,
     error_logged: bool,
 }
@@ -70,20 +70,21 @@ const SCAN_ROWS: usize = 1_000;
 const MIN_SCAN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_SCAN_PAUSE: Duration = Duration::from_millis(100);
 
-/// Lets rounds skip a long backlog of old events that are queued or have failed at a webhook.
+/// Lets rounds skip many old events that cannot be deleted: those that are queued or have failed at a webhook, that
+/// another relay has published, or that the application references.
 ///
-/// Such events can stay for weeks, and reading them every minute would be wasted. Rows among them that become deletable
+/// Such events can stay for years, and reading them every minute would be wasted. Rows among them that become deletable
 /// wait for the next full round.
 #[derive(Debug)]
-struct UndeliveredBacklog {
+struct KeptRows {
     /// How many were found since the last full round began, and the last of them.
     rows: usize,
     last: i64,
     full_round_at: Instant,
 }
 
-impl UndeliveredBacklog {
-    /// A shorter backlog is scanned in every round.
+impl KeptRows {
+    /// Fewer rows are scanned in every round.
     const MIN_ROWS: usize = 10 * SCAN_ROWS;
     const FULL_ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -91,9 +92,9 @@ impl UndeliveredBacklog {
         Self { rows: 0, last: 0, full_round_at: now }
     }
 
-    fn record(&mut self, undelivered: &[i64]) {
-        self.rows += undelivered.len();
-        self.last = undelivered.last().copied().unwrap_or(self.last);
+    fn record(&mut self, kept: &[i64]) {
+        self.rows += kept.len();
+        self.last = kept.last().map_or(self.last, |last| self.last.max(*last));
     }
 
     /// Returns the cursor at which a new round starts to scan the outbox.
@@ -125,7 +126,7 @@ impl Actor for RetentionWorker {
             scheduled_round: None,
             class_index: 0,
             cursor: 0,
-            backlog: UndeliveredBacklog::new(Instant::now()),
+            kept: KeptRows::new(Instant::now()),
             pacer: Pacer::default(),
             error_logged: false,
         })
@@ -237,7 +238,7 @@ impl RetentionWorkerState {
     /// Deletes the rows older than `period_ms` from the next chunk of the table. Returns whether more chunks remain.
     async fn prune(&mut self, class: RetentionClass, period_ms: Millis) -> Result<bool, StoreError> {
         if class == RetentionClass::Published && self.cursor == 0 {
-            self.cursor = self.backlog.start_round(Instant::now());
+            self.cursor = self.kept.start_round(Instant::now());
         }
         let before = self.trusted_now().await? - period_ms;
         let after = self.cursor;
@@ -268,6 +269,9 @@ impl RetentionWorkerState {
                     removed?
                 }
             };
+            if class == RetentionClass::Published && removed.deleted == 0 {
+                self.kept.record(&ids[done..done + removed.processed]);
+            }
             done += removed.processed;
             metrics.pruned(class.table(), removed.deleted as u64);
             if removed.deleted > 0 {
@@ -275,7 +279,7 @@ impl RetentionWorkerState {
             }
             tokio::time::sleep(self.pacer.pause_after(started.elapsed())).await;
         }
-        self.backlog.record(&expired.undelivered);
+        self.kept.record(&expired.kept);
         self.cursor = expired.cursor;
         Ok(expired.more)
     }
@@ -294,7 +298,7 @@ mod tests {
     fn long_webhook_backlog_is_scanned_once_an_hour() {
         let start = Instant::now();
         let after = |minutes: u64| start + Duration::from_secs(minutes * 60);
-        let mut backlog = UndeliveredBacklog::new(start);
+        let mut backlog = KeptRows::new(start);
         backlog.record(&[3, 4]);
         assert_eq!(backlog.start_round(after(1)), 0, "a short backlog is not skipped");
         backlog.record(&Vec::from_iter(1..=20_000));

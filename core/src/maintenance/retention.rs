@@ -12,7 +12,22 @@
 //! - A row of `processed_events` is deleted only if an inbox has written it, and not during a replay.
 //!   See `own_records`.
 
+/// The condition for an event that outboxd has published, to a stream or to the webhooks alone.
+macro_rules! is_published {
+    () => {
+        "status = 'published' AND (stream_seq IS NOT NULL OR stream IS '<webhooks>')"
+    };
+}
+
+/// The condition for an event that another relay has published.
+macro_rules! is_foreign {
+    () => {
+        concat!("status = 'published' AND NOT (", is_published!(), ")")
+    };
+}
+
 pub mod clock;
+mod kept_prefix;
 pub(super) mod own_records;
 pub mod schedule;
 
@@ -21,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
-use self::own_records::{Extension, ForeignPrefix};
+use self::kept_prefix::{Extension, KeptPrefix};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::audit;
@@ -64,13 +79,6 @@ fn add_start(stored: Option<(Millis, Millis)>, wall: Millis) -> (Millis, Millis)
         // The clock may have been set back.
         Some((earlier, last)) => (earlier, last.min(wall)),
     }
-}
-
-/// The condition for an event that outboxd has published, to a stream or to the webhooks alone.
-macro_rules! is_published {
-    () => {
-        "status = 'published' AND (stream_seq IS NOT NULL OR stream IS '<webhooks>')"
-    };
 }
 
 /// The condition for an event that every webhook's position has passed.
@@ -133,6 +141,8 @@ impl RetentionClass {
                 "SELECT seq, published_at, created_at, ",
                 is_published!(),
                 ", ",
+                is_foreign!(),
+                " OR ",
                 has_delivery!(),
                 " FROM outbox_events WHERE seq > ?1 AND ",
                 is_passed!(),
@@ -157,7 +167,9 @@ impl RetentionClass {
                 scan: concat!(
                     "SELECT seq, published_at, created_at, ",
                     is_published!(),
-                    ", 0 FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2"
+                    ", ",
+                    is_foreign!(),
+                    " FROM outbox_events WHERE seq > ?1 ORDER BY seq LIMIT ?2"
                 ),
                 prefetch: "SELECT count(*), sum(length(o.payload_json || '')) FROM outbox_events o
                     CROSS JOIN outbox_events i ON i.event_id = o.event_id
@@ -195,7 +207,7 @@ impl RetentionClass {
 struct RetentionQueries {
     table: &'static str,
     /// Selects up to `?2` rows after ID `?1`. Returns the ID, the time from which the age counts, the insertion time,
-    /// whether the row may be deleted at all, and whether a webhook still needs it.
+    /// whether the row may be deleted at all, and whether it is [kept](ExpiredRows::kept).
     scan: &'static str,
     /// Reads the pages needed to delete row `?1`: its unique index entries and its overflow pages.
     prefetch: &'static str,
@@ -211,8 +223,8 @@ pub struct ExpiredRows {
     pub cursor: i64,
     /// Whether there may be more expired rows after the cursor.
     pub more: bool,
-    /// Old rows that are kept because they are waiting or have failed at a webhook, ascending.
-    pub undelivered: Vec<i64>,
+    /// Old rows that another relay has published, or that are waiting or have failed at a webhook, ascending.
+    pub kept: Vec<i64>,
 }
 
 /// Scans up to `limit` rows after `after` for those older than `before`.
@@ -231,8 +243,7 @@ pub fn find_expired(
     let mut seen = 0;
     let mut has_new = false;
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(found) };
-    if class == RetentionClass::Processed {
-        let mut prefix = ForeignPrefix::known(conn)?;
+    if let Some(mut prefix) = KeptPrefix::known(conn, class, Instant::now())? {
         found.more = after <= prefix.end && prefix.extend(conn, limit)? == Extension::LimitReached;
         found.cursor = after.max(prefix.end);
         if found.more {
@@ -244,11 +255,11 @@ pub fn find_expired(
         seen += 1;
         found.cursor = row.get(0).step(STEP)?;
         let is_deletable: bool = row.get(3).step(STEP)?;
-        let is_undelivered: bool = row.get(4).step(STEP)?;
+        let is_kept: bool = row.get(4).step(STEP)?;
         let is_new = timestamp(row, 2).step(STEP)?.is_some_and(|written| written >= before);
-        if is_undelivered {
+        if is_kept {
             if !is_new {
-                found.undelivered.push(found.cursor);
+                found.kept.push(found.cursor);
             }
         } else if is_deletable && timestamp(row, 1).step(STEP)?.is_some_and(|at| at < before) {
             found.ids.push(found.cursor);

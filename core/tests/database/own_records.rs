@@ -1,4 +1,4 @@
-//! Retention in a `processed_events` table that the application shares with the inbox.
+//! Retention beside other programs' rows: the application's in `processed_events`, and an earlier relay's in the outbox.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -139,6 +139,31 @@ fn foreign_rows_are_read_once() {
     let cost = shop.cost(|| {
         assert_eq!(shop.next_round(), None);
         assert!(!retention::find_expired(&shop.conn, RetentionClass::Processed, NOW, 0, 1_000).unwrap().more);
+    });
+    assert!(cost < ROWS as u64, "{cost}");
+}
+
+#[test]
+fn events_of_an_earlier_relay_are_read_once_and_wake_no_tenant() {
+    const ROWS: usize = 5_000;
+    const CLASS: RetentionClass = RetentionClass::Published;
+    const OLD: &str = "'2020-01-01 12:00:00'";
+    let shop = Shop::new();
+    shop.run(&format!(
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS})
+         INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type, payload_json,
+             schema_version, created_at) SELECT 'e' || i, 'order', 'o' || i, 1, 'order.placed', '{{}}', 1, {OLD} FROM n;
+         UPDATE outbox_events SET status = iif(seq = 7, 'failed', 'published'), published_at = {OLD},
+             stream_seq = iif(seq = {ROWS}, 1, NULL)"
+    ));
+    let periods = [(CLASS, Duration::from_millis(DAY.unsigned_abs()))];
+    let time = ProcessTime { wall: NOW, trusted: NOW, uptime: 2 * DAY };
+    let next_round = || schedule::next_round(&shop.conn, &periods, false, time).unwrap();
+    assert_eq!(next_round(), Some(0));
+    assert_eq!(retention::prune(&shop.path, &[(CLASS, NOW - DAY)], "ann", |_| ()).unwrap()[0].1, 1);
+    let cost = shop.cost(|| {
+        assert_eq!(next_round(), None);
+        assert!(!retention::find_expired(&shop.conn, CLASS, NOW, 0, 1_000).unwrap().more);
     });
     assert!(cost < ROWS as u64, "{cost}");
 }

@@ -204,7 +204,7 @@ fn retention_scan_ends_at_the_lowest_position() {
     db.publish_to_stream();
     db.advance("down", 3, &[2]);
     let found = retention::find_expired(&db.conn(), RetentionClass::Published, LATER, 0, 10).unwrap();
-    assert_eq!((found.ids, found.undelivered, found.cursor, found.more), (vec![1, 3], vec![2], 3, false));
+    assert_eq!((found.ids, found.kept, found.cursor, found.more), (vec![1, 3], vec![2], 3, false));
 }
 
 #[test]

@@ -5,10 +5,8 @@
 //!
 //! The inbox of schema 5 wrote no `Z`. Many applications write that form too, so those records are kept.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use crate::event::Millis;
@@ -20,7 +18,7 @@ use crate::sqlite::statements::CachedStatements;
 const STEP: &str = "read processed_events";
 
 /// The SQL condition for a record that an inbox has written. It is never NULL.
-const IS_OWN: &str = "((typeof(processed_at) = 'text'
+pub(super) const IS_OWN: &str = "((typeof(processed_at) = 'text'
     AND processed_at GLOB '????-??-?? ??:??:??.???Z'
     AND julianday(processed_at) IS NOT NULL
     AND EXISTS (SELECT 1 FROM outboxd_inbox_position)) IS TRUE)";
@@ -65,65 +63,4 @@ pub(super) fn has_inbox_run(conn: &Connection) -> Result<bool> {
 pub(in crate::maintenance) fn has_foreign_row(conn: &Connection) -> Result<bool> {
     let is_own = if has_inbox_run(conn)? { IS_OWN } else { "0" };
     conn.exists(&format!("SELECT 1 FROM processed_events WHERE NOT {is_own}"), []).step(STEP)
-}
-
-/// The application's rows before the inbox's first record. They accumulate, so a process reads each of them only once.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ForeignPrefix {
-    /// The rowid of the last row, or 0 if there is none.
-    pub(super) end: i64,
-    /// The key of the last row, in hexadecimal. A new record can get a lower rowid only if that row is deleted, or moved
-    /// by a `VACUUM`.
-    last_key: String,
-}
-
-/// The known prefix of each file that has one, by path. A tenant's retention worker is too short-lived to hold it.
-static PREFIXES: Mutex<BTreeMap<String, ForeignPrefix>> = Mutex::new(BTreeMap::new());
-
-/// Why [`ForeignPrefix::extend`] has stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Extension {
-    /// The next row is a record of the inbox, or there is none.
-    Complete,
-    LimitReached,
-}
-
-impl ForeignPrefix {
-    /// Returns the prefix that this process has found so far, or an empty one if its last row is no longer in place.
-    pub(super) fn known(conn: &Connection) -> Result<Self> {
-        const SQL: &str = "SELECT 1 FROM processed_events WHERE _rowid_ = ?1 AND hex(event_id) = ?2";
-        let known = file(conn).and_then(|file| PREFIXES.lock().get(file).cloned());
-        let Some(known) = known else { return Ok(Self::default()) };
-        let is_in_place = conn.exists(SQL, (known.end, &known.last_key)).step(STEP)?;
-        Ok(if is_in_place { known } else { Self::default() })
-    }
-
-    /// Adds up to `limit` of the application's rows that follow, and remembers the result.
-    pub(super) fn extend(&mut self, conn: &Connection, limit: usize) -> Result<Extension> {
-        let sql = format!(
-            "SELECT _rowid_, hex(event_id), {IS_OWN} FROM processed_events WHERE _rowid_ > ?1 ORDER BY _rowid_"
-        );
-        let mut statement = conn.prepare_cached(&sql).step(STEP)?;
-        let mut rows = statement.query([self.end]).step(STEP)?;
-        let mut added = 0;
-        while added < limit {
-            let Some(row) = rows.next().step(STEP)? else { break };
-            let is_own: bool = row.get(2).step(STEP)?;
-            if is_own {
-                break;
-            }
-            self.end = row.get(0).step(STEP)?;
-            self.last_key = row.get(1).step(STEP)?;
-            added += 1;
-        }
-        if let Some(file) = file(conn).filter(|_| added > 0) {
-            PREFIXES.lock().insert(file.to_owned(), self.clone());
-        }
-        Ok(if added == limit { Extension::LimitReached } else { Extension::Complete })
-    }
-}
-
-/// Returns the path of the database, unless it is in memory.
-fn file(conn: &Connection) -> Option<&str> {
-    conn.path().filter(|path| !path.is_empty())
 }

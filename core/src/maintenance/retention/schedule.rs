@@ -3,12 +3,12 @@
 //! A file is opened a while after its oldest row has expired, so that one round deletes many rows. The state that a
 //! daemon with a single file keeps in memory is read from the file and from the [`ProcessTime`].
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
 use super::clock::ProcessTime;
-use super::own_records::ForeignPrefix;
+use super::kept_prefix::KeptPrefix;
 use super::{DAY, RetentionClass, add_start, read_starts, record_start};
 use crate::event::Millis;
 use crate::outbox::rows::timestamp;
@@ -21,7 +21,7 @@ const MAX_DELAY: Millis = 3_600_000;
 /// The shortest time between two attempts to delete rows that the application references or protects.
 const MIN_RETRY_DELAY: Millis = 60_000;
 
-/// The most rows that are read to find the oldest one, besides the [`ForeignPrefix`] of `processed_events`.
+/// The most rows that are read to find the oldest one, besides the [`KeptPrefix`].
 const SCAN_ROWS: i64 = 256;
 
 /// Returns the system time at which a round is due, which is 0 if that has passed, or `None` if no row will expire.
@@ -88,8 +88,7 @@ fn oldest(conn: &Connection, class: RetentionClass) -> Result<Option<Millis>> {
     const STEP: &str = "find the oldest row";
     let Some(mut statement) = class.prepare_scan(conn)? else { return Ok(None) };
     let mut after = 0;
-    if class == RetentionClass::Processed {
-        let mut prefix = ForeignPrefix::known(conn)?;
+    if let Some(mut prefix) = KeptPrefix::known(conn, class, Instant::now())? {
         prefix.extend(conn, usize::MAX)?;
         after = prefix.end;
     }
@@ -101,8 +100,8 @@ fn oldest(conn: &Connection, class: RetentionClass) -> Result<Option<Millis>> {
         seen += 1;
         inserted = timestamp(row, 2).step(STEP)?.or(inserted);
         let is_deletable: bool = row.get(3).step(STEP)?;
-        let is_undelivered: bool = row.get(4).step(STEP)?;
-        if is_deletable && !is_undelivered {
+        let is_kept: bool = row.get(4).step(STEP)?;
+        if is_deletable && !is_kept {
             oldest = oldest.into_iter().chain(timestamp(row, 1).step(STEP)?).min();
         }
         if oldest.is_some() && inserted >= oldest {
