@@ -57,6 +57,9 @@ type OperatorJob = Box<dyn FnMut(&Transaction<'_>) -> Result<Outcome, StoreError
 /// Reads the database statistics on a read connection.
 pub(crate) type StatsReader = Arc<dyn Fn() -> BoxFuture<'static, Result<DatabaseStats, StoreError>> + Send + Sync>;
 
+/// Checks that the database can be read.
+pub(crate) type ReadCheck = Arc<dyn Fn() -> BoxFuture<'static, Result<(), StoreError>> + Send + Sync>;
+
 /// A message to the daemon's main loop.
 ///
 /// Changes to outbox events need no message, because the WAL watcher detects them.
@@ -147,6 +150,7 @@ pub(crate) struct Services {
 pub(crate) struct DatabaseServices {
     pub status: SharedDatabaseStatus,
     pub stats: StatsReader,
+    pub read_check: ReadCheck,
     /// Used by commands from the control socket. HTTP writes go through `ingest`, which limits them.
     pub writer: Writer,
     pub ingest: ingest::Ingest,

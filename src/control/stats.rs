@@ -1,4 +1,4 @@
-//! Reads database statistics for the status, the metrics and the readiness check.
+//! Reads database statistics for the status and the metrics, and checks for `/readyz` that the database can be read.
 //!
 //! The cost of counting published rows grows with the history. The daemon therefore caches that count for 100 times as
 //! long as it took to compute, up to one minute.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::control::StatsReader;
+use crate::control::{ReadCheck, StatsReader};
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_core::event::Millis;
@@ -41,6 +41,18 @@ pub(crate) fn reader(store: CurrentStore, source: String, clock: Arc<dyn Clock>)
             let mut stats = store.read_for_monitoring(read).await?;
             stats.counts.source = source;
             Ok(stats)
+        })
+    })
+}
+
+/// Returns a check that uses the read connections, because slow counts may occupy those for monitoring.
+pub(crate) fn read_check(store: CurrentStore) -> ReadCheck {
+    Arc::new(move || {
+        let store = store.get();
+        Box::pin(async move {
+            let store = store?;
+            store.ensure_no_fatal_error()?;
+            store.read(statistics::check_readable).await
         })
     })
 }

@@ -61,6 +61,7 @@ impl TenantServices {
         DatabaseServices {
             status,
             stats,
+            read_check: Arc::new(|| Box::pin(std::future::ready(Ok(())))),
             writer: Writer::default(),
             ingest: Ingest::new(CurrentStore::default(), Writer::default()),
             rates: Default::default(),

@@ -295,6 +295,12 @@ impl Store {
         self.0.writer.run(job).await.inspect_err(|error| self.record_if_fatal(error))
     }
 
+    /// Returns the fatal error that has been recorded, if any.
+    pub(crate) fn ensure_no_fatal_error(&self) -> Result<()> {
+        let recorded = self.0.corruption_error.get().or_else(|| self.0.loss_error.get());
+        recorded.map_or(Ok(()), |error| Err(error.clone()))
+    }
+
     /// Records `error` if it means that the database can no longer be trusted. Nothing is written after that.
     pub(crate) fn record_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
@@ -434,10 +440,8 @@ impl Store {
     /// Returns the recorded fatal error if there is one. Otherwise returns [`StoreError::Replaced`] if further writes
     /// would go to a file that no other process sees.
     pub(crate) fn ensure_not_replaced(&self) -> Result<()> {
+        self.ensure_no_fatal_error()?;
         let inner = &*self.0;
-        if let Some(error) = inner.corruption_error.get().or_else(|| inner.loss_error.get()) {
-            return Err(error.clone());
-        }
         let current = FileIdentity::from_path(&connection::sidecar(&inner.path, "-wal"));
         let mut known = inner.wal_identity.lock();
         if FileIdentity::from_path(&inner.path) != Some(inner.database_identity)

@@ -70,7 +70,7 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     let status = services.shared_status().snapshot();
     let state = status.state();
     let connection = status.nats();
-    let read = with_timeout((services.database.stats)()).await;
+    let read = with_timeout((services.database.read_check)()).await;
     let serving = matches!(state, DaemonState::Running | DaemonState::Paused);
     let Health { stuck, .. } = services.health();
     let needs_nats = app.needs_nats && connection.enabled;

@@ -102,6 +102,7 @@ async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> Te
         database: crate::control::DatabaseServices {
             status: shared_status,
             stats: read,
+            read_check: crate::control::stats::read_check(store.clone().into()),
             writer: writer.clone(),
             ingest: Ingest::new(store, writer).with_timeout(commit_timeout),
             rates: crate::control::rates::RateMeter::default(),
@@ -190,8 +191,11 @@ async fn readyz_requires_the_database_but_only_reports_nats() {
     let (status, body) = server.get("/readyz").await;
     assert!(status == 200 && body.contains("\"paused\":true"), "{body}");
     *server.statistics.lock().unwrap() = None;
+    assert_eq!(server.get("/readyz").await.0, 200, "it does not count the events");
+    let application = rusqlite::Connection::open(server.dir.path().join("app.db")).unwrap();
+    application.execute_batch("DROP INDEX idx_outbox_delivery").unwrap();
     let (status, body) = server.get("/readyz").await;
-    assert!(status == 503 && body.contains("the database worker stopped: gone"), "{body}");
+    assert!(status == 503 && body.contains("schema objects are missing: index idx_outbox_delivery"), "{body}");
 }
 
 #[tokio::test]

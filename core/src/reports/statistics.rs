@@ -147,16 +147,8 @@ impl DatabaseStats {
     /// Reads all statistics. `published` supplies the number of published rows, from [`count_published`] or from a
     /// cache.
     pub fn read(conn: &Connection, path: &Path, now: Millis, published: impl FnOnce() -> Result<u64>) -> Result<Self> {
-        let missing: Vec<String> = repair::missing(conn)?.iter().map(|object| repair::describe(&[object])).collect();
-        // The counts use `INDEXED BY`, which fails without the index.
-        let explain = |error| match error {
-            StoreError::Sqlite(_) if !missing.is_empty() => StoreError::Refused(format!(
-                "schema objects are missing: {}; `{}` restores them",
-                missing.join(", "),
-                suggest!(DbInit)
-            )),
-            other => other,
-        };
+        let missing = missing_objects(conn)?;
+        let explain = |error| explain_missing(error, &missing);
         let published = published().map_err(explain)?;
         let counts = counts(conn, now).map_err(explain)?;
         // The other statistics are still useful if a migration tool has dropped the table of captures.
@@ -177,6 +169,31 @@ impl DatabaseStats {
             orphaned_wals: Box::default(),
         })
     }
+}
+
+fn missing_objects(conn: &Connection) -> Result<Vec<String>> {
+    Ok(repair::missing(conn)?.iter().map(|object| repair::describe(&[object])).collect())
+}
+
+/// Names the missing objects as the cause of an error. The queries use `INDEXED BY`, which fails without the index.
+fn explain_missing(error: StoreError, missing: &[String]) -> StoreError {
+    match error {
+        StoreError::Sqlite(_) if !missing.is_empty() => StoreError::Refused(format!(
+            "schema objects are missing: {}; `{}` restores them",
+            missing.join(", "),
+            suggest!(DbInit)
+        )),
+        other => other,
+    }
+}
+
+/// Checks that the outbox can be read. The cost depends neither on the history nor on the backlog.
+pub fn check_readable(conn: &Connection) -> Result<()> {
+    const SQL: &str = "SELECT 1 FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending' LIMIT 1";
+    if let Err(error) = conn.exists(SQL, []).step("read the outbox") {
+        return Err(explain_missing(error, &missing_objects(conn)?));
+    }
+    meta::SOURCE.get(conn).map(drop)
 }
 
 const COUNT: &str = "count the events";
