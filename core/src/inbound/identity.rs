@@ -170,13 +170,8 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
     ] {
         validate_name(field, value.map_or("", |v| v))?;
     }
-    if let Some(id) = &aggregate_id
-        && let Err(cause) = validate_name("aggregate_id", id)
-        // The key of a captured row can contain any character, and its copy must not lose the row.
-        && (id.len() > MAX_NAME || !body.is_captured_change() && !body.is_document())
-    {
-        return Err(cause);
-    }
+    // The outbox accepts any character here, because the id is the application's data.
+    validate_length("aggregate_id", aggregate_id.as_deref().unwrap_or_default())?;
     Ok(InboundEvent {
         source,
         event_id,
@@ -257,13 +252,16 @@ fn merge_version(header: Option<&str>, body: Option<i64>) -> Result<Option<i64>,
     require_equal(FIELD, Some(value), body)
 }
 
-fn validate_name(field: &'static str, value: &str) -> Result<(), DeadLetterCause> {
+fn validate_length(field: &'static str, value: &str) -> Result<(), DeadLetterCause> {
     if value.len() > MAX_NAME {
-        return Err(DeadLetterCause::Invalid {
-            field,
-            why: format!("{} bytes exceed the limit of {MAX_NAME}", value.len()),
-        });
+        let why = format!("{} bytes exceed the limit of {MAX_NAME}", value.len());
+        return Err(DeadLetterCause::Invalid { field, why });
     }
+    Ok(())
+}
+
+fn validate_name(field: &'static str, value: &str) -> Result<(), DeadLetterCause> {
+    validate_length(field, value)?;
     if has_control(value) {
         return Err(DeadLetterCause::Invalid { field, why: "it contains a control character".into() });
     }

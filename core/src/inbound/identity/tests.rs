@@ -256,6 +256,15 @@ fn names_are_bounded_and_have_no_control_characters() {
 }
 
 #[test]
+fn aggregate_id_is_limited_only_in_length() {
+    let with = |name, value| message(&[("ce-id", "a"), ("ce-type", "t"), (name, value)], b"");
+    assert_eq!(identify(&with("Outboxd-Aggregate-Id", "a%09b%0D")).unwrap().aggregate_id.unwrap(), "a\tb\r");
+    let long = "x".repeat(MAX_NAME + 1);
+    assert_eq!(identify(&with("Outboxd-Aggregate-Id", &long)).unwrap_err().label(), "illegal");
+    assert_eq!(identify(&with("Outboxd-Aggregate-Type", "a%0Ab")).unwrap_err().label(), "illegal");
+}
+
+#[test]
 fn deeply_nested_body_is_opaque() {
     let deep = format!(r#"{{"event_id":"e","event_type":"t","data":{}{}}}"#, "[".repeat(200_000), "]".repeat(200_000));
     assert!(dead(&[], deep.as_bytes()).to_string().contains("nested deeper than 128"));
