@@ -1,5 +1,7 @@
 //! Removes outboxd's tables, triggers and files from a database (`db uninstall`).
 
+mod unapplied;
+
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
@@ -21,6 +23,7 @@ use crate::sqlite::sql_text::{mentions, quote};
 use crate::suggest;
 use crate::text::count_with;
 use crate::webhook::{removal, store};
+pub use unapplied::UnappliedEvents;
 
 /// What an uninstall removes and keeps.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,13 +32,14 @@ pub struct UninstallPlan {
     pub removes: Vec<(String, String)>,
     /// What is kept, with the reason.
     pub keeps: Vec<String>,
-    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the checks for unpublished
-    /// and undelivered events.
+    /// The reasons why the uninstall cannot proceed. `--force` does not override these, only the checks for unpublished,
+    /// undelivered and unapplied events.
     pub blockers: Vec<String>,
     /// The events that are pending or have failed.
     pub unpublished: u64,
     /// The webhooks that are still owed events or have failed ones, each with their number.
     pub undelivered: Vec<(String, u64)>,
+    pub unapplied: UnappliedEvents,
     /// An external capture of the file has taken over the version counters.
     pub has_successor: bool,
     /// The application's file of an external capture, if objects are removed from that file too. In `removes`, the
@@ -123,6 +127,7 @@ fn describe_undelivered(plan: &UninstallPlan) -> Vec<String> {
              events, or use --force"
         ));
     }
+    reasons.extend(plan.unapplied.describe().into_iter().map(|reason| format!("{reason}, or use --force")));
     reasons
 }
 
@@ -278,6 +283,7 @@ fn plan_uninstall(conn: &Connection) -> Result<UninstallPlan> {
         .query_row(UNPUBLISHED, [was_converted], |r| r.get::<_, i64>(0))
         .map(i64::unsigned_abs)
         .step("count the events")?;
+    plan.unapplied = UnappliedEvents::count(conn)?;
     for webhook in store::list(conn)? {
         let unfinished = removal::count_unfinished(conn, &webhook.name)?;
         let owed = unfinished.pending + unfinished.failed;

@@ -8,7 +8,7 @@ use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
-use outboxd_core::maintenance::uninstall::{self, UninstallPlan};
+use outboxd_core::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
 use outboxd_core::schema::ddl;
 use outboxd_core::suggest;
 use outboxd_core::text::count_with;
@@ -21,6 +21,7 @@ pub(super) struct Uninstalled {
     blockers: Vec<String>,
     unpublished: u64,
     undelivered: Vec<OwedEvents>,
+    unapplied: UnappliedEvents,
     done: bool,
     #[serde(skip)]
     has_successor: bool,
@@ -46,12 +47,32 @@ struct OwedEvents {
 pub(super) fn uninstall(context: &Context, yes: bool, force: bool) -> Result<Uninstalled, CliError> {
     crate::cli::capture::require_read_only_applied(context)?;
     let _lock = yes.then(|| super::exclude_daemon(context)).transpose()?;
-    let UninstallPlan { removes, keeps, blockers, unpublished, undelivered, has_successor, captured_file, done } =
-        uninstall::uninstall(context.database(), yes, force)?;
+    let UninstallPlan {
+        removes,
+        keeps,
+        blockers,
+        unpublished,
+        undelivered,
+        unapplied,
+        has_successor,
+        captured_file,
+        done,
+    } = uninstall::uninstall(context.database(), yes, force)?;
     let removes = removes.into_iter().map(|(kind, name)| RemovedObject { kind, name }).collect();
     let undelivered = undelivered.into_iter().map(|(webhook, events)| OwedEvents { webhook, events }).collect();
     let database = context.database().to_owned();
-    Ok(Uninstalled { removes, keeps, blockers, unpublished, undelivered, done, has_successor, database, captured_file })
+    Ok(Uninstalled {
+        removes,
+        keeps,
+        blockers,
+        unpublished,
+        undelivered,
+        unapplied,
+        done,
+        has_successor,
+        database,
+        captured_file,
+    })
 }
 
 impl Uninstalled {
@@ -125,6 +146,7 @@ impl Report for Uninstalled {
             let events = count(*events, "event");
             out.line(format!("blocked by: {events} not delivered to the webhook {webhook} (use --force to override)"));
         }
+        out.lines(self.unapplied.describe().iter().map(|reason| format!("blocked by: {reason}, or use --force")));
         out.line("use --json to list every object");
         let backup = suggest!(DbBackup, "FILE");
         out.line(format!("nothing was changed; make a backup with `{backup}`, then run again with --yes"));
