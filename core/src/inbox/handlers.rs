@@ -79,9 +79,9 @@ impl From<rusqlite::Error> for HandlerError {
 impl From<StoreError> for HandlerError {
     fn from(error: StoreError) -> Self {
         if let Some(fault) = error.sqlite_error()
-            && let Some(missing) = missing_object(&fault.cause)
+            && let Some(reason) = missing_object(&fault.cause).or_else(|| changed_table(&fault.cause))
         {
-            return HandlerError::Blocked(missing);
+            return HandlerError::Blocked(reason);
         }
         match error {
             StoreError::Constraint(_) | StoreError::Sqlite(_) | StoreError::UnsupportedTable(_) => {
@@ -94,12 +94,20 @@ impl From<StoreError> for HandlerError {
 
 /// Returns the message of an error about a missing table, column, view or function.
 fn missing_object(cause: &rusqlite::Error) -> Option<String> {
-    let text = match cause {
-        rusqlite::Error::SqlInputError { msg, .. } => msg,
-        rusqlite::Error::SqliteFailure(_, Some(msg)) => msg,
-        _ => return None,
-    };
-    is_missing_object_error(text).then(|| with_advice(text))
+    sqlite_message(cause).filter(|text| is_missing_object_error(text)).map(with_advice)
+}
+
+/// Returns the message of an `INSERT` that no longer fits its table. This is for a handler whose SQL is unknown.
+fn changed_table(cause: &rusqlite::Error) -> Option<String> {
+    const MESSAGES: [&str; 2] = ["values were supplied", "ON CONFLICT clause does not match"];
+    sqlite_message(cause).filter(|text| MESSAGES.iter().any(|part| text.contains(part))).map(str::to_owned)
+}
+
+fn sqlite_message(cause: &rusqlite::Error) -> Option<&str> {
+    match cause {
+        rusqlite::Error::SqlInputError { msg, .. } | rusqlite::Error::SqliteFailure(_, Some(msg)) => Some(msg),
+        _ => None,
+    }
 }
 
 /// SQLite's messages for a part of the schema that a migration may add.

@@ -1,12 +1,15 @@
 //! Tests of an inbox whose handler or application has a bug.
 
+use std::collections::BTreeSet;
+
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
+use serde_json::json;
 
 use crate::support::webhooks::write_file;
 use crate::support::{
     World, assert_contains, await_i64, await_log, await_published, await_status, await_string, code_block, emit_event,
-    execute, page, query_i64, run, run_json, s,
+    execute, page, query_column, query_i64, run, run_expecting, run_json, s, try_run,
 };
 
 const PLACE: &str = "INSERT INTO invoices VALUES (:aggregate_id, :data ->> 'total', 'open')";
@@ -89,6 +92,91 @@ fn waiting_events_outlast_a_mistyped_event_type() {
     set_handlers(&mut node, "order.placed", PLACE);
     run(&node, "reload --wait");
     await_string(&node, STATES, "void", s(20));
+}
+
+#[test]
+fn migration_makes_events_wait_and_does_not_keep_the_daemon_from_starting() {
+    const REASON: &str = "table invoices has 4 columns but 3 values were supplied";
+    const DEAD: &str = "SELECT count(*) FROM inbox_events WHERE state = 'dead'";
+    let world = World::new();
+    let mut node = billing(&world);
+    node.set("inbox.max_deliver", 1);
+    set_handlers(&mut node, "order.placed", PLACE);
+    node.start().expect("start daemon");
+    publish(&world, 1, 1, "order.placed");
+    await_string(&node, STATES, "open", s(20));
+    execute(&node, "ALTER TABLE invoices ADD COLUMN note");
+    publish(&world, 2, 1, "order.placed");
+    publish(&world, 2, 2, "order.cancelled");
+    await_i64(&node, WAITING, 2..=2, s(20));
+    assert_contains(&run(&node, "inbox list"), &[REASON]);
+    let replay = try_run(&node, "inbox replay --all --dry-run");
+    assert!(replay.code != Some(0) && replay.stderr.contains(REASON), "{replay:?}");
+
+    node.stop(s(20)).expect("stop daemon");
+    node.start().expect("start daemon");
+    emit_event(&node, "own", "1", "report.built", "{}");
+    await_published(&node, 1, s(20));
+    assert_eq!(query_i64(&node, DEAD), 0);
+    set_handlers(&mut node, "order.placed", &PLACE.replace("VALUES", "(id, total, state) VALUES"));
+    run(&node, "reload --wait");
+    await_string(&node, STATES, "open,void", s(20));
+
+    // A constraint violation is still the event's failure, and a syntax error still ends the daemon.
+    publish(&world, 1, 2, "order.placed");
+    await_i64(&node, DEAD, 1..=1, s(20));
+    node.stop(s(20)).expect("stop daemon");
+    set_handlers(&mut node, "order.placed", &PLACE.replace("VALUES", "VALUE"));
+    assert_contains(&run_expecting(&node, "run", 78), &["syntax error"]);
+}
+
+#[test]
+fn aggregate_id_may_have_control_characters() {
+    const IDS: [&str; 5] = ["a\tb", "a\r", "a\n", "a\r\nce-id: 1", "\u{1b}[2J"];
+    let world = World::new();
+    let (posting, application) = posting(&world);
+    let mut node = world.node("office");
+    node.set("inbox.durable", "office").set("inbox.own_events", "apply");
+    node.add_handler("*", "sql", "INSERT INTO seen (id) VALUES (:aggregate_id)").start().expect("start daemon");
+    for (number, id) in IDS.into_iter().enumerate() {
+        emit_event(&node, &format!("event-{number}"), id, "order.placed", "{}");
+    }
+    await_i64(&node, WAITING, IDS.len() as i64.., s(20));
+    let list = run(&node, "inbox list --state waiting");
+    assert!(!list.contains(['\t', '\r', '\u{1b}']), "{list:?}");
+    execute(&node, "CREATE TABLE seen (id)");
+    await_i64(&node, WAITING, 0..=0, s(20));
+    let expected = BTreeSet::from(IDS.map(str::to_owned));
+    assert_eq!(BTreeSet::from_iter(query_column(&node, "SELECT id FROM seen")), expected);
+    let requests = application.wait_for_accepted(IDS.len(), s(20)).expect("every event");
+    let posted = requests.iter().map(|request| request.json()["aggregate_id"].as_str().expect("an id").to_owned());
+    assert_eq!(BTreeSet::from_iter(posted), expected);
+    assert!(!(node.log() + &posting.log()).contains(['\r', '\u{1b}']));
+}
+
+#[test]
+fn uninstall_needs_force_for_inbound_events_that_have_not_taken_effect() {
+    let world = World::new();
+    let mut node = billing(&world);
+    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1).set("inbox.unmatched", "store");
+    set_handlers(&mut node, "order.placed", &PLACE.replace("total", "totl"));
+    node.start().expect("start daemon");
+    publish(&world, 7, 1, "order.placed");
+    publish(&world, 7, 2, "order.cancelled");
+    publish(&world, 8, 1, "order.shipped");
+    await_i64(&node, "SELECT count(*) FROM inbox_events", 2..=2, s(20));
+    node.stop(s(20)).expect("stop daemon");
+
+    let reasons = ["1 inbound event is waiting", "1 dead letter", "1 stored event is not marked", "--force"];
+    assert_contains(&run(&node, "db uninstall"), &reasons);
+    assert_eq!(run_json(&node, "db uninstall")["unapplied"], json!({ "waiting": 1, "dead": 1, "stored": 1 }));
+    let refused = try_run(&node, "db uninstall --yes");
+    assert_contains(&refused.stderr, &reasons);
+    run(&node, "inbox discard --all --state waiting");
+    run(&node, "inbox discard --all");
+    assert_ne!(try_run(&node, "db uninstall --yes").code, Some(0));
+    execute(&node, "UPDATE inbox_events SET state = 'done'");
+    run(&node, "db uninstall --yes");
 }
 
 /// Starts an inbox that posts every event to the returned application.

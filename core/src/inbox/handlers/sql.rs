@@ -5,6 +5,8 @@
 //! into `outbox_events` or `outboxd_emit`, to publish a reply in the same transaction. Transaction control, DDL,
 //! `ATTACH`, `PRAGMA` and writes to any other outboxd table are rejected.
 
+mod mismatch;
+
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
@@ -12,11 +14,12 @@ use crate::event::envelope::cloudevent::decode_header;
 use crate::inbound::identity::InboundEvent;
 use crate::inbound::parameters::{parameter_problem, parameter_value};
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, is_missing_object_error, with_advice};
+use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, with_advice};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
 use crate::schema;
 use crate::sqlite::error::{Step, StoreError, chain};
 use crate::sqlite::sql_text::tokens;
+pub use mismatch::SqlProblemKind;
 
 /// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,13 +28,17 @@ pub struct SqlProblem {
     /// The line within the handler's SQL, starting at 1.
     pub line: usize,
     pub message: String,
+    pub kind: SqlProblemKind,
 }
 
 impl SqlProblem {
-    /// Returns whether a statement refers to something that the schema lacks. A migration may add it, and events wait
-    /// until then.
+    fn invalid(line: usize, message: String) -> Self {
+        Self { line, message, kind: SqlProblemKind::Invalid }
+    }
+
+    /// Returns whether a migration may cause or solve the problem. Events wait meanwhile.
     pub fn is_transient(&self) -> bool {
-        is_missing_object_error(&self.message)
+        self.kind != SqlProblemKind::Invalid
     }
 }
 
@@ -48,7 +55,7 @@ struct Statement {
 pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
     let statements = split(sql);
     if statements.is_empty() {
-        return vec![SqlProblem { line: 1, message: "there is no statement".into() }];
+        return vec![SqlProblem::invalid(1, "there is no statement".into())];
     }
     statements.iter().filter_map(|statement| check_one(conn, statement).err()).collect()
 }
@@ -58,7 +65,7 @@ pub fn check_handler(conn: &Connection, sql: &str, foreign_keys: bool) -> Vec<Sq
     let guard = EnforcementGuard::new(conn);
     match guard.set(Enforcement { foreign_keys, ..Enforcement::FULL }) {
         Ok(()) => check(conn, sql),
-        Err(error) => vec![SqlProblem { line: 1, message: chain(&error) }],
+        Err(error) => vec![SqlProblem::invalid(1, chain(&error))],
     }
 }
 
@@ -98,7 +105,7 @@ pub fn check_without_database(inboxes: &[InboxSettings]) -> Result<Vec<HandlerPr
 }
 
 fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem> {
-    let problem = |line: usize, what: String| SqlProblem { line, message: with_advice(&what) };
+    let invalid = |what: String| SqlProblem::invalid(statement.line, what);
     let is_dml = is_dml(&statement.sql);
     let (sender, denials) = std::sync::mpsc::channel();
     let hook = move |context: AuthContext<'_>| match denial_reason(&context, is_dml) {
@@ -117,19 +124,25 @@ fn check_one(conn: &Connection, statement: &Statement) -> Result<(), SqlProblem>
     });
     let cleared = conn.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
     let names = match (prepared, denials.try_iter().last()) {
-        (_, Some(reason)) => return Err(problem(statement.line, reason)),
-        (Err(rusqlite::Error::SqlInputError { msg, offset, .. }), None) => {
-            let before = usize::try_from(offset).ok().and_then(|at| statement.sql.get(..at)).unwrap_or("");
-            return Err(problem(statement.line + before.matches('\n').count(), msg));
-        }
-        (Err(other), None) => return Err(problem(statement.line, other.to_string())),
+        (_, Some(reason)) => return Err(invalid(reason)),
+        (Err(error), None) => return Err(describe(statement, &error)),
         // VACUUM does not call the authorizer.
-        (Ok(_), None) if !is_dml => return Err(problem(statement.line, ONLY_DML.into())),
+        (Ok(_), None) if !is_dml => return Err(invalid(ONLY_DML.into())),
         (Ok(names), None) => names,
     };
-    cleared.map_err(|e| problem(statement.line, e.to_string()))?;
+    cleared.map_err(|e| invalid(e.to_string()))?;
     let unknown = names.iter().find_map(|name| parameter_problem(name.as_deref()));
-    unknown.map_or(Ok(()), |what| Err(problem(statement.line, what)))
+    unknown.map_or(Ok(()), |what| Err(invalid(what)))
+}
+
+/// Describes the error of preparing a statement.
+fn describe(statement: &Statement, error: &rusqlite::Error) -> SqlProblem {
+    let kind = mismatch::classify(&statement.sql, error);
+    let rusqlite::Error::SqlInputError { msg, offset, .. } = error else {
+        return SqlProblem { line: statement.line, message: with_advice(&error.to_string()), kind };
+    };
+    let before = usize::try_from(*offset).ok().and_then(|at| statement.sql.get(..at)).unwrap_or("");
+    SqlProblem { line: statement.line + before.matches('\n').count(), message: with_advice(msg), kind }
 }
 
 /// Returns whether the statements insert into the outbox, by themselves or through a trigger of the application.
@@ -239,6 +252,7 @@ impl Handler for SqlHandler {
         let header = context.message.headers.get("Outboxd-Tenant");
         let tenant = header.map(|raw| decode_header(raw).unwrap_or(raw.into()));
         for statement in &self.statements {
+            let explain = |cause| explain(tx, statement, cause);
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(explain)?;
             for index in 1..=prepared.parameter_count() {
                 let name = prepared.parameter_name(index).unwrap_or_default().to_owned();
@@ -254,9 +268,12 @@ impl Handler for SqlHandler {
 }
 
 /// Classifies the error of a statement, and adds the remedy to a foreign key violation.
-fn explain(cause: rusqlite::Error) -> HandlerError {
+fn explain(conn: &Connection, statement: &Statement, cause: rusqlite::Error) -> HandlerError {
     const ADVICE: &str =
         "if the events of related rows can arrive in any order, set foreign_keys = false in the handler";
+    if let Some(reason) = mismatch::cannot_prepare(conn, &statement.sql, &cause) {
+        return HandlerError::Blocked(with_advice(&reason));
+    }
     let is_foreign_key = cause.sqlite_extended_error_code() == Some(rusqlite::ffi::SQLITE_CONSTRAINT_FOREIGNKEY);
     match StoreError::classify("run the SQL of a handler", cause).into() {
         HandlerError::Failed(reason) if is_foreign_key => HandlerError::Failed(format!("{reason}; {ADVICE}")),
@@ -339,6 +356,39 @@ mod tests {
         ] {
             let actual = problems(sql);
             assert!(actual.len() == 1 && actual[0].contains(expected), "{sql:?}: {actual:?}");
+        }
+    }
+
+    #[test]
+    fn only_problems_that_depend_on_the_schema_are_transient() {
+        use SqlProblemKind::{Invalid, Mismatch, Missing};
+        let conn = schema();
+        conn.execute_batch(
+            "CREATE TABLE other (id, total AS (1)); CREATE VIEW shelf AS SELECT id FROM stock;
+             CREATE TABLE logged (id); CREATE TRIGGER log AFTER INSERT ON logged BEGIN INSERT INTO stock VALUES (1); END",
+        )
+        .unwrap();
+        for (sql, kind) in [
+            ("INSERT INTO nowhere VALUES (1)", Missing),
+            ("INSERT INTO stock (absent) VALUES (1)", Missing),
+            ("INSERT INTO stock VALUES (1)", Mismatch),
+            ("INSERT INTO stock (id) SELECT * FROM other", Mismatch),
+            ("INSERT INTO stock (n) VALUES (1) ON CONFLICT (n) DO NOTHING", Mismatch),
+            ("INSERT INTO other (total) VALUES (1)", Mismatch),
+            ("INSERT INTO logged (id) VALUES (1)", Mismatch),
+            ("DELETE FROM shelf", Mismatch),
+            ("DELETE FROM stock INDEXED BY absent", Mismatch),
+            ("SELECT id FROM stock, other", Mismatch),
+            ("INSERT INTO stock (id) VALUES (1", Invalid),
+            ("INSERT INTO nowhere VALUES (1) WHERE", Invalid),
+            ("DELETE FROM stock WHERE id = 'open", Invalid),
+            ("INSERT INTO stock (id, n) VALUES (1)", Invalid),
+            ("UPDATE stock SET n = substr(id)", Invalid),
+            ("UPDATE stock SET n = 1 WHERE count(*) > 1", Invalid),
+            ("SELECT (SELECT 1, 2)", Invalid),
+        ] {
+            let problems = check(&conn, sql);
+            assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.kind)), [kind], "{sql}: {problems:?}");
         }
     }
 

@@ -355,7 +355,7 @@ impl<'a> Preview<'a> {
 
     fn find_refusal(&self, head: StreamHead) -> Option<Refusal> {
         let problems = sql::check_inboxes(self.conn, std::slice::from_ref(&self.inbox.settings));
-        if let Some(problem) = problems.iter().find(|found| !found.problem.is_transient()) {
+        if let Some(problem) = problems.iter().find(|found| found.problem.kind != sql::SqlProblemKind::Missing) {
             return Some(Refusal::InvalidHandler { problem: problem.to_string() });
         }
         if let Some(event_type) = &self.table_event_type {
