@@ -13,11 +13,12 @@ use futures_util::StreamExt;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use crate::config::Inbox;
 use crate::nats::PublishSettings;
 use crate::nats::api::{Api, StreamInfo, none_if_missing};
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::durable::DurableConsumer;
-use crate::nats::consume::plan::{self, ConsumerInfo, Refusal};
+use crate::nats::consume::plan::{self, ConsumerInfo, Refusal, ServerAge};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::permissions::PermissionError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
@@ -217,8 +218,11 @@ impl Inspector {
         let settings = Arc::new(settings);
         let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
         let Some(stream) = durable.api.find_stream().await? else { return Ok(ConsumerDiagnostics::NoStream) };
-        let consumer = durable.info().await?;
         let inbox = &settings.inbox;
+        if let Err(refusal) = ServerAge::of(&stream, &self.server_info()).check(inbox) {
+            return Ok(ConsumerDiagnostics::Incompatible(refusal));
+        }
+        let consumer = durable.info().await?;
         let reads = StreamReads::new();
         let plan = match plan::plan_session(inbox, settings.owner(), &stream, &reads, position, consumer.as_ref()) {
             Ok(plan) => plan,
@@ -256,6 +260,13 @@ impl Inspector {
                 None
             },
         })
+    }
+
+    /// Returns whether the server of an inbox's stream is known to drop the mark of the database that owns a consumer.
+    pub(crate) async fn drops_consumer_owner(&self, inbox: &Inbox) -> bool {
+        let api = Api::new(self.client.clone(), self.permission_errors.clone(), &inbox.domain, &inbox.stream);
+        let stream = api.find_stream().await.ok().flatten();
+        stream.is_some_and(|stream| ServerAge::of(&stream, &self.server_info()) == ServerAge::Before2_10)
     }
 
     /// Returns the sequence and message ID of up to `count` of the newest messages.

@@ -11,10 +11,10 @@ use outboxd_lab::node::Node;
 use outboxd_lab::producer::Producer;
 use outboxd_lab::server::NatsServer;
 use outboxd_lab::workdir::Workdir;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::support::doctor::DoctorReport;
-use super::support::{await_log, await_published, eventually, executable, query_i64, s};
+use super::support::{await_log, await_published, await_string, eventually, executable, query_i64, s};
 
 #[test]
 fn stream_leader_change_loses_and_reorders_nothing() {
@@ -106,4 +106,36 @@ fn quorum_loss_is_reported_with_unreachable_servers() {
     servers[..2].iter_mut().for_each(|server| server.restart().expect("restart server"));
     await_published(&node, 100, s(60));
     await_log(&node, "publishing again after", s(30));
+}
+
+#[test]
+fn inbox_starts_where_a_prepared_replicated_consumer_starts() {
+    let dir = Workdir::new("cluster").expect("create temp dir");
+    let servers = cluster::start(dir.path()).expect("start cluster");
+    let client = Client::connect(&servers[0].url()).expect("connect");
+    let request = |subject: &'static str, body: Value| {
+        eventually(subject, s(30), || match client.block_on(client.jetstream.request::<_, _, Value>(subject, &body)) {
+            Ok(response) if response["error"].is_null() => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    let publish = |id: &str| {
+        eventually(id, s(30), || client.publish("events.order", &[("Nats-Msg-Id", id)], b"{}"));
+    };
+    request("STREAM.CREATE.EVENTS", json!({ "name": "EVENTS", "subjects": ["events.>"], "num_replicas": SERVERS }));
+    publish("old");
+    let config = json!({
+        "durable_name": "outboxd", "ack_policy": "explicit", "filter_subject": "events.>", "deliver_policy": "new",
+    });
+    request("CONSUMER.CREATE.EVENTS.outboxd", json!({ "stream_name": "EVENTS", "config": config }));
+    publish("before the daemon");
+
+    let mut node = Node::new(&executable(), dir.path(), "billing", &servers[0].url()).expect("create node");
+    node.set("relay.enabled", false).set("inbox.deliver", "new").add_handler("*", "store", "");
+    node.write_config().expect("write config");
+    node.init(&[]).expect("db init");
+    node.start().expect("start daemon");
+    publish("new");
+    const STORED: &str = "SELECT coalesce(group_concat(event_id), '') FROM inbox_events";
+    await_string(&node, STORED, "before the daemon,new", s(30));
 }

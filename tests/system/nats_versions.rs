@@ -1,4 +1,4 @@
-//! The relay works with older NATS servers, back to Debian's, and does without the features that they lack.
+//! The daemon works with older NATS servers, back to Debian's, and does without the features that they lack.
 //!
 //! These are system tests because Debian's package is downloaded with apt.
 
@@ -9,8 +9,11 @@ use outboxd_lab::server::ServerOptions;
 use outboxd_lab::server_binary;
 use outboxd_lab::workdir::Workdir;
 
+use super::support::doctor::DoctorReport;
 use super::support::proxy::Proxy;
-use super::support::{World, assert_delivered, await_published, await_stored, s};
+use super::support::{
+    World, assert_delivered, await_log, await_published, await_stored, await_string, emit_event, processed_count, s,
+};
 
 /// pip requirements, one paragraph per version.
 const PINNED_SERVERS: &str = include_str!("../../lab/nats-older.txt");
@@ -60,6 +63,40 @@ fn relay_works_with_debian_nats_server() {
     let dir = Workdir::new("debian").expect("a directory");
     let unpacked = server_binary::unpack_debian_package(dir.path(), "nats-server").expect("a package");
     run_scenario(unpacked.join("usr/sbin/nats-server"), false);
+}
+
+#[test]
+fn inbox_with_several_filters_needs_nats_server_2_10() {
+    const STORED: &str = "SELECT coalesce(group_concat(event_type), '') FROM inbox_events";
+    let dir = Workdir::new("debian").expect("a directory");
+    let unpacked = server_binary::unpack_debian_package(dir.path(), "nats-server").expect("a package");
+    for (executable, is_old) in [(unpacked.join("usr/sbin/nats-server"), true), (pinned_server("2.10.26"), false)] {
+        let world = World::with_options(ServerOptions { executable: Some(executable), ..ServerOptions::default() });
+        let inbox = |name: &str, filters: Vec<&str>| {
+            let mut node = world.node(name);
+            node.set("relay.subject", "events.{event_type}").set("inbox.own_events", "apply");
+            node.set("inbox.durable", name).set("inbox.filter_subjects", filters).add_handler("*", "store", "");
+            node
+        };
+        let mut several = inbox("several", vec!["events.order.>", "events.user.>"]);
+        several.start().expect("up");
+        for event_type in ["salary.paid", "order.placed", "user.created"] {
+            emit_event(&several, event_type, "7", event_type, "{}");
+        }
+        await_published(&several, 3, s(20));
+        let mut single = inbox("single", vec!["events.order.>"]);
+        single.set("relay.enabled", false).start().expect("up");
+        await_string(&single, STORED, "order.placed", s(20));
+        let warning = DoctorReport::run(&single).check_finding("inbox", "warn", "before 2.10");
+        assert_eq!(warning.is_ok(), is_old, "{warning:?}");
+        if is_old {
+            await_log(&several, "need nats-server 2.10", s(20));
+            DoctorReport::run(&several).assert_finding("inbox", "fail", "need nats-server 2.10", "use one filter");
+            assert_eq!(processed_count(&several), 0);
+        } else {
+            await_string(&several, STORED, "order.placed,user.created", s(20));
+        }
+    }
 }
 
 #[test]

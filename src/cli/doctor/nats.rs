@@ -8,7 +8,7 @@ use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::{self, Context};
 use crate::cli::render::{bytes, duration};
 use crate::cli::verify;
-use crate::config::{Config, Manage};
+use crate::config::{Config, Inbox, Manage};
 use crate::control::problems;
 use crate::control::status::Status;
 use crate::nats::connect::Rejected;
@@ -122,8 +122,20 @@ async fn check_server(
     for (index, inbox) in config.inboxes().enumerate().filter(|(_, inbox)| inbox.enabled) {
         let position = diagnostics.and_then(|diagnostics| diagnostics.positions.get(index)?.as_ref());
         let source = diagnostics.map_or(config.source.as_str(), |diagnostics| effective_source(config, diagnostics));
-        findings.push(check_consumer(PullSettings::new(config, inbox, source), position, &inspector).await);
+        let settings = PullSettings::new(config, inbox, source);
+        let (consumer, drops_owner) =
+            tokio::join!(check_consumer(settings, position, &inspector), inspector.drops_consumer_owner(inbox));
+        findings.push(consumer);
+        findings.extend(drops_owner.then(|| unprotected_durable(inbox)));
     }
+}
+
+fn unprotected_durable(Inbox { durable, stream, .. }: &Inbox) -> Finding {
+    let detail = format!(
+        "durable {durable} on {stream}: nats-server before 2.10 cannot record which database a durable belongs to, so a \
+         second database with this inbox.durable would not be refused, and each would receive only some of the events"
+    );
+    Finding::warn("inbox", detail, "upgrade nats-server; until then, give each database its own inbox.durable")
 }
 
 async fn check_relay(

@@ -4,10 +4,12 @@
 //!   that were in flight are redelivered immediately and in order.
 //! - A consumer belongs to one database. A copy that was deleted and made again replaces that of its predecessor.
 //! - [`changes`] decides which settings of an existing consumer are changed, and which are refused.
-//! - Limits and pauses belong to the consumer's administrator, and survive updates and re-creation.
+//! - Limits, pauses, the description and other metadata belong to the consumer's administrator, and survive updates and
+//!   re-creation.
 
 mod changes;
 mod consumer_limits;
+mod server_age;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +28,7 @@ use outboxd_core::event::time;
 use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
 use outboxd_core::inbox::types::{Backlog, InboxPosition};
 use outboxd_core::jetstream::subject::{covers, overlap};
+pub(in crate::nats) use server_age::ServerAge;
 
 /// The consumer metadata key that records the original `inbox.deliver`.
 const DELIVER_KEY: &str = "outboxd.deliver";
@@ -116,6 +119,7 @@ pub(super) struct SequencePair {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in crate::nats) struct ConsumerConfig {
+    pub(super) description: String,
     pub(super) deliver_subject: String,
     pub(super) deliver_policy: String,
     pub(super) opt_start_seq: Option<u64>,
@@ -160,6 +164,16 @@ impl ConsumerInfo {
     /// Returns when the pause ends, if the consumer is paused.
     pub(in crate::nats) fn paused_until(&self) -> Option<&str> {
         if self.paused { self.config.pause_until.as_deref() } else { None }
+    }
+
+    /// Returns the sequence up to which the consumer needs no message. Until its first ack, a replicated consumer reports
+    /// an ack floor of 0, wherever it starts.
+    fn position(&self) -> u64 {
+        if self.delivered.consumer_seq == 0 {
+            return self.delivered.stream_seq;
+        }
+        let before_start = self.config.opt_start_seq.unwrap_or(0).saturating_sub(1);
+        self.ack_floor.stream_seq.max(before_start)
     }
 
     /// Returns whether the consumer continues after this sequence, and has neither deliveries nor requests open.
@@ -299,7 +313,7 @@ pub(in crate::nats) fn plan_session(
     };
     let policy = StartPolicy {
         is_only_new: inbox.deliver == Deliver::New,
-        server_position: consumer.map(|consumer| consumer.ack_floor.stream_seq),
+        server_position: consumer.map(ConsumerInfo::position),
     };
     let mut start = start::decide(recorded, facts, policy);
     let start_after = start.progress.position.acked_seq;

@@ -22,7 +22,7 @@ use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::expiry_warning::ExpiryWarning;
-use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, StartPlan};
+use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, Refusal, ServerAge, StartPlan};
 use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{ReadContext, StreamReader};
@@ -142,6 +142,12 @@ fn with_server_errors(mut end: SessionEnd, events: &mut ClientEvents) -> Session
 impl From<RequestError> for SessionEnd {
     fn from(fault: RequestError) -> Self {
         SessionEnd::Failed { rejected: matches!(fault, RequestError::Denied { .. }), reason: fault.to_string() }
+    }
+}
+
+impl From<Refusal> for SessionEnd {
+    fn from(refusal: Refusal) -> Self {
+        SessionEnd::Failed { rejected: true, reason: refusal.to_string() }
     }
 }
 
@@ -355,6 +361,7 @@ impl SessionSetup<'_> {
 
     /// Returns the consumer and the start plan, after reading the messages that the plan depends on.
     async fn plan(&mut self, stream: &StreamInfo) -> Result<(Option<ConsumerInfo>, StartPlan), SessionEnd> {
+        ServerAge::of(stream, &self.durable.api.client.server_info()).check(&self.settings.inbox)?;
         let recorded = self.context.sink.position().await.map_err(position_error)?;
         let consumer = self.durable.info().await?;
         let inbox = &self.settings.inbox;
@@ -362,8 +369,7 @@ impl SessionSetup<'_> {
         let reader = StreamReader::new(self.read_context.clone(), stream.clone());
         let mut reads = StreamReads::new();
         loop {
-            let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())
-                .map_err(|refusal| SessionEnd::Failed { rejected: true, reason: refusal.to_string() })?;
+            let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())?;
             let Some(seq) = plan.wanted_read else { return Ok((consumer, plan)) };
             match reader.first(seq, ">").await {
                 Ok(found) => reads.insert(seq, found.map(|entry| MessageMarker::of(&entry.message))),

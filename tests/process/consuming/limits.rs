@@ -122,9 +122,9 @@ fn consumer_limits_survive_update_and_recreation() {
     let (world, client, mut node) = stream_with_consumer(&json!({}));
     let limits = json!({
         "max_ack_pending": 20, "max_batch": 10, "max_bytes": 2_000, "max_expires": SECOND, "max_waiting": 1,
-        "inactive_threshold": 600 * SECOND, "mem_storage": true,
+        "inactive_threshold": 600 * SECOND, "mem_storage": true, "description": "ask the billing team",
     });
-    create_consumer(&client, &limits);
+    create_consumer(&client, &merged(limits.clone(), &json!({ "metadata": { "team": "billing" } })));
     // The three events in the middle exceed `max_bytes`.
     publish(&world, &mut EventGenerator::new("a", 3), 60);
     publish(&world, &mut EventGenerator::new("b", 3).with_payload_size(5_000), 3);
@@ -149,6 +149,8 @@ fn consumer_limits_survive_update_and_recreation() {
     assert_consumed(&world, &node, 128);
     assert_ne!(consumer_info(&client)["created"], created);
     assert_settings(&client, &limits);
+    let metadata = &consumer_info(&client)["config"]["metadata"];
+    assert_eq!([&metadata["team"], &metadata["outboxd.source"]], ["billing", "plant-b"]);
 }
 
 #[test]

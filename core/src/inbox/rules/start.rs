@@ -52,7 +52,7 @@ pub type StreamReads = BTreeMap<u64, Option<MessageMarker>>;
 pub struct StartPolicy {
     /// Whether `inbox.deliver` is `new`.
     pub is_only_new: bool,
-    /// The ack floor of the durable consumer on the server, if that consumer exists and may be continued.
+    /// The position of the durable consumer on the server, if that consumer exists and may be continued.
     pub server_position: Option<u64>,
 }
 

@@ -89,8 +89,8 @@ impl ExistingConsumer<'_> {
 
     /// Returns whether the consumer has to be marked as this database's.
     fn check_owner(&self) -> Result<bool, Refusal> {
-        // Servers before 2.10 do not store metadata.
-        let Some(source) = self.marked_source() else { return Ok(!self.consumer.config.metadata.is_empty()) };
+        let stores_metadata = self.stream.is_from_2_10() || !self.consumer.config.metadata.is_empty();
+        let Some(source) = self.marked_source() else { return Ok(stores_metadata) };
         if source == self.owner.source {
             return Ok(false);
         }

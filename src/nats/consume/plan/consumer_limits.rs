@@ -97,6 +97,13 @@ impl ConsumerConfig {
         config["inactive_threshold"] = json!(self.inactive_threshold);
         config["num_replicas"] = json!(self.num_replicas);
         config["mem_storage"] = json!(self.mem_storage);
+        if !self.description.is_empty() {
+            config["description"] = json!(self.description);
+        }
+        let is_reserved = |key: &str| key.starts_with("outboxd.") || key.starts_with("_nats.");
+        for (key, value) in self.metadata.iter().filter(|(key, _)| !is_reserved(key)) {
+            config["metadata"][key] = json!(value);
+        }
         // Servers before 2.11 do not know this field.
         if let Some(until) = &self.pause_until {
             config["pause_until"] = json!(until);

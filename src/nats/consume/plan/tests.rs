@@ -121,6 +121,21 @@ fn recreated_or_rolled_back_stream_is_detected() {
 }
 
 #[test]
+fn prepared_consumer_starts_where_it_says_although_its_ack_floor_is_0() {
+    let start = |position, consumer| plan_start(&inbox(), HUB, &stream(100), position, Some(consumer)).unwrap();
+    let mut unused = consumer(50, 0, 0, 0);
+    unused.delivered.consumer_seq = 0;
+    assert_eq!((start(None, &unused).start_after, start(None, &unused).recreate), (50, false));
+    let stored = at(42);
+    assert_eq!(start(Some(&stored), &unused).start_after, 42, "the stored position decides");
+    let unacked = consumer(60, 0, 60, 0);
+    assert_eq!(start(None, &unacked).start_after, 0, "nothing that was only delivered is skipped");
+    let mut started_later = consumer(60, 0, 10, 0);
+    started_later.config.opt_start_seq = Some(51);
+    assert_eq!(start(None, &started_later).start_after, 50);
+}
+
+#[test]
 fn consumer_unknown_to_the_database_keeps_its_position() {
     let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
     assert_eq!((p.start_after, p.recreate, p.new_position()), (60, false, Some(at(60))));
