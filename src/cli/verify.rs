@@ -80,6 +80,12 @@ pub(super) struct VerifyReport {
     /// Set if all tenants are verified.
     #[serde(skip_serializing_if = "Option::is_none")]
     errors: Option<Vec<OfTenant<FileError>>>,
+    /// The missing and moved rows of the configured stream, which `--repair` changes.
+    #[serde(skip)]
+    repairable: u64,
+    /// The missing rows of any other stream.
+    #[serde(skip)]
+    missing_elsewhere: u64,
     #[serde(skip)]
     is_repair: bool,
     #[serde(skip)]
@@ -243,7 +249,10 @@ impl<'a, 'c> Verification<'a, 'c> {
             let stream = self.stream_of(row).to_owned();
             let stream_seq = row.stream_seq.unwrap_or(0);
             // Events of another stream must not be republished to the configured one.
-            if finding != MismatchKind::Differs && stream == self.context.config().stream.name {
+            if stream != self.context.config().stream.name {
+                self.report.missing_elsewhere += u64::from(finding == MismatchKind::Missing);
+            } else if finding != MismatchKind::Differs {
+                self.report.repairable += 1;
                 let new_id = found_at.is_none() && self.is_in_duplicate_window(&stream, row, now);
                 missing.push(MissingEvent { event_id: row.event_id.clone(), stream_seq, new_id, found_at });
             }
@@ -335,15 +344,30 @@ fn summary(report: &VerifyReport) -> String {
     if wrong > listed as u64 {
         lines.push(format!("only the first {listed} are listed"));
     }
-    if report.is_repair && wrong > 0 {
+    if report.is_repair && report.repairable > 0 {
         lines.push(format!(
             "{repaired} repaired: missing events are pending again and will be published after later events of their \
              aggregate; verify again when nothing is pending"
         ));
-    } else if missing + moved > 0 {
+    } else if report.repairable > 0 {
         lines.push(format!("run `{}` to republish the missing events", suggest!(Verify, "--repair")));
+    } else if report.is_repair && wrong > 0 {
+        lines.push("0 repaired".into());
+    }
+    if report.missing_elsewhere > 0 {
+        lines.push(other_stream_advice(report.missing_elsewhere));
     }
     lines.join("\n") + "\n"
+}
+
+fn other_stream_advice(missing: u64) -> String {
+    let events = count(missing, "missing event");
+    let replay = suggest!(EventsReplay, "--all", "--as-new-msg-id");
+    format!(
+        "{events} went to another stream than stream.name, so --repair does not apply. `{replay}` publishes every event \
+         of the outbox to the current stream. That keeps the order only if the stream has no newer events yet, reaches \
+         back only retention.published, and repeats events for consumers that do not deduplicate"
+    )
 }
 
 #[cfg(test)]
@@ -357,6 +381,7 @@ mod tests {
         assert_eq!(summary(&report), "10 rows compared in 2s (5 per second): 10 are in the stream\n");
         report.held = 7;
         report.missing = 1;
+        report.repairable = 1;
         report.expired = 2;
         let text = summary(&report);
         assert!(text.contains("1 is missing") && text.contains("verify --repair"), "{text}");

@@ -1,13 +1,16 @@
 //! `outboxd verify`, which compares the outbox with the stream, and the commands that publish events again.
 
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_lab::checker::DeliveryReport;
 use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
 use serde_json::Value;
 
 use super::support::doctor::DoctorReport;
 use super::support::raw::publish_block;
-use super::support::{World, await_outbox, await_published, count_by_status, eventually, execute, run, s};
+use super::support::{
+    World, await_outbox, await_published, count_by_status, eventually, execute, run, run_expecting, s,
+};
 
 /// Returns a stopped node that has published `total` events.
 fn node_with_published(world: &World, configure: impl FnOnce(&mut Node), total: usize) -> Node {
@@ -238,4 +241,24 @@ fn failed_events_are_retried_and_discarded_by_filter() {
     assert_eq!(rows(&["events", "discard", "--aggregate", "asset/x", "--reason", "too large", "--json"]).len(), 1);
     assert_eq!(rows(&["events", "retry", "--all", "--json"]).len(), 2);
     assert_eq!((count_by_status(&node, "failed"), count_by_status(&node, "pending")), (0, 2));
+}
+
+#[test]
+fn events_of_a_renamed_stream_are_published_again_by_the_advised_replay() {
+    const REPLAY: &str = "events replay --all --as-new-msg-id";
+    let world = World::new();
+    let mut node = node_with_published(&world, |_| (), 30);
+    world.client().delete_stream("EVENTS").expect("deleted");
+    node.set("stream.name", "SHOP").write_config().expect("write config");
+    for command in ["verify", "verify --repair"] {
+        let text = run_expecting(&node, command, 3);
+        assert!(text.contains(REPLAY) && !text.contains("verify --repair") && !text.contains("pending"), "{text}");
+    }
+    run(&node, REPLAY);
+    world.application(&node).commit(&EventGenerator::new("later", 3).take(5)).expect("committed");
+    node.start().expect("daemon starts");
+    await_published(&node, 35, s(30));
+    let report = DeliveryReport::check(&world.expected, &world.client().messages("SHOP").expect("read"));
+    assert!(report.passed(), "{report}");
+    run(&node, "verify");
 }

@@ -65,6 +65,8 @@ impl VerifyReport {
         self.expired += expired;
         self.unproven += unproven;
         self.repaired += repaired;
+        self.repairable += other.repairable;
+        self.missing_elsewhere += other.missing_elsewhere;
         if !rows.is_empty() {
             self.rows.extend(rows.into_iter().map(|row| Mismatch { tenant: Some(tenant.into()), ..row }));
             self.rows.sort_by(|a, b| a.tenant.cmp(&b.tenant));
