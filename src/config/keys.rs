@@ -452,8 +452,8 @@ keys! {
             "Number of replicas if outboxd creates the stream. Use 3 in a cluster.";
         max_age: Duration, DURATION_OR_ZERO, "\"0s\"", Reconnect,
             "Maximum message age if outboxd creates the stream, or \"0s\" for no limit. Choose an age that covers the \
-             longest time for which a consumer may be offline. `outboxd doctor` warns about a stream without any \
-             limit.";
+             longest time for which a consumer may be offline. Without a limit, the server's disk and memory use grow \
+             for ever.";
         max_bytes: u64, Size { min: 0 }, "0", Reconnect,
             "Maximum size if outboxd creates the stream, or 0 for no limit.";
         duplicate_window: Duration, POSITIVE_DURATION, "\"2m\"", Reconnect,
