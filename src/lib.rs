@@ -22,7 +22,7 @@
 //! db.execute_batch("CREATE TABLE orders (id TEXT PRIMARY KEY, cents INTEGER, version INTEGER)")?;
 //!
 //! let tx = db.transaction_with_behavior(Immediate)?;
-//! tx.execute("INSERT INTO orders VALUES ('4711', 1250, 1)", [])?;
+//! tx.execute("INSERT INTO orders (id, cents, version) VALUES ('4711', 1250, 1)", [])?;
 //! Event::new("order", "4711", "order.placed").version(1).data(&json!({"cents": 1250})).enqueue(&tx)?;
 //! tx.commit()?; // The order and its event commit together.
 //! # Ok::<(), Box<dyn std::error::Error>>(())

@@ -76,7 +76,8 @@ var (
 
 func place(db *sql.DB, order, customer string, cents int) error {
 	return transaction(db, func(tx *sql.Tx) error {
-		if _, err := tx.Exec("INSERT INTO orders VALUES (?, ?, ?, 'placed', 1)", order, customer, cents); err != nil {
+		const place = "INSERT INTO orders (order_id, customer, cents, state, version) VALUES (?, ?, ?, 'placed', 1)"
+		if _, err := tx.Exec(place, order, customer, cents); err != nil {
 			return err
 		}
 		return emit(tx, order, 1, "order.placed", map[string]any{"customer": customer, "cents": cents})

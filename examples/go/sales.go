@@ -54,14 +54,15 @@ func apply(db *sql.DB, identity string, sale Sale) (bool, error) {
 		return false, err
 	}
 	defer tx.Rollback() // does nothing after a commit
-	remembered, err := tx.Exec("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING", identity)
+	remembered, err := tx.Exec("INSERT INTO processed_events (event_id) VALUES (?) ON CONFLICT DO NOTHING", identity)
 	if err != nil {
 		return false, err
 	}
 	if added, err := remembered.RowsAffected(); err != nil || added == 0 {
 		return false, err
 	}
-	const add = "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents"
+	const add = `INSERT INTO sales (customer, cents) VALUES (?, ?)
+		ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents`
 	if _, err := tx.Exec(add, *sale.Customer, *sale.Cents); err != nil {
 		return false, err
 	}

@@ -29,7 +29,8 @@ class Refused extends Error {}
 // `.immediate` waits for its turn to write. Plain `transaction(..)()` is DEFERRED: one that reads first and writes then
 // fails at once beside another writer. The function must not be async: it would be committed at its first `await`.
 const place = db.transaction((order_id, customer, cents) => {
-  db.prepare("INSERT INTO orders VALUES (?, ?, ?, 'placed', 1)").run(order_id, customer, cents);
+  db.prepare("INSERT INTO orders (order_id, customer, cents, state, version) VALUES (?, ?, ?, 'placed', 1)")
+    .run(order_id, customer, cents);
   emit("order", order_id, 1, "order.placed", { customer, cents });
 }).immediate;
 

@@ -15,8 +15,8 @@ db.pragma("synchronous = FULL"); // what is acked must not be taken back by a po
 db.exec(`CREATE TABLE IF NOT EXISTS processed_events (event_id TEXT PRIMARY KEY) WITHOUT ROWID;
   CREATE TABLE IF NOT EXISTS sales (customer TEXT PRIMARY KEY, cents INTEGER NOT NULL)`);
 
-const remember = db.prepare("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING");
-const add = db.prepare(`INSERT INTO sales VALUES (@customer, @cents)
+const remember = db.prepare("INSERT INTO processed_events (event_id) VALUES (?) ON CONFLICT DO NOTHING");
+const add = db.prepare(`INSERT INTO sales (customer, cents) VALUES (@customer, @cents)
   ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents`);
 
 /** Returns the customer and the cents of an order, or null if the payload has another shape. */

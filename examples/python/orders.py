@@ -63,7 +63,10 @@ class Conflict(Exception):
 
 def place(db, order_id, customer, cents):
     with transaction(db):
-        db.execute("INSERT INTO orders VALUES (?, ?, ?, 'placed', 1)", (order_id, customer, cents))
+        db.execute(
+            "INSERT INTO orders (order_id, customer, cents, state, version) VALUES (?, ?, ?, 'placed', 1)",
+            (order_id, customer, cents),
+        )
         emit(db, "order", order_id, 1, "order.placed", {"customer": customer, "cents": cents})
 
 

@@ -36,10 +36,12 @@ def apply(db, identity, sale):
     """Records the event's identity and adds the sale in one transaction. Returns whether the event was new."""
     db.execute("BEGIN IMMEDIATE")
     try:
-        new = db.execute("INSERT INTO processed_events VALUES (?) ON CONFLICT DO NOTHING", (identity,)).rowcount == 1
+        remember = "INSERT INTO processed_events (event_id) VALUES (?) ON CONFLICT DO NOTHING"
+        new = db.execute(remember, (identity,)).rowcount == 1
         if new:
             db.execute(
-                "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents",
+                "INSERT INTO sales (customer, cents) VALUES (?, ?)"
+                " ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents",
                 sale,
             )
         db.execute("COMMIT")

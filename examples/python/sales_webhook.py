@@ -23,7 +23,8 @@ PRAGMA journal_mode = WAL;
 CREATE TABLE IF NOT EXISTS received (id TEXT PRIMARY KEY) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS sales (customer TEXT PRIMARY KEY, cents INTEGER NOT NULL);
 """
-ADD = "INSERT INTO sales VALUES (?, ?) ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents"
+ADD = """INSERT INTO sales (customer, cents) VALUES (?, ?)
+    ON CONFLICT (customer) DO UPDATE SET cents = cents + excluded.cents"""
 
 
 def is_signed(secret: str, headers: Message, body: bytes) -> bool:
@@ -52,7 +53,7 @@ def apply(path: str, webhook_id: str, sale: tuple[str, int]) -> bool:
     """Records the event's id and adds the sale in one transaction. Returns whether the event was new."""
     with closing(sqlite3.connect(path, timeout=30)) as db, db:
         db.execute("PRAGMA synchronous = FULL")  # A confirmed event must survive a power failure.
-        new = db.execute("INSERT INTO received VALUES (?) ON CONFLICT DO NOTHING", (webhook_id,)).rowcount == 1
+        new = db.execute("INSERT INTO received (id) VALUES (?) ON CONFLICT DO NOTHING", (webhook_id,)).rowcount == 1
         if new:
             db.execute(ADD, sale)
         return new

@@ -27,7 +27,10 @@ pub fn run(path: &str) -> Result<String, Box<dyn Error>> {
     // IMMEDIATE waits for the write lock. The default, DEFERRED, fails midway if another process has written since the
     // transaction's first read.
     let tx = db.transaction_with_behavior(Immediate)?;
-    tx.execute("INSERT INTO orders VALUES (?1, 'Ann', 1250, 'placed', 1)", [&order])?;
+    tx.execute(
+        "INSERT INTO orders (order_id, customer, cents, state, version) VALUES (?1, 'Ann', 1250, 'placed', 1)",
+        [&order],
+    )?;
     let data = json!({"customer": "Ann", "cents": 1250});
     Event::new("order", &order, "order.placed").version(1).data(&data).enqueue(&tx)?;
     tx.commit()?;

@@ -50,7 +50,8 @@ pub fn consume(path: &Path, url: &str) -> Result<Daemon, Box<dyn Error>> {
     let daemon = Daemon::builder().config(config).on("order.placed", |tx, event| {
         // Skip an order of another shape. Returning the error would retry it and then make it a dead letter.
         let Ok(order) = event.data::<Order>() else { return Ok(()) };
-        const ADD: &str = "INSERT INTO sales VALUES (?1, ?2) ON CONFLICT DO UPDATE SET cents = cents + excluded.cents";
+        const ADD: &str = "INSERT INTO sales (customer, cents) VALUES (?1, ?2)
+            ON CONFLICT DO UPDATE SET cents = cents + excluded.cents";
         tx.execute(ADD, (order.customer, order.cents))?;
         Ok(())
     });

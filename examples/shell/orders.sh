@@ -18,7 +18,7 @@ place() { # ID CUSTOMER CENTS
 BEGIN IMMEDIATE;
 INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
   VALUES ('order', $(quote "$1"), 'order.placed', json_object('customer', $(quote "$2"), 'cents', $3));
-INSERT INTO orders VALUES ($(quote "$1"), $(quote "$2"), $3, 'placed', 1);
+INSERT INTO orders (order_id, customer, cents, state, version) VALUES ($(quote "$1"), $(quote "$2"), $3, 'placed', 1);
 COMMIT;
 END
 }
