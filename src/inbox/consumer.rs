@@ -177,7 +177,7 @@ impl ConsumerState {
         for effect in self.machine.step(input, environment) {
             match effect {
                 ConsumerEffect::Write(job) => self.submit(job),
-                ConsumerEffect::Committed { result, became_full } => self.report(result, became_full),
+                ConsumerEffect::Committed { result, became_full } => self.report(*result, became_full),
                 ConsumerEffect::Acknowledge(receipt, acks) => receipt.complete(acks),
                 ConsumerEffect::Abandon(receipt, error) => {
                     // The session warns, unless a replay is the reason.

@@ -18,7 +18,7 @@ use crate::database::pool::Store;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, forward_changes};
 use crate::ports::{Broker, ConnectionState, PublishSender};
-use crate::relay::reporter::TelemetryReporter;
+use crate::relay::reporter::{self, TelemetryReporter};
 use crate::relay::{RelayArgs, RelayMsg, screen};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::trace;
@@ -186,7 +186,7 @@ impl PublisherState {
             connection: &connection,
             last_ack: args.last_ack.0.load(Ordering::Relaxed),
             max_rows_per_write: args.shared.context.store.writes().contended_row_limit(),
-            tracing_enabled: trace::is_on(),
+            tracing_enabled: trace::is_on() || reporter::logs_events(),
         };
         let is_limited = !args.machine.settings().max_rate.is_unlimited();
         let rate_share = if is_limited { self.rate_share.as_ref() } else { None };

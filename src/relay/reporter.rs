@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use tracing::Level;
+
 use crate::telemetry::metrics::{FailReason, Metrics};
 use crate::telemetry::shared_status::{ParkedAggregate, SharedDatabaseStatus};
 use crate::telemetry::trace::{self, PublishSpan};
-use outboxd_core::event::{AggregateKey, Millis};
+use outboxd_core::event::{AggregateKey, Millis, PendingEvent};
 use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::publisher::next_action::NextAction;
@@ -37,12 +39,13 @@ impl TelemetryReporter {
             TelemetryEvent::RequestCompleted { result, events, sent_at, rows } => {
                 self.report_completion(&result, events, sent_at, &rows, now)
             }
-            TelemetryEvent::FoundInStream { created, stream_seq } => {
+            TelemetryEvent::FoundInStream { event, stream_seq } => {
                 let result = PublishResult::Stored { stream_seq, duplicate: DuplicateStatus::Verified };
                 self.metrics.attempted(&result, 1, Duration::ZERO);
-                if let Some(created) = created {
+                if let Some(created) = event.created {
                     self.metrics.delivered(created, now);
                 }
+                log_event(tenant, &event, Some(stream_seq), "found");
             }
             TelemetryEvent::ActionChosen { seq, action } => {
                 self.status.attempts().record(seq, now, &action);
@@ -66,6 +69,7 @@ impl TelemetryReporter {
             }
             TelemetryEvent::ResultsRecorded { published } => {
                 if published > 0 {
+                    tracing::debug!(tenant, publisher, events = published, "recorded a batch of published events");
                     self.status.record_progress();
                 }
                 self.metrics.published(published as u64);
@@ -127,6 +131,9 @@ impl TelemetryReporter {
     ) {
         let elapsed = Duration::from_millis((now - sent_at).max(0).unsigned_abs());
         self.metrics.attempted(result, events as u64, elapsed);
+        if logs_events() {
+            log_request(self.status.tenant(), result, rows);
+        }
         if let PublishResult::Stored { .. } = result {
             rows.iter().filter_map(|row| row.event.created).for_each(|created| self.metrics.delivered(created, now));
             add_to_span(&mut self.stored_span, rows, sent_at);
@@ -160,6 +167,36 @@ impl TelemetryReporter {
             status.parked_aggregates[index] = count;
         });
     }
+}
+
+/// Returns whether each event gets a line in the log.
+pub(super) fn logs_events() -> bool {
+    tracing::enabled!(Level::TRACE)
+}
+
+fn log_request(tenant: Option<&str>, result: &PublishResult, rows: &[LeasedEvent]) {
+    for (row, later_rows) in rows.iter().zip((0..rows.len() as u64).rev()) {
+        match *result {
+            PublishResult::Stored { stream_seq: last_seq, .. } => {
+                log_event(tenant, &row.event, Some(last_seq.saturating_sub(later_rows)), "stored");
+            }
+            _ => log_event(tenant, &row.event, None, trace::error_type(result).unwrap_or_default()),
+        }
+    }
+}
+
+/// An erasure does not reach the log, so the line has neither the aggregate nor the subject.
+fn log_event(tenant: Option<&str>, event: &PendingEvent, stream_seq: Option<u64>, result: &str) {
+    let PendingEvent { event_id, event_type, seq, .. } = event;
+    tracing::trace!(
+        tenant,
+        event_id,
+        event_type = event_type.as_str(),
+        seq,
+        stream_seq,
+        result,
+        "sent an event to NATS"
+    );
 }
 
 fn add_to_span(span: &mut PublishSpan, rows: &[LeasedEvent], sent_at: Millis) {

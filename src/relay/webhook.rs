@@ -263,8 +263,23 @@ fn request_builder(settings: &Arc<WebhookSettings>, relay: &RelayArgs) -> Arc<Re
     Arc::new(RequestBuilder::new(settings.clone(), &relay.settings.source).with_tenant(relay.settings.tenant.clone()))
 }
 
-/// Posts a request, after `batch_body` has been applied on another thread.
+/// Posts a request, and logs its result.
 async fn send(
+    endpoint: Arc<dyn WebhookEndpoint>,
+    builder: Arc<RequestBuilder>,
+    request: Arc<WebhookRequest>,
+    now: Millis,
+) -> PostResult {
+    let logged = reporter::logs_requests().then(|| (builder.clone(), request.tenant.clone(), request.events.clone()));
+    let result = build_and_post(endpoint, builder, request, now).await;
+    if let Some((builder, tenant, events)) = logged {
+        reporter::log_request(tenant.as_deref(), builder.webhook_name(), &events, &result);
+    }
+    result
+}
+
+/// Posts a request, after `batch_body` has been applied on another thread.
+async fn build_and_post(
     endpoint: Arc<dyn WebhookEndpoint>,
     builder: Arc<RequestBuilder>,
     mut request: Arc<WebhookRequest>,

@@ -244,7 +244,7 @@ mod tests {
             sent_at: 0,
             duration: Duration::ZERO,
             route: Route::default(),
-            events: [EventLabel::new(event, "order.paid", AggregateKey::new("order", "1"))].into(),
+            events: [EventLabel::new(1, event, "order.paid", AggregateKey::new("order", "1"))].into(),
             tenant: Some(status.to_string().into()),
             class: result.class(),
             result,

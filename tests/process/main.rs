@@ -25,6 +25,7 @@ mod dev;
 mod docs;
 mod doctor;
 mod erase;
+mod event_log;
 mod examples;
 mod exceptions;
 mod health;

@@ -22,6 +22,7 @@ mod replayed;
 pub mod retries;
 mod route;
 pub mod session;
+pub mod traced;
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -53,6 +54,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use process::{Attempt, Origin};
 use progress::BatchProgress;
+use traced::TracedMessage;
 
 /// Messages from a stream, in delivery order.
 #[derive(Clone, Debug, Default)]
@@ -104,6 +106,8 @@ pub struct ApplyResult {
     pub is_sweeping: bool,
     /// The replay that this transaction has completed or interrupted.
     pub ended_replay: Option<Box<Replay>>,
+    /// Empty unless the log level is `trace`.
+    pub traced: Vec<TracedMessage>,
 }
 
 /// The parts of the database whose change can release a [blocked](crate::inbox::types::Wait::Blocked) event.
@@ -154,6 +158,7 @@ pub fn apply(
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
+            job.trace(message, &Disposition::Duplicate);
             dispositions.push(Disposition::Duplicate);
             continue;
         }
@@ -175,6 +180,7 @@ pub fn apply(
             Admission::Process | Admission::ProcessAgain => job.process(message, origin, attempt)?,
             Admission::Skip(reason) => {
                 job.result.expired += u64::from(reason == SkipReason::Expired);
+                job.trace(message, &Disposition::Duplicate);
                 Disposition::Duplicate
             }
         };

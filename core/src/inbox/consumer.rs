@@ -82,7 +82,7 @@ pub enum ConsumerEffect<R> {
     /// Runs the job in a write transaction, and replies with [`ConsumerInput::Written`].
     Write(ConsumerJob),
     /// Reports a commit. With `became_full`, so many events are now waiting that no new batch is applied.
-    Committed { result: ApplyResult, became_full: bool },
+    Committed { result: Box<ApplyResult>, became_full: bool },
     /// Acknowledges the messages of a batch, with one action for each.
     Acknowledge(R, Vec<AckAction>),
     /// Gives up a batch that does not continue from the recorded position. The source must start a new session.
@@ -314,7 +314,7 @@ impl<R> ConsumerStateMachine<R> {
         let is_full = result.waiting.is_full(was_full);
         self.latest = PreviousSummary { waiting: result.waiting.clone(), is_full };
         self.retries.schedule(&self.latest, result.is_sweeping, environment);
-        self.effects.push(ConsumerEffect::Committed { result, became_full: is_full && !was_full });
+        self.effects.push(ConsumerEffect::Committed { result: Box::new(result), became_full: is_full && !was_full });
     }
 }
 

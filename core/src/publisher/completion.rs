@@ -301,7 +301,7 @@ impl PublisherStateMachine {
                     // Treat this like an ack. The stream accepted this event, so it may accept others.
                     cx.record_ack();
                     self.buffer_update(&row, RowUpdate::Published { stream_seq, note: None });
-                    cx.emit(TelemetryEvent::FoundInStream { created: row.event.created, stream_seq });
+                    cx.emit(TelemetryEvent::FoundInStream { event: row.event, stream_seq });
                     stored += 1;
                 }
                 LookupResult::Missing => {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::event::{AggregateKey, Millis, Seq};
+use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::jetstream::types::PublishResult;
 use crate::publisher::batch_tuner::PublishMode;
 use crate::publisher::next_action::NextAction;
@@ -28,7 +28,7 @@ pub enum TelemetryEvent {
         rows: LeasedEvents,
     },
     /// A lookup found an in-doubt event in the stream.
-    FoundInStream { created: Option<Millis>, stream_seq: u64 },
+    FoundInStream { event: Box<PendingEvent>, stream_seq: u64 },
     /// An event was not acked, and the publisher chose this action.
     ActionChosen { seq: Seq, action: NextAction },
     /// The stream rejected an event for the first time, and the event will be sent again.

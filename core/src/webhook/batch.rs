@@ -101,7 +101,7 @@ mod tests {
     use crate::webhook::types::EventLabel;
 
     fn item(id: &str, body: &'static str) -> WebhookRequest {
-        let events = [EventLabel::new(id, "order.paid", AggregateKey::new("order", id))].into();
+        let events = [EventLabel::new(1, id, "order.paid", AggregateKey::new("order", id))].into();
         WebhookRequest { id: id.into(), body: body.into(), events, ..WebhookRequest::default() }
     }
 

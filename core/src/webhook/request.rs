@@ -57,6 +57,10 @@ impl RequestBuilder {
         Self { tenant, ..self }
     }
 
+    pub fn webhook_name(&self) -> &str {
+        &self.settings.name
+    }
+
     /// Returns whether [`Self::prepare`] evaluates SQL, and so may block until the time limit of an expression.
     pub fn runs_sql(&self) -> bool {
         let has_computed_route = self.path.is_some() || matches!(self.method, MethodTemplate::Computed(_));
@@ -116,7 +120,7 @@ impl RequestBuilder {
             headers: RequestHeaders::default(),
             kind: if is_batch_item { RequestKind::BatchItem } else { RequestKind::Single },
             body: body.unwrap_or_default(),
-            events: [EventLabel::new(&event.event_id, &event.event_type, event.key.clone())].into(),
+            events: [EventLabel::new(event.seq, &event.event_id, &event.event_type, event.key.clone())].into(),
             tenant: self.tenant.clone(),
         };
         if is_batch_item {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use smol_str::SmolStr;
 
-use crate::event::AggregateKey;
+use crate::event::{AggregateKey, Seq};
 use crate::webhook::headers::RequestHeaders;
 use crate::webhook::route::Route;
 
@@ -37,14 +37,15 @@ pub enum RequestKind {
 /// What identifies an event of a request to a person.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventLabel {
+    pub seq: Seq,
     pub id: SmolStr,
     pub event_type: SmolStr,
     pub key: AggregateKey,
 }
 
 impl EventLabel {
-    pub fn new(id: &str, event_type: &str, key: AggregateKey) -> Self {
-        Self { id: id.into(), event_type: event_type.into(), key }
+    pub fn new(seq: Seq, id: &str, event_type: &str, key: AggregateKey) -> Self {
+        Self { seq, id: id.into(), event_type: event_type.into(), key }
     }
 }
 

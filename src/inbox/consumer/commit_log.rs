@@ -1,12 +1,14 @@
 //! Adds each committed transaction of an inbox to the metrics and the log.
 //!
-//! Each kind of message is logged at most once per transaction, because any publisher can cause any number of them.
+//! Except at the level `trace`, each kind of message is logged at most once per transaction, because any publisher can
+//! cause any number of them.
 
 use std::collections::{BTreeSet, HashSet};
 
 use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
 use outboxd_core::inbound::identity::DeadLetterCause;
+use outboxd_core::inbox::apply::traced::{LOG_TARGET, TracedMessage};
 use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
 use outboxd_core::inbox::consumer::version_tracker::VersionTracker;
 use outboxd_core::inbox::types::Disposition;
@@ -44,6 +46,14 @@ impl CommitLog {
         metrics.inbox_stale(stale);
         metrics.inbox_missed(result.missed);
         metrics.inbox_emptied(result.emptied);
+        if !result.dispositions.is_empty() {
+            let messages = result.dispositions.len();
+            let dead = dead.len();
+            tracing::debug!(target: LOG_TARGET, durable, messages, applied, duplicates, stale, dead, "inbox: committed a batch");
+        }
+        for TracedMessage { stream_seq, event_id, event_type, outcome } in &result.traced {
+            tracing::trace!(target: LOG_TARGET, durable, event_id, event_type, stream_seq, outcome, "inbox: processed a message");
+        }
         if let Some(cause) = dead.first() {
             let events = dead.len();
             tracing::warn!(durable, events, %cause, "inbox: stored a dead letter; see `{list}`", list = suggest!(InboxList));

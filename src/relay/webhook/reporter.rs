@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tracing::Level;
+
 use crate::database::DatabaseContext;
 use crate::telemetry::shared_status::LiveWebhookStatus;
 use outboxd_core::event::Millis;
@@ -9,7 +11,7 @@ use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
 use outboxd_core::text::sanitize_reason;
 use outboxd_core::webhook::state_machine::WebhookReport;
-use outboxd_core::webhook::types::ResultClass;
+use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
 
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
     let metrics = &context.metrics;
@@ -116,6 +118,26 @@ pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookRe
             tracing::error!(tenant, webhook, error = text, "{message}");
             context.shared_status.update(|status| status.last_error = Some(text));
         }
+    }
+}
+
+/// Returns whether [`log_request`] has any effect.
+pub(super) fn logs_requests() -> bool {
+    tracing::enabled!(Level::DEBUG)
+}
+
+/// An erasure does not reach the log, so the lines have neither the aggregates, nor the URL, nor the text of the response.
+pub(super) fn log_request(tenant: Option<&str>, webhook: &str, events: &[EventLabel], result: &PostResult) {
+    let (result, status) = match result {
+        PostResult::Response { status, .. } => ("response", Some(*status)),
+        PostResult::NoResponse(_) => ("no_response", None),
+        PostResult::NotSent(_) | PostResult::Invalid(_) => ("not_sent", None),
+    };
+    tracing::debug!(tenant, webhook, events = events.len(), result, status, "a request to a webhook has ended");
+    for EventLabel { seq, id, event_type, .. } in events {
+        let event_id = id.as_str();
+        let event_type = event_type.as_str();
+        tracing::trace!(tenant, webhook, event_id, event_type, seq, result, status, "sent an event to a webhook");
     }
 }
 

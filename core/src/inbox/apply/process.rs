@@ -107,7 +107,7 @@ impl ApplyJob<'_> {
     ) -> Result<Disposition> {
         match &identify(message) {
             Ok(event) => self.process_event(Candidate::new(message, event, origin), attempt),
-            Err(cause) => self.reject(message, origin, cause),
+            Err(cause) => self.reject(message, origin, cause).inspect(|disposition| self.trace(message, disposition)),
         }
     }
 
@@ -121,6 +121,7 @@ impl ApplyJob<'_> {
             Outcome::Failed(wait) => self.defer(&candidate, failures + 1, wait)?,
         };
         self.mark_repeats(&candidate, outbox_end)?;
+        self.trace(candidate.message, &disposition);
         Ok(disposition)
     }
 

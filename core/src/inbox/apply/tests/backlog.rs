@@ -52,7 +52,7 @@ impl Rig {
                         inputs.push_back(ConsumerInput::Written(Ok(result)));
                     }
                     ConsumerEffect::WakeAt(at) => self.wake_at = Some(at),
-                    ConsumerEffect::Committed { result, .. } => self.last = result,
+                    ConsumerEffect::Committed { result, .. } => self.last = *result,
                     _ => {}
                 }
             }
