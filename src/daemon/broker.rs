@@ -41,7 +41,7 @@ impl BrokerLink {
         }
         let broker = JetStream::start(broker_settings(config), clock.clone(), pause)
             .map_err(|error| fail(Exit::Internal, "cannot start the connection to NATS", &error))?;
-        tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone()));
+        tokio::spawn(track_connection(broker.connection_state(), status.clone(), clock.clone(), config.relay.enabled));
         Ok(Self { broker: Some(Arc::new(broker)), tenant: TenantLink::default() })
     }
 
@@ -112,6 +112,7 @@ async fn track_connection(
     mut connection: watch::Receiver<ConnectionState>,
     shared_status: SharedProcessStatus,
     clock: Arc<dyn Clock>,
+    has_relay: bool,
 ) {
     connection.mark_changed();
     while connection.changed().await.is_ok() {
@@ -120,6 +121,10 @@ async fn track_connection(
             // Shutdown closes the connection deliberately, which is not an outage.
             if !status.is_draining {
                 status.record_connection_state(&state, clock.now());
+            }
+            // A stream that cannot be published to is no problem for an inbox.
+            if !has_relay && state.is_connected() {
+                status.nats.reason.clear();
             }
         });
     }

@@ -117,7 +117,9 @@ impl Database {
         let pause_changed = Arc::new(Notify::new());
         let mut tasks = JoinSet::new();
         if let Some(gate) = gate.clone() {
-            tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
+            if has_relay {
+                tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
+            }
             // A tenant's file can be closed at any time, so its resync is left to the operator.
             if has_relay && config.capture.backfill && config.tenant.is_none() {
                 tasks.spawn(stream_backfill::run(context.clone(), leadership.clone(), gate.connection_state()));

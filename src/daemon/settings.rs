@@ -91,6 +91,7 @@ pub(crate) fn broker_settings(config: &Config) -> PublishSettings {
         lease: config.relay.lease,
         subject: config.relay.subject.clone(),
         covers_subjects: Arc::new(move |subjects| template.covered_by(subjects, &source)),
+        has_relay: config.relay.enabled,
     }
 }
 
@@ -107,7 +108,8 @@ mod tests {
 
     /// Returns all settings that a reload passes to the components. The options of a client hide secrets from `Debug`.
     fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {
-        let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _ } = broker_settings(config);
+        let PublishSettings { nats, stream, ack_wait, lease, subject, covers_subjects: _, has_relay: _ } =
+            broker_settings(config);
         let connection = (nats, stream, ack_wait, lease, subject);
         let inbox = config.inbox.settings("plant-a");
         let subscription = PullSettings::new(config, &config.inbox, "plant-a").normalized();

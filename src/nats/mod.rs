@@ -66,6 +66,8 @@ pub struct PublishSettings {
     /// The subject template, for error messages.
     pub subject: String,
     pub covers_subjects: SubjectCoverage,
+    /// Without a relay, the connection only creates the stream and serves erasures.
+    pub has_relay: bool,
 }
 
 /// How long a new configuration may take to connect and check its stream.
@@ -85,7 +87,7 @@ pub struct JetStream {
 impl JetStream {
     /// Starts connecting in the background, retrying indefinitely. Fails only if the thread cannot be spawned.
     pub fn start(settings: PublishSettings, clock: Arc<dyn Clock>, pause: PauseProbe) -> std::io::Result<Self> {
-        let shared = BrokerState::new(clock, pause);
+        let shared = BrokerState::new(clock, pause, settings.has_relay);
         let thread = PublishWorker::start(&shared, Arc::new(settings), None)?;
         Ok(Self { shared, worker: Mutex::new(thread) })
     }

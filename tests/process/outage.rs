@@ -128,6 +128,7 @@ fn each_outage_of_a_frozen_server_is_reported_separately() {
         eventually("the recovery in the log", s(20), || {
             if recoveries_logged() == round { Ok(()) } else { Err(node.log()) }
         });
+        assert!(!node.log().contains("--max-age"), "a stall is no reason to delete history: {}", node.log());
         recovered_at = jiff::Timestamp::now().to_string();
         let working_since = node.status().expect("still running")["nats"]["since"].as_str().map(str::to_owned);
         assert!(working_since > Some(since), "{working_since:?}: `since` advances on recovery");

@@ -489,9 +489,15 @@ impl PublishSession {
         self.checks.request();
         self.reporter.count_ack_timeouts(expired);
         let wait = self.settings.ack_wait;
+        let has_responded_since_outage = self.health.is_on_probation();
         if self.state == SessionState::Up && self.health.on_ack_timeout(now, wait) {
-            // A server that cannot write a message may only log that, and send no error.
-            let advice = stream_setup::full_disk_advice(&self.settings.stream.name);
+            // A server that cannot write a message may only log that, and send no error. Unlike a stalled network, it
+            // still responds to the check of the stream.
+            let advice = if has_responded_since_outage {
+                stream_setup::full_disk_advice(&self.settings.stream.name)
+            } else {
+                "if this lasts, check the network, and the server's log and disk space".to_owned()
+            };
             self.set_unusable(format!("nothing was acknowledged for {}; {advice}", humantime::format_duration(wait)));
         }
     }

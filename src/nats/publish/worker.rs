@@ -31,6 +31,8 @@ pub(in crate::nats) struct BrokerState {
     pub(in crate::nats) connection_state: watch::Sender<ConnectionState>,
     clock: Arc<dyn Clock>,
     pause: PauseProbe,
+    /// Without a relay, nothing that concerns only publishing is logged.
+    has_relay: bool,
     generation: AtomicU64,
     next_worker_id: AtomicU64,
     slot: Mutex<ActiveWorker>,
@@ -67,7 +69,7 @@ pub(super) const STOPPED: &str = "stopped";
 const MAX_LOGGED_REASONS: usize = 8;
 
 impl BrokerState {
-    pub(in crate::nats) fn new(clock: Arc<dyn Clock>, pause: PauseProbe) -> Arc<Self> {
+    pub(in crate::nats) fn new(clock: Arc<dyn Clock>, pause: PauseProbe, has_relay: bool) -> Arc<Self> {
         let since = clock.now();
         let connection_state = watch::Sender::new(ConnectionState::connecting(since));
         let outage = Some(OngoingOutage { since, logged: Vec::new(), resumed_at: None });
@@ -76,6 +78,7 @@ impl BrokerState {
             connection_state,
             clock,
             pause,
+            has_relay,
             generation: AtomicU64::new(0),
             next_worker_id: AtomicU64::new(1),
             slot,
@@ -102,15 +105,17 @@ impl BrokerState {
     /// Ends the outage, if any. Logs a message if the outage was logged or the target stream has changed.
     fn end_outage(&self, slot: &mut ActiveWorker, capabilities: &StreamCapabilities, target_changed: bool) {
         let destination = format!("stream {} of nats-server {}", capabilities.stream, capabilities.server_version);
+        let (again, first) =
+            if self.has_relay { ("publishing again", "publishing") } else { ("connected again", "connected") };
         match slot.outage.take() {
             Some(OngoingOutage { since, logged, resumed_at }) if !logged.is_empty() => {
                 let millis = resumed_at.unwrap_or_else(|| self.clock.now()).saturating_sub(since);
                 let lasted = Duration::from_millis(u64::try_from(millis).unwrap_or(0));
                 let lasted = humantime::format_duration(lasted);
-                tracing::info!(target: "outboxd::nats", "publishing again after {lasted}, to {destination}");
+                tracing::info!(target: "outboxd::nats", "{again} after {lasted}, to {destination}");
             }
             None if !target_changed => {}
-            Some(_) | None => tracing::info!(target: "outboxd::nats", "publishing to {destination}"),
+            Some(_) | None => tracing::info!(target: "outboxd::nats", "{first} to {destination}"),
         }
     }
 }
@@ -153,7 +158,7 @@ impl StateReporter {
             tracing::info!(target: "outboxd::nats", stream = %view.capabilities.stream, "created the stream");
         }
         for finding in &view.findings {
-            if !slot.findings.contains(finding) {
+            if self.shared.has_relay && !slot.findings.contains(finding) {
                 tracing::warn!(target: "outboxd::nats", stream = %view.capabilities.stream, "{finding}");
             }
         }
@@ -242,6 +247,7 @@ impl StateReporter {
             self.report_takeover(Err(reason));
             return;
         }
+        let is_connected = session.is_some();
         slot.session = session;
         let line = match slot.session {
             Some(_) => format!("nats is connected, but publishing is not possible: {reason}"),
@@ -251,7 +257,8 @@ impl StateReporter {
         let outage =
             slot.outage.get_or_insert_with(|| OngoingOutage { since: now, logged: Vec::new(), resumed_at: None });
         outage.resumed_at = None;
-        if !outage.logged.contains(&line) && outage.logged.len() < MAX_LOGGED_REASONS {
+        let is_relevant = self.shared.has_relay || !is_connected;
+        if is_relevant && !outage.logged.contains(&line) && outage.logged.len() < MAX_LOGGED_REASONS {
             if reason == STOPPED {
                 tracing::debug!(target: "outboxd::nats", "{line}");
             } else {

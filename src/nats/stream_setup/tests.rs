@@ -13,6 +13,7 @@ fn settings() -> PublishSettings {
         ack_wait: config.relay.ack_wait,
         lease: config.relay.lease,
         subject: config.relay.subject,
+        has_relay: true,
         covers_subjects: Arc::new(|subjects| subjects.iter().any(|s| s == "events.>" || s == ">")),
     }
 }

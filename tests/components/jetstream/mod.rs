@@ -45,6 +45,7 @@ pub(crate) fn settings(url: &str) -> PublishSettings {
         ack_wait: Duration::from_secs(20),
         lease: config.relay.lease,
         subject: config.relay.subject,
+        has_relay: true,
         covers_subjects: Arc::new(move |subjects| template.covered_by(subjects, "")),
     }
 }
