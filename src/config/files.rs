@@ -3,6 +3,7 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use crate::config::Apply;
 use crate::config::keys::{Config, HANDLER_KEYS, Handler, Key, ReloadClass, ValueKind, Webhook};
 use crate::config::load::read_prefix;
 use crate::config::tables::entries;
@@ -129,6 +130,33 @@ pub(super) fn fingerprints(config: &Config) -> Vec<FileFingerprint> {
         Some(FileFingerprint { key: entry.name, class: entry.key.class, hash: hash(&path), path })
     })
     .collect()
+}
+
+/// Describes the files of `http` handlers that cannot be read. The application may create them later.
+pub(super) fn unreadable_handler_files(config: &Config) -> Vec<String> {
+    let handlers = config.inboxes().filter(|inbox| inbox.enabled).flat_map(|inbox| &inbox.handler);
+    let mut messages = Vec::new();
+    for handler in handlers.filter(|handler| handler.apply == Apply::Http) {
+        let EndpointFiles { secret, headers, key, ca, cert, .. } = handler.into();
+        let files = [
+            ("secret_file", secret),
+            ("headers_file", headers),
+            ("key_file", key),
+            ("ca_file", ca),
+            ("cert_file", cert),
+        ];
+        for (name, path) in files.into_iter().filter_map(|(name, path)| Some((name, path?))) {
+            if let Err(reason) = hash(path) {
+                messages.push(format!(
+                    "inbox.handler {:?}: {name}: cannot read {}: {reason}; its events wait until the daemon can read the \
+                     file",
+                    handler.event_type,
+                    path.display()
+                ));
+            }
+        }
+    }
+    messages
 }
 
 fn hash(path: &Path) -> Result<u64, String> {

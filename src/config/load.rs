@@ -217,6 +217,9 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
             loaded.warnings.push(Problem { location, message });
         }
     }
+    for message in files::unreadable_handler_files(&loaded.config) {
+        loaded.warnings.push(Problem { location: Location::WholeFile(loaded.path.clone()), message });
+    }
     if loaded.is_without_file() {
         loaded.warnings.extend(untrusted_file_problem(options));
     }

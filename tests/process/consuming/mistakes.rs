@@ -193,6 +193,18 @@ fn posting(world: &World) -> (Node, Receiver) {
 }
 
 #[test]
+fn mistyped_file_of_an_http_handler_is_reported() {
+    let world = World::new();
+    let (node, _application) = posting(&world);
+    assert!(!try_run(&node, "config check").stderr.contains("cannot read"));
+    let config = node.config_text().replace("secret_file", "ca_file = \"authority.pem\"\nsecret_file");
+    node.write_config_text(&config).expect("write config");
+    for (command, code) in [("config check", 0), ("reload --wait", 0), ("doctor", 3)] {
+        assert_contains(&run_expecting(&node, command, code), &["ca_file: cannot read", "authority.pem"]);
+    }
+}
+
+#[test]
 fn application_that_responds_with_500_to_everything_is_down() {
     const ORDERS: usize = 10;
     let world = World::new();
