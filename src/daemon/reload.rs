@@ -14,6 +14,7 @@ use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
 use crate::daemon::webhooks::WebhookRemoval;
 use crate::daemon::{Daemon, inboxes, log_capture};
+use crate::http;
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
@@ -168,6 +169,9 @@ impl<D: Reconfigurable> Daemon<D> {
             // The file may differ in a key that a variable overrides.
             self.loaded.file_digest = new.file_digest;
             return Ok(());
+        }
+        if plan.affects("http.listen") {
+            http::check_listen(&config.http.listen, &self.services).await?;
         }
         let clients = self.webhooks.prepare(config, plan)?;
         // This is the last step that can fail. Nothing has changed up to here.

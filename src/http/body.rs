@@ -1,5 +1,8 @@
 //! Checks the media type of request bodies and reads them within the size and time limits.
 
+use std::error::Error;
+use std::io;
+
 use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -100,13 +103,12 @@ pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(B
         let chunk = match timeout_at(deadline, body.next()).await {
             Ok(Some(Ok(chunk))) => chunk,
             Ok(None) => break,
+            // The connection's idle timeout can come just before the deadline.
+            Ok(Some(Err(error))) if is_timeout(&error) => return Err(too_slow()),
             Ok(Some(Err(error))) => {
                 return Err(bad_request(format!("the body is incomplete: {error}; nothing was written")));
             }
-            Err(_) => {
-                let detail = format!("the body was not received within {} s", limits::HTTP_BODY_TIMEOUT.as_secs());
-                return Err(Problem::new(StatusCode::REQUEST_TIMEOUT, detail));
-            }
+            Err(_) => return Err(too_slow()),
         };
         let extra = if buffer.len() + chunk.len() > limit {
             Err(too_large())
@@ -124,6 +126,19 @@ pub(super) async fn read(ingest: &Ingest, body: Body, limit: usize) -> Result<(B
         buffer.extend_from_slice(&chunk);
     }
     Ok((buffer.freeze(), reservation))
+}
+
+fn is_timeout(error: &axum::Error) -> bool {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|cause| cause.kind() == io::ErrorKind::TimedOut))
+}
+
+fn too_slow() -> Problem {
+    let seconds = limits::HTTP_BODY_TIMEOUT.as_secs();
+    Problem::new(
+        StatusCode::REQUEST_TIMEOUT,
+        format!("the body was not received within {seconds} s; nothing was written"),
+    )
 }
 
 /// Returns the response to a request that would exceed the shared buffer budget.

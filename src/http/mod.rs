@@ -131,6 +131,17 @@ async fn serve_with_config(services: &Services, config: &Http, stop: &Cancellati
     }
 }
 
+/// Checks that the server could move to `listen`. It cannot tell for the port that it has now, which is left to the move.
+pub(crate) async fn check_listen(listen: &str, services: &Services) -> Result<(), String> {
+    let current = services.process_status.snapshot().http.listen;
+    let has_same_port = current.rsplit(':').next() == listen.rsplit(':').next();
+    if listen.is_empty() || has_same_port {
+        return Ok(());
+    }
+    let bound = Listener::bind(listen, &services.sockets).await;
+    bound.map(drop).map_err(|error| format!("http.listen: cannot listen on {listen}: {error}"))
+}
+
 fn router(services: Services, config: &Http, is_local: bool) -> Router {
     routes::router(AppState {
         services,

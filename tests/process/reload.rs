@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::support::proxy::Proxy;
 use super::support::{
     World, assert_delivered, await_in, await_published, await_status, await_stored, count_by_status, eventually,
-    executable, publish_and_get_subject, query_i64, run, s,
+    executable, http_get, publish_and_get_subject, query_i64, run, run_expecting, s,
 };
 
 const OLD_SUBJECT: &str = "events.{aggregate_type}.{aggregate_id}.{event}";
@@ -325,4 +325,22 @@ fn rows_record_the_right_stream_when_it_changes_under_load() {
         assert_eq!(recorded as u64, client.count(stream).expect("counted"), "{stream}");
     }
     run(&node, "verify");
+}
+
+#[test]
+fn occupied_http_address_is_rejected_and_the_old_one_stays() {
+    let world = World::new();
+    let mut node = world.node("plant-a");
+    node.set("http.listen", "127.0.0.1:0").start().expect("daemon starts");
+    let old = node.http_address().expect("an HTTP address");
+    let other_program = std::net::TcpListener::bind("127.0.0.1:0").expect("listen");
+    let occupied = other_program.local_addr().expect("an address").to_string();
+    node.set("http.listen", occupied.as_str()).write_config().expect("written");
+    let text = run_expecting(&node, "reload --wait", 78);
+    assert!(text.contains(&format!("cannot listen on {occupied}")), "{text}");
+    assert_eq!(http_get(&old, "/livez").0, 200);
+
+    // The daemon's own port is no obstacle.
+    node.set("http.listen", old.replace("127.0.0.1", "")).write_config().expect("written");
+    run(&node, "reload --wait");
 }

@@ -510,6 +510,24 @@ async fn locked_database_times_out_writes_but_not_health_checks() {
 }
 
 #[tokio::test]
+async fn stalled_body_gets_408() {
+    let server = start_server("127.0.0.1:0").await;
+    let address = server.address().await;
+    let mut stream = TcpStream::connect(&address).await.unwrap();
+    let key = &server.key;
+    let head = format!("POST /v1/events HTTP/1.1\r\nHost: {address}\r\n{key}{JSON}Content-Length: 9\r\n");
+    stream.write_all(format!("{head}Expect: 100-continue\r\n\r\n").as_bytes()).await.unwrap();
+    let mut interim = [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()];
+    stream.read_exact(&mut interim).await.unwrap();
+    tokio::time::pause();
+    tokio::time::advance(crate::limits::HTTP_IDLE_TIMEOUT + Duration::from_secs(1)).await;
+    tokio::time::resume();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    TestResponse::parse(&response).problem(408);
+}
+
+#[tokio::test]
 async fn shutdown_finishes_accepted_requests_and_rejects_new_ones() {
     let server = start_server("127.0.0.1:0").await;
     let address = server.address().await;
