@@ -83,7 +83,7 @@ struct PauseReport {
 
 impl Report for PauseReport {
     fn text(&self, out: &mut Output) {
-        out.line(format!("paused: {}", render::cell(&self.paused.paused_until)));
+        out.line(format!("paused: until {}", self.paused.paused_until));
         self.json_notes(out);
     }
 
@@ -111,11 +111,11 @@ fn pause_tenants(tenants: &TenantSet, args: &PauseArgs) -> Result<Exit, CliError
         }
     }
     let mut out = Output::default();
-    let earliest_end = files.iter().map(|(_, paused)| render::cell(&paused.paused_until)).min();
+    let earliest_end = files.iter().map(|(_, paused)| &paused.paused_until).min_by_key(|end| end.millis());
     if !args.json.json
         && let Some(end) = earliest_end
     {
-        out.line(format!("paused: {end}"));
+        out.line(format!("paused: until {end}"));
         out.line("the pause is stored in each file, so it does not cover files that are created later");
     }
     let unconfirmed = Vec::from_iter(files.iter().filter(|(_, paused)| !paused.obeyed).map(|(name, _)| name.clone()));
