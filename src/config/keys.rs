@@ -479,8 +479,8 @@ keys! {
         batch_bytes: u64, Size { min: 1 }, "\"4MiB\"", Hot,
             "Maximum size of a batch. An event that exceeds this size forms a batch of its own.";
         linger: Duration, DURATION_OR_ZERO, "\"0s\"", Hot,
-            "How long new events wait so that they can be published together. At low event rates, \"100ms\" saves \
-             most of the work, which helps on battery power (see docs/performance.md).";
+            "How long new events wait so that they can be published together. A wait of several times the \
+             interval between events saves most of the writes, which helps on battery power (see docs/performance.md).";
         lease: Duration, POSITIVE_DURATION, "\"30s\"", Reconnect,
             "How long a publisher holds the lease on a batch, which reserves the batch's events for that publisher. If \
              the daemon freezes, a standby takes over after this time. If the daemon exits, a standby takes over \

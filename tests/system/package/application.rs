@@ -1,8 +1,9 @@
-//! The recommended setup of `docs/install.md`: the service captures an application that runs as its own user.
+//! The setups of `docs/install.md` for an application that runs as its own user: an outbox in its file, and a capture.
 
 use std::path::Path;
 
 use outboxd_lab::receiver::{Receiver, Request, Response};
+use outboxd_lab::server::NatsServer;
 use serde_json::{Value, json};
 
 use super::{PAGE, build_package, paste};
@@ -80,6 +81,25 @@ impl Server {
             if findings.is_empty() { Ok(()) } else { Err(Value::from(findings)) }
         });
     }
+}
+
+#[test]
+fn service_publishes_the_outbox_in_an_applications_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let nats = NatsServer::start(&directory.path().join("nats")).unwrap();
+    let server = Server::boot();
+    let machine = &server.machine;
+    machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
+    paste(machine, "install ./outboxd.deb");
+    paste(machine, "outboxd.service.d/database.conf");
+    let config = code_block(PAGE, "toml", "urls = ").replace("nats://127.0.0.1:4222", &nats.url());
+    machine.write("etc/outboxd/config.toml", &format!("{config}\n[http]\nlisten = \"127.0.0.1:0\"\n"));
+    machine.run(&["outboxd", "db", "init"]);
+    paste(machine, "outboxd doctor");
+    let emit =
+        "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data) VALUES ('order', '7', 'a.b', '{}')";
+    server.sql("shop", emit);
+    await_containing("order/7", s(60), || machine.run(&["outboxd", "events", "list", "--status", "published"]));
 }
 
 #[test]
