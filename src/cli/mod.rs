@@ -86,7 +86,6 @@ pub struct Cli {
 
 /// Parses the arguments, runs the subcommand and prints any error.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
-    silence_nats_header_panics();
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
         Err(error) => {
@@ -102,20 +101,6 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> Exit {
         }
         error.exit
     })
-}
-
-/// Suppresses the panic message of async-nats for headers that it cannot parse.
-///
-/// Any publisher can write such headers. The panic only closes a connection, and readers recover by working around the
-/// message, so the output would be a false alarm.
-fn silence_nats_header_panics() {
-    let previous_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| match panic.location().map(|at| at.file()) {
-        Some(file) if file.contains("async-nats") && file.ends_with("header.rs") => {
-            tracing::debug!("the NATS client cannot parse the headers of a message");
-        }
-        Some(_) | None => previous_hook(panic),
-    }));
 }
 
 fn dispatch(cli: Cli) -> Result<Exit, CliError> {

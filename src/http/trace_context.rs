@@ -66,7 +66,7 @@ mod tests {
     fn headers(name: &'static str, values: &[&str]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for value in values {
-            headers.append(name, value.parse().unwrap());
+            headers.append(name, value.as_bytes().try_into().unwrap());
         }
         headers
     }

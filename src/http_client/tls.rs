@@ -16,6 +16,7 @@ use outboxd_core::text;
 
 /// Builds the configuration. The system's root certificates are loaded only if `is_used` and there is no `ca_file`.
 pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig, ClientError> {
+    #[allow(deprecated, reason = "ring lacks post-quantum algorithms, but is the provider that async-nats uses too")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()

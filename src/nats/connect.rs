@@ -235,6 +235,8 @@ fn base_options(
         .connection_timeout(CONNECT_TIMEOUT)
         .ping_interval(nats.ping_interval)
         .client_capacity(CLIENT_CAPACITY)
+        // Only a reconnect would use them.
+        .ignore_discovered_servers()
         .custom_inbox_prefix(&nats.inbox_prefix)
         .event_callback(move |event| {
             if let Event::ServerError(error) = &event
@@ -308,7 +310,12 @@ fn with_tls(
             return Err(dial_error("nats.tls.cert_file and nats.tls.key_file must be set together".into()));
         }
     }
-    Ok(if nats.tls.first { options.tls_first().require_tls(true) } else { options })
+    if nats.tls.first {
+        return Ok(options.tls_first().require_tls(true));
+    }
+    // Without any setting, each URL's scheme decides. The client would otherwise apply one `tls://` to all addresses.
+    let has_settings = secrets.ca.is_some() || secrets.cert.is_some();
+    Ok(if has_settings { options } else { options.tls_optional() })
 }
 
 /// Converts a client error to a message that names the addresses and the cause.
@@ -330,7 +337,9 @@ fn describe_error(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
         ConnectErrorKind::Dns => format!("{urls} does not resolve{causes}"),
         ConnectErrorKind::TimedOut => format!("{urls} does not respond within {CONNECT_TIMEOUT:?}"),
         ConnectErrorKind::Tls => format!("TLS with {urls} failed{causes}"),
-        ConnectErrorKind::ServerParse => format!("nats.urls {urls} is invalid{causes}"),
+        ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
+            format!("nats.urls {urls} is invalid{causes}")
+        }
         ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => format!("cannot connect to {urls}{causes}"),
     };
     // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.

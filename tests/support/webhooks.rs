@@ -13,7 +13,7 @@ use outboxd_lab::receiver::{Receiver, Request};
 use outboxd_lab::workdir::Workdir;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use rusqlite::Connection;
-use rustls::crypto::ring::default_provider;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
@@ -206,7 +206,7 @@ impl Authority {
     pub fn server_requiring_client_certificate(&self) -> Arc<ServerConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.der().clone()).expect("add root");
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into());
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), crypto_provider());
         self.server_config(server_params(&["127.0.0.1"]), verifier.build().expect("build verifier"))
     }
 
@@ -224,7 +224,7 @@ impl Authority {
 
     fn server_config(&self, params: CertificateParams, clients: Arc<dyn ClientCertVerifier>) -> Arc<ServerConfig> {
         let (certificate, key) = self.issue(params, ExtendedKeyUsagePurpose::ServerAuth);
-        let config = ServerConfig::builder_with_provider(default_provider().into())
+        let config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .expect("supported versions")
             .with_client_cert_verifier(clients)
@@ -235,4 +235,9 @@ impl Authority {
 
 fn server_params(hosts: &[&str]) -> CertificateParams {
     CertificateParams::new(hosts.iter().map(|host| (*host).to_owned()).collect::<Vec<_>>()).expect("valid host names")
+}
+
+#[allow(deprecated, reason = "the daemon has no other provider")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
 }

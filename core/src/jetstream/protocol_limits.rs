@@ -1,6 +1,6 @@
 //! Discovers size limits that a server enforces by closing the connection.
 //!
-//! The client checks messages against the `max_payload` in the server's `INFO`. It does not know the `max_payload` of
+//! The client checks messages against the `max_payload` in the server's `INFO`. It may not know the `max_payload` of
 //! the account or user, `max_control_line`, or a limit that a reload has lowered. A message above one of these closes
 //! the connection for every message in flight, and would do so again after each reconnect.
 //!

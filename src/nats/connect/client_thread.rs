@@ -46,7 +46,7 @@ async fn serve(dial: impl AsyncFnOnce() -> DialResult, mut reply: oneshot::Sende
 mod tests {
     use async_nats::{Client, Event};
     use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-    use tokio::net::{TcpListener, TcpStream};
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
     use tokio::time::timeout;
 
     use super::*;
@@ -58,7 +58,12 @@ mod tests {
     /// Returns a client, and the server's end of its connection.
     async fn connected() -> (Client, ClientEvents, BufReader<TcpStream>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let nats = Nats { urls: vec![format!("nats://{}", listener.local_addr().unwrap())], ..Config::default().nats };
+        let address = listener.local_addr().unwrap();
+        // A `tls://` address, here one that refuses connections, must not make the client ask the other one for TLS.
+        let refusing = TcpSocket::new_v4().unwrap();
+        refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let urls = vec![format!("nats://{address}"), format!("tls://{}", refusing.local_addr().unwrap())];
+        let nats = Nats { urls, ..Config::default().nats };
         let accept = async {
             let mut socket = BufReader::new(listener.accept().await.unwrap().0);
             socket.write_all(b"INFO {}\r\n").await.unwrap();

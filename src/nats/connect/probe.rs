@@ -74,6 +74,8 @@ pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<SizeProbe>, 
 async fn query_limits(nats: &Nats, probes: &[SizeProbe], current: &mut CurrentLimits) {
     for index in 0..probes.len().max(1) {
         let Ok((client, events)) = dial(nats, "outboxd look-up").await else { return };
+        // The limit of the account is in a second INFO. Missing that causes only a needless reconnect.
+        tokio::time::sleep(2 * events.handshake).await;
         current.max_payload = Some(client.max_payload());
         if let Some(&probe) = probes.get(index) {
             current.probed.push((probe, run(client, events, probe).await));

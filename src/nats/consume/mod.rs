@@ -236,7 +236,7 @@ impl ConnectionHandler for ConsumeHandler {
         let end = session::run(&self.context, &mut self.history, client, events).await;
         let progressed = std::mem::take(&mut self.history.progressed);
         let SessionEnd::Lost { reason } = end else { return end };
-        // An unparsable message can end the client with an error, a panic or silence, so suspect one after any loss.
+        // An unparsable message can end the client with an error or silence, so suspect one after any loss.
         self.history.connection_lost = true;
         if !progressed {
             return SessionEnd::Lost { reason };

@@ -101,7 +101,8 @@ pub(super) struct PublishSession {
     pub(super) validator: AckValidator,
     /// Another domain in which a stream of this name stores our events too.
     pub(super) copy_domain: Option<String>,
-    checking_limits: bool,
+    /// While the limits are being checked, the `max_payload` that the client knew at the start. A later INFO can change it.
+    checked_max_payload: Option<usize>,
     /// Set if the stream may have been replaced. Nothing is sent until the check with this number has ended.
     awaited_check: Option<u64>,
     has_created_stream: bool,
@@ -180,7 +181,7 @@ impl PublishSession {
             validator: AckValidator::new(api.domain.clone(), now.into_std()),
             read_context,
             copy_domain: None,
-            checking_limits: false,
+            checked_max_payload: None,
             awaited_check: None,
             has_created_stream: false,
             has_seen_advisory: false,
@@ -364,13 +365,13 @@ impl PublishSession {
     /// Confirms the known size limits on a new connection before failing oversized events, since the limits may have
     /// been raised. Events that arrive close together share one check.
     fn recheck_limits(&mut self, now: Instant) {
-        if self.checking_limits || !self.pipeline.has_oversized() {
+        if self.checked_max_payload.is_some() || !self.pipeline.has_oversized() {
             return;
         }
         let Some(probes) = self.pipeline.limits.recheck(now.into_std()) else {
             return self.pipeline.resolve_oversized(true);
         };
-        self.checking_limits = true;
+        self.checked_max_payload = Some(self.client.max_payload());
         // The time limit ensures that the requests complete even if no server responds.
         let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
         self.tasks.push(Box::pin(async move {
@@ -380,8 +381,8 @@ impl PublishSession {
     }
 
     fn on_limits(&mut self, CurrentLimits { max_payload, probed }: CurrentLimits) {
-        self.checking_limits = false;
-        let mut changed = max_payload.is_some_and(|limit| limit != self.client.max_payload());
+        let checked = self.checked_max_payload.take();
+        let mut changed = max_payload.is_some() && max_payload != checked;
         for (probe, result) in probed {
             changed |= self.pipeline.limits.record(probe, result);
         }

@@ -72,6 +72,7 @@ pub(crate) fn start(endpoint: &str, source: &str) -> Result<(), String> {
 /// Creates the exporter's client. Its default one would need a process-wide TLS provider and the system's root
 /// certificates, although the collector is reached without TLS.
 fn http_client() -> Result<reqwest::blocking::Client, String> {
+    #[allow(deprecated, reason = "the provider is not used for a connection")]
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?

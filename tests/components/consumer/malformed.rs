@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use crate::consumer::fixture::*;
 use outboxd::telemetry::shared_status::SharedStatus;
 
-/// A header block that makes the client panic rather than return an error.
-const LONE_CR: &[u8] = b"NATS/1.0\r\nx: a\rb\r\n\r\n";
+/// A header block that makes the client close its connection.
+const BAD_NAME: &[u8] = b"NATS/1.0\r\nx y: a\r\n\r\n";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_bodies_become_dead_letters() {
@@ -61,7 +61,7 @@ async fn unparsable_headers_become_dead_letters_without_long_delays() {
         b"NATS/1.0\r\nce-id: \xff\xfe\r\n\r\n",
         b"NATS/1.0\r\nn\xc3\xa4me: x\r\n\r\n",
         b"HTTP/1.1\r\nx: y\r\n\r\n",
-        LONE_CR,
+        BAD_NAME,
     ];
     for (index, block) in blocks.iter().enumerate() {
         feed.publish(&[Event::new("a", 1 + index as i64)]).await;
@@ -78,13 +78,35 @@ async fn unparsable_headers_become_dead_letters_without_long_delays() {
     assert!(reasons.iter().all(|reason| reason.starts_with("unreadable headers: ")), "{reasons:?}");
 
     // Repeat while the inbox is running.
-    for (round, block) in (1..).zip([blocks[1], LONE_CR]) {
+    for (round, block) in (1..).zip([blocks[1], BAD_NAME]) {
         feed.publish_block("events.hostile", block, b"{}");
         feed.publish(&Event::many(5, 20 + round, 1)).await;
         eventually("effects and dead rows", (105 + 5 * round, 5 + round), || (db.effects(), db.dead_letters())).await;
     }
     feed.await_idle().await;
     assert_eq!(db.duplicated_and_reordered(), (0, 0));
+    hub.stop().await;
+}
+
+/// The first message is read directly because of the one before it, and the last is delivered.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn carriage_return_in_a_header_becomes_a_space_however_the_message_is_read() {
+    let feed = TestStream::start().await;
+    let db = TestDatabase::new();
+    let publish = |id: &str| {
+        feed.publish_block("events.a", format!("NATS/1.0\r\nce-id: {id}\rb\r\nce-type: t\r\n\r\n").as_bytes(), b"{}");
+    };
+    let mut config = hub_config(&feed.server.url());
+    db.conn().execute_batch("CREATE TABLE seen (id)").unwrap();
+    config.inbox.handler = vec![handler("t", "INSERT INTO seen (id) VALUES (:event_id)")];
+    feed.publish_block("events.hostile", BAD_NAME, b"{}");
+    publish("1");
+    let hub = Hub::start(&db.path, &config).await;
+    let outcome = || (db.query_strings("SELECT id FROM seen").join(","), db.dead_letters());
+    eventually("the first event", ("1 b".to_owned(), 1), outcome).await;
+    feed.await_idle().await;
+    publish("2");
+    eventually("the second event", ("1 b,2 b".to_owned(), 1), outcome).await;
     hub.stop().await;
 }
 
@@ -131,7 +153,7 @@ async fn events_flow_behind_a_waiting_and_an_unparsable_message() {
     config.inbox.batch = 16;
     config.inbox.max_deliver = 1_000;
     feed.publish(&[Event::new("first", 1)]).await;
-    feed.publish_block("events.hostile", LONE_CR, b"{}");
+    feed.publish_block("events.hostile", BAD_NAME, b"{}");
     feed.publish(&Event::many(5, 1, 10)).await;
     let hub = Hub::start(&db.path, &config).await;
     eventually("effects and dead rows", (50, 1), || (db.effects(), db.dead_letters())).await;
@@ -159,9 +181,9 @@ async fn unparsable_message_is_acked_on_work_queue_and_interest_streams() {
         let hub = Hub::start(&db.path, &hub_config(&feed.server.url())).await;
         eventually("pulling", true, || hub.is_connected()).await;
         for round in 1..=2 {
-            feed.publish_block("events.hostile", LONE_CR, b"{}");
+            feed.publish_block("events.hostile", BAD_NAME, b"{}");
             feed.publish(&Event::many(5, round, 1)).await;
-            feed.publish_block("events.hostile", LONE_CR, b"{}");
+            feed.publish_block("events.hostile", BAD_NAME, b"{}");
             eventually("effects and dead rows", (5 * round, 2 * round), || (db.effects(), db.dead_letters())).await;
         }
         feed.await_idle().await;

@@ -13,6 +13,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use super::*;
+use crate::support::webhooks::crypto_provider;
 
 /// The path and query of every URL here. No message may contain them.
 const TARGET: &str = "/hooks/hunter2-path?token=hunter2-query";
@@ -360,7 +361,7 @@ fn self_signed_server(host: &str, last_year: i32) -> (Receiver, String) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
     let certificate = params.self_signed(&key).unwrap();
-    let config = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let config = rustls::ServerConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

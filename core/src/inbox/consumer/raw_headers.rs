@@ -39,10 +39,10 @@ pub fn parse(block: &[u8]) -> (InboundHeaders, Option<String>) {
             (_, _, None) => report(format!("the line {:?} has no colon", truncate(line))),
         }
     }
-    let headers: InboundHeaders = fields.iter().map(|(name, value)| (*name, value.trim_end())).collect();
-    if let Some((name, _)) = headers.iter().find(|(_, value)| value.contains('\r')) {
-        report(format!("the value of {:?} contains a carriage return", truncate(name)));
+    for (_, value) in &mut fields {
+        *value = value.trim_end().replace('\r', " ");
     }
+    let headers: InboundHeaders = fields.iter().map(|(name, value)| (*name, value.as_str())).collect();
     (headers, problem)
 }
 
@@ -70,13 +70,12 @@ mod tests {
             (b"NATS/1.0\r\nn\xc3\xa4me: x\r\n\r\n", "is not a valid header name"),
             (b"HTTP/1.1\r\n\r\n", "first line is not NATS/1.0"),
             (b"NATS/1.0 nine\r\n\r\n", "invalid status"),
-            (b"NATS/1.0\r\nx: a\rb\r\n\r\n", "carriage return"),
-            (b"NATS/1.0\r\nx: a\r\n b\rc\r\n\r\n", "carriage return"),
         ] {
             let problem = read(block).1.unwrap_or_default();
             assert!(problem.contains(expected), "{block:?}: {problem}");
         }
         assert_eq!(read(b"").1, None);
+        assert_eq!(read(b"NATS/1.0\r\nx: a\rb\r\n\r\n"), (vec![("x".into(), "a b".into())], None));
         assert_eq!(read(b"NATS/1.0 503 No\r\nx: a\r\n b\r\n"), (vec![("x".into(), "a b".into())], None));
     }
 }

@@ -21,6 +21,7 @@ impl BareClient {
     /// Creates a client that sends the headers of `sample`, so that the receiver has the same work as with outboxd.
     pub(super) fn new(url: &str, sample: &Request) -> Result<Self, LabError> {
         // reqwest needs a TLS configuration even for http://, and its default needs the system's root certificates.
+        #[allow(deprecated, reason = "the provider is not used for a connection")]
         let tls = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .map_err(cannot("configure TLS"))?
