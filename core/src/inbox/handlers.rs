@@ -78,7 +78,9 @@ impl From<rusqlite::Error> for HandlerError {
 
 impl From<StoreError> for HandlerError {
     fn from(error: StoreError) -> Self {
-        if let Some(fault) = error.sqlite_error()
+        // A trigger of the application chooses the text of its own error.
+        let is_constraint = matches!(error, StoreError::Constraint(_));
+        if let Some(fault) = error.sqlite_error().filter(|_| !is_constraint)
             && let Some(reason) = missing_object(&fault.cause).or_else(|| changed_table(&fault.cause))
         {
             return HandlerError::Blocked(reason);

@@ -43,7 +43,7 @@ pub(super) fn replay(context: &Context, options: &ReplayOptions) -> Result<RowsR
     }
     let ids = if which.ids.is_empty() { select(&reader, &filter, to_webhooks)? } else { which.ids.clone() };
     if ids.is_empty() {
-        notes.push("no published events match; events older than retention.published have been removed".into());
+        notes.push("no published events match; others may be pending, or removed after retention.published".into());
         notes.extend(reader.misspelled_types()?);
     }
     drop(reader);

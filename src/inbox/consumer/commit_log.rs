@@ -27,13 +27,17 @@ impl CommitLog {
         let mut applied = 0u64;
         let mut duplicates = 0u64;
         let mut stale = 0u64;
+        let mut skipped = 0u64;
+        let mut waiting = 0u64;
         let mut dead: Vec<&DeadLetterCause> = Vec::new();
         for disposition in &result.dispositions {
             match disposition {
                 Disposition::Applied | Disposition::Stored => applied += 1,
                 Disposition::Duplicate => duplicates += 1,
                 Disposition::Stale | Disposition::Unchanged => stale += 1,
-                Disposition::Skipped | Disposition::Waiting(_) | Disposition::Restored => {}
+                Disposition::Skipped => skipped += 1,
+                Disposition::Waiting(_) => waiting += 1,
+                Disposition::Restored => {}
                 Disposition::Dead(cause) => {
                     metrics.inbox_dead(cause.label());
                     dead.push(cause);
@@ -47,12 +51,29 @@ impl CommitLog {
         metrics.inbox_missed(result.missed);
         metrics.inbox_emptied(result.emptied);
         if !result.dispositions.is_empty() {
-            let messages = result.dispositions.len();
             let dead = dead.len();
-            tracing::debug!(target: LOG_TARGET, durable, messages, applied, duplicates, stale, dead, "inbox: committed a batch");
+            tracing::debug!(
+                target: LOG_TARGET,
+                durable,
+                applied,
+                duplicates,
+                stale,
+                skipped,
+                waiting,
+                dead,
+                "inbox: committed a batch"
+            );
         }
         for TracedMessage { stream_seq, event_id, event_type, outcome } in &result.traced {
-            tracing::trace!(target: LOG_TARGET, durable, event_id, event_type, stream_seq, outcome, "inbox: processed a message");
+            tracing::trace!(
+                target: LOG_TARGET,
+                durable,
+                event_id,
+                event_type,
+                stream_seq,
+                outcome,
+                "inbox: processed a message"
+            );
         }
         if let Some(cause) = dead.first() {
             let events = dead.len();

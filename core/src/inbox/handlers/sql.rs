@@ -57,6 +57,9 @@ pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
     if statements.is_empty() {
         return vec![SqlProblem::invalid(1, "there is no statement".into())];
     }
+    // Only running a statement makes a connection notice another one's migration. If the schema cannot be read, the
+    // statements below say so.
+    let _ = conn.execute_batch("SELECT 1 FROM sqlite_master LIMIT 1");
     statements.iter().filter_map(|statement| check_one(conn, statement).err()).collect()
 }
 
@@ -390,6 +393,28 @@ mod tests {
             let problems = check(&conn, sql);
             assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.kind)), [kind], "{sql}: {problems:?}");
         }
+    }
+
+    #[test]
+    fn check_sees_the_migration_of_another_connection() {
+        let dir = tempfile::tempdir().unwrap();
+        let [daemon, application] = [(); 2].map(|()| Connection::open(dir.path().join("app.db")).unwrap());
+        application.execute_batch("CREATE TABLE log (a)").unwrap();
+        let counts =
+            || ["INSERT INTO log VALUES (1)", "INSERT INTO log VALUES (1, 2)"].map(|sql| check(&daemon, sql).len());
+        assert_eq!(counts(), [0, 1]);
+        application.execute_batch("ALTER TABLE log ADD COLUMN b").unwrap();
+        assert_eq!(counts(), [1, 0]);
+    }
+
+    #[test]
+    fn constraint_violation_is_a_failure_whatever_its_text() {
+        let conn = schema();
+        let trigger = "CREATE TRIGGER guard BEFORE INSERT ON stock BEGIN SELECT RAISE(ABORT, 'no such table'); END";
+        conn.execute_batch(trigger).unwrap();
+        let statement = &split("INSERT INTO stock (id) VALUES (1)")[0];
+        let cause = conn.execute(&statement.sql, []).unwrap_err();
+        assert!(matches!(explain(&conn, statement, cause), HandlerError::Failed(_)));
     }
 
     #[test]

@@ -122,6 +122,18 @@ impl ExistingConsumer<'_> {
         if self.recorded.is_some_and(|recorded| recorded.passed.unread_until().is_some()) {
             return Ok(true);
         }
+        if self.recorded.is_none() {
+            let Inbox { durable, stream, .. } = self.inbox;
+            return Err(Refusal {
+                problem: format!(
+                    "durable {durable} on stream {stream} was created to deliver {previous:?}, but inbox.deliver is \
+                     {requested:?}"
+                ),
+                advice: format!(
+                    "set inbox.deliver = {previous:?} to start where that consumer starts, or choose another inbox.durable"
+                ),
+            });
+        }
         Err(self.refuse(Setting::Deliver, &format!("{previous:?}"), &format!("{requested:?}")))
     }
 

@@ -136,6 +136,15 @@ fn prepared_consumer_starts_where_it_says_although_its_ack_floor_is_0() {
 }
 
 #[test]
+fn prepared_consumer_with_another_policy_is_refused_with_the_matching_setting() {
+    let mut prepared = consumer(50, 0, 0, 0);
+    prepared.config.metadata.clear();
+    prepared.config.deliver_policy = "new".into();
+    let refusal = plan_start(&inbox(), HUB, &stream(100), None, Some(&prepared)).unwrap_err();
+    assert!(refusal.contains("set inbox.deliver = \"new\""), "{refusal}");
+}
+
+#[test]
 fn consumer_unknown_to_the_database_keeps_its_position() {
     let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
     assert_eq!((p.start_after, p.recreate, p.new_position()), (60, false, Some(at(60))));
