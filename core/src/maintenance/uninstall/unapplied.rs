@@ -29,7 +29,7 @@ impl UnappliedEvents {
             conn.fetch_one(&sql, [], |row| row.get(0)).map(i64::unsigned_abs).step("count the inbound events")
         };
         Ok(Self {
-            // The other rows stand for the dead letters that hold their aggregates.
+            // The other rows are those of the dead letters that hold their aggregates.
             waiting: count("outboxd_inbox_waiting", "letter IS NULL")?,
             dead: count("inbox_events", "state = 'dead'")?,
             stored: count("inbox_events", "state = 'stored'")?,

@@ -1,4 +1,4 @@
-//! Tells a statement that does not fit the schema from one that is wrong under any schema.
+//! Distinguishes a statement that does not fit the schema from one that is wrong under any schema.
 //!
 //! SQLite has one error code for both, and a migration can cause dozens of different messages. So the statement is also
 //! prepared in an empty database. If it gets as far as a missing table there, its syntax is correct.
@@ -44,7 +44,7 @@ fn is_own_mistake(sql: &str, error: &Error, message: &str) -> bool {
 }
 
 /// Returns why `sql` cannot be prepared, if that explains the `cause` of its failure. A cached statement is prepared again
-/// when it runs after a migration, so the step that has failed does not tell.
+/// when it runs after a migration, so the failure can come from any step.
 pub(super) fn cannot_prepare(conn: &Connection, sql: &str, cause: &Error) -> Option<String> {
     logic_error(cause)?;
     let error = conn.prepare(sql).err()?;
