@@ -115,6 +115,9 @@ pub struct ApplyResult {
 pub struct Obstacles {
     pub(crate) schema_cookie: i64,
     pub(crate) first_unreached_seq: Option<u64>,
+    /// See [`Copier::sources_digest`](crate::inbox::handlers::copier::Copier::sources_digest). `None` unless a copy has
+    /// blocked events.
+    pub(crate) copy_sources: Option<u64>,
 }
 
 /// An event whose handler has changed nothing.

@@ -370,16 +370,31 @@ fn rows_from_before_the_capture_are_reported_until_a_backfill_brings_them() {
     await_problem(&copy, false);
 }
 
+/// So many waiting events that no routine recheck comes within a test.
+const MANY: usize = 20;
+
+#[test]
+fn events_with_a_column_that_the_source_has_dropped_stop_waiting_at_a_resync() {
+    let world = World::new();
+    let (source, copy) = start(&world, Kind::External, MANY, None);
+    execute(&source, "ALTER TABLE t ADD state DEFAULT 1");
+    await_status(&copy, "events that wait for their column", s(30), |status| status["inbox"]["waiting"] == MANY);
+    execute(&source, "ALTER TABLE t DROP state");
+    run(&source, "copy resync");
+    await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);
+    await_comparison(&copy, SOURCE, "the copy is equal");
+}
+
 #[test]
 fn events_of_a_table_that_the_source_has_dropped_stop_waiting() {
     let world = World::new();
-    let (source, copy) = start(&world, Kind::External, 3, None);
-    execute(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts VALUES (1)");
-    await_status(&copy, "an event that waits for its table", s(30), |status| status["inbox"]["waiting"] == 1);
+    let (source, copy) = start(&world, Kind::External, MANY, None);
+    execute(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts SELECT id FROM t");
+    await_status(&copy, "events that wait for their table", s(30), |status| status["inbox"]["waiting"] == MANY);
     run_args(&copy, &["copy", "init", SOURCE]);
     await_comparison(&copy, SOURCE, "the copy is equal");
     execute(&source, "ALTER TABLE drafts ADD state DEFAULT 1");
-    await_status(&copy, "an event that waits for its column", s(30), |status| status["inbox"]["waiting"] == 1);
+    await_status(&copy, "events that wait for their column", s(30), |status| status["inbox"]["waiting"] == MANY);
     execute(&source, "DROP TABLE drafts");
     run_args(&copy, &["copy", "init", SOURCE, "--alter"]);
     await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);

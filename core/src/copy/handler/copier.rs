@@ -9,7 +9,7 @@ use super::displaced::RowRestorer;
 use super::resync::MarkerHandler;
 use super::session::CopySession;
 use super::sweep::{self, Sweeper};
-use super::{TableHandler, relay, state};
+use super::{TableHandler, relay, routing, state};
 use crate::event::Millis;
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier::{Copier, CopyNotice, CopyTransaction, Gap};
@@ -50,6 +50,10 @@ impl Copier for TableCopier {
             Gap::NewPosition => state::record_new_position(tx),
             Gap::Discarded { source, aggregate_type } => state::record_discard(tx, source, aggregate_type),
         }
+    }
+
+    fn sources_digest(&self, tx: &Transaction<'_>) -> Result<u64> {
+        routing::digest(tx)
     }
 }
 

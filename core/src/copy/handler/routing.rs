@@ -1,11 +1,12 @@
 //! Finds the table for an event, and decides whether an event without one waits or is left out.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 
 use rusqlite::Connection;
 
 use super::arrival::Arrival;
-use super::state::{CopiedTable, Origin, READ};
+use super::state::{self, CopiedTable, Origin, READ};
 use super::target::TargetTable;
 use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
@@ -35,6 +36,21 @@ impl AbsentTable {
         let before = conn.fetch_one(BEFORE, (origin.table, origin.source, Millis::MAX), |row| row.get(0));
         before.map(Self::LeftOutBefore).step(READ)
     }
+}
+
+/// Returns a digest of the records that decide whether an event waits for a table or a column.
+pub(super) fn digest(conn: &Connection) -> Result<u64> {
+    const SQL: &str = "SELECT id, table_name, shape, listed_at, is_selected FROM outboxd_copy_tables ORDER BY id";
+    let mut hasher = DefaultHasher::new();
+    if state::exists(conn)? {
+        let add = |row: &rusqlite::Row<'_>| {
+            let record: (i64, String, Option<String>, Millis, bool) = row.try_into()?;
+            record.hash(&mut hasher);
+            Ok(())
+        };
+        conn.fetch_all(SQL, [], add).step(READ)?;
+    }
+    Ok(hasher.finish())
 }
 
 /// Returns the name that `copy init` has found for an event's table, if another table had taken the one in the event.

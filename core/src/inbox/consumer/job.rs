@@ -57,10 +57,7 @@ impl ConsumerJob {
     }
 
     fn retry(&self, tx: &Transaction<'_>, inbox: &Inbox, request: &RetryRequest, now: Millis) -> Result<ApplyResult> {
-        let obstacles = Some(Obstacles {
-            schema_cookie: schema::cookie(tx)?,
-            first_unreached_seq: replay::read_unreached(tx, &inbox.settings)?.map(|rest| *rest.sequences.start()),
-        });
+        let obstacles = Some(read_obstacles(tx, inbox)?);
         waiting::clamp_retry_times(tx, inbox.name(), now)?;
         if self.previous.is_none() {
             waiting::unblock_resolved(tx, inbox.name(), inbox.settings.block_on_dead)?;
@@ -72,4 +69,13 @@ impl ConsumerJob {
         };
         Ok(ApplyResult { obstacles, ..result })
     }
+}
+
+fn read_obstacles(tx: &Transaction<'_>, inbox: &Inbox) -> Result<Obstacles> {
+    let is_blocked_copy = inbox.settings.is_copy() && waiting::has_blocked(tx, inbox.name())?;
+    Ok(Obstacles {
+        schema_cookie: schema::cookie(tx)?,
+        first_unreached_seq: replay::read_unreached(tx, &inbox.settings)?.map(|rest| *rest.sequences.start()),
+        copy_sources: is_blocked_copy.then(|| inbox.copier.sources_digest(tx)).transpose()?,
+    })
 }

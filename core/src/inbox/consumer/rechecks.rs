@@ -6,7 +6,7 @@
 //! | cause | pause |
 //! |---|---|
 //! | a start or a reload | none |
-//! | a change of the schema, or the progress of a replay | [`RECHECK_INTERVAL`], which leaves time for other events |
+//! | a change of the [`Obstacles`], such as the schema | [`RECHECK_INTERVAL`], which leaves time for other events |
 //! | an operator's command | the same, or 2 ms per waiting event, because a bulk retry is thousands of commands |
 //! | none, for an obstacle that a program's own handler has met elsewhere | 30 s, or 10 s per waiting event |
 

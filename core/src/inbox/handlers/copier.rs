@@ -35,6 +35,10 @@ pub trait Copier: Debug + Send + Sync {
 
     /// Records that the copies in this database may lack events.
     fn record_gap(&self, tx: &Transaction<'_>, gap: Gap<'_>) -> Result<()>;
+
+    /// Returns a digest of the tables and columns that the sources are known to have. Once `copy init` or a resync shows
+    /// that a source has dropped one, its events need not wait for it, although the copy's schema is unchanged.
+    fn sources_digest(&self, tx: &Transaction<'_>) -> Result<u64>;
 }
 
 /// What the handlers of a [`Copier`] share during one transaction. They find it in their context.
