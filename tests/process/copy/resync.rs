@@ -380,6 +380,7 @@ fn events_with_a_column_that_the_source_has_dropped_stop_waiting_at_a_resync() {
     execute(&source, "ALTER TABLE t ADD state DEFAULT 1");
     await_status(&copy, "events that wait for their column", s(30), |status| status["inbox"]["waiting"] == MANY);
     execute(&source, "ALTER TABLE t DROP state");
+    await_status(&copy, "events without the column", s(30), |status| status["inbox"]["waiting"] == 2 * MANY);
     run(&source, "copy resync");
     await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);
     await_comparison(&copy, SOURCE, "the copy is equal");
@@ -388,13 +389,17 @@ fn events_with_a_column_that_the_source_has_dropped_stop_waiting_at_a_resync() {
 #[test]
 fn events_of_a_table_that_the_source_has_dropped_stop_waiting() {
     let world = World::new();
-    let (source, copy) = start(&world, Kind::External, MANY, None);
+    let (source, mut copy) = start(&world, Kind::External, MANY, None);
     execute(&source, "CREATE TABLE drafts (id INTEGER PRIMARY KEY); INSERT INTO drafts SELECT id FROM t");
     await_status(&copy, "events that wait for their table", s(30), |status| status["inbox"]["waiting"] == MANY);
     run_args(&copy, &["copy", "init", SOURCE]);
     await_comparison(&copy, SOURCE, "the copy is equal");
     execute(&source, "ALTER TABLE drafts ADD state DEFAULT 1");
     await_status(&copy, "events that wait for their column", s(30), |status| status["inbox"]["waiting"] == MANY);
+    // The first `copy init` has changed the schema. A restart ends the rechecks that this may still cause.
+    copy.stop(s(30)).expect("stopped");
+    copy.start().expect("up");
+    await_status(&copy, "the same events", s(30), |status| status["inbox"]["durables"][0]["waiting"] == MANY);
     execute(&source, "DROP TABLE drafts");
     run_args(&copy, &["copy", "init", SOURCE, "--alter"]);
     await_status(&copy, "no waiting event", s(40), |status| status["inbox"]["waiting"] == 0);
