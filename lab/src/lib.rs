@@ -21,6 +21,7 @@ pub mod history;
 pub mod http;
 pub mod instructions;
 pub mod isolation;
+pub mod link;
 pub mod lock_sampler;
 pub mod nats_client;
 pub mod node;
