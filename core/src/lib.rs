@@ -109,6 +109,9 @@ pub mod inbox;
 pub mod leader;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
+pub mod link;
+#[cfg(feature = "daemon")]
+#[doc(hidden)]
 pub mod publisher;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
