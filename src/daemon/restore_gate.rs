@@ -4,15 +4,20 @@
 //! stream. Normally that takes a single request. A database that is known to be a backup is never published from
 //! without this comparison. A tenant's file is opened many times, and is compared only if its [`ComparedMarker`] does
 //! not vouch for it.
+//!
+//! A comparison that gets no response is repeated, and publishing waits. Only a server that refuses the read lets
+//! publishing start without it, and the status then says so.
 
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::reported_connection::{PauseState, ReportedConnection};
 use super::stream_loss::{LossMemory, LossMonitor};
@@ -21,7 +26,7 @@ use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::limits;
 use crate::nats::JetStream;
-use crate::nats::inspector::Inspector;
+use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
@@ -42,16 +47,16 @@ use outboxd_core::tenants::types::TenantName;
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///
-/// The limit is needed because a stream shared by many sources may have none of this source's events near its end.
+/// The limit is needed because a stream shared by many sources may have none of this source's events near its end. The first
+/// page is read regardless.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the connection is reported as down at startup, so that the takeover happens first. After that, a standby
 /// reports the actual state.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
 
-/// The number of failed comparisons after which the stream that a backup used to publish to is skipped if it is
-/// unreadable.
-const MAX_FAILURES: u32 = 3;
+/// The status names a check that takes longer than this.
+const SLOW_CHECK: Duration = Duration::from_secs(2);
 
 /// What a tenant's relay keeps across openings or shares with the other tenants. Empty for a single file.
 #[derive(Clone, Default)]
@@ -100,10 +105,10 @@ impl RestoreGate {
         let mut connection = self.broker.connection_state();
         let mut epochs = self.connection.epochs();
         if has_relay {
-            let _ = tokio::time::timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
+            let _ = timeout(TAKEOVER_WAIT, epochs.wait_for(|epoch| *epoch > 0)).await;
         }
         let mut compared = 0;
-        let mut failures = 0_u32;
+        let mut must_retry = false;
         let mut loss = LossMonitor::new(&self.broker, &context, &self.link.loss);
         let mut pauses = self.connection.pauses();
         let mut last_pause = PauseState::default();
@@ -113,12 +118,11 @@ impl RestoreGate {
             let is_up = state.capabilities().is_some();
             let is_trusted = self.is_trusted && compared == 0;
             if compared != epoch && (is_up || is_trusted) {
-                if is_trusted || self.compare(&context, &source, epoch, &connection, failures).await {
+                let compare = self.compare(&context, &source, epoch, &connection);
+                let reason = "comparing the database with the stream before publishing";
+                if is_trusted || self.explain_if_slow(compare, reason, must_retry).await {
                     self.link.marker.set_compared(epoch);
                     compared = epoch;
-                    failures = 0;
-                } else {
-                    failures = failures.saturating_add(1);
                 }
             }
             loss.end_settled_report().await;
@@ -127,7 +131,12 @@ impl RestoreGate {
                 loss.require_check();
             }
             // A paused relay sends nothing, and `set_paused` takes the connection back.
-            let checked = if pause.is_paused { Ok(()) } else { loss.update(&state, epoch).await };
+            let checked = if pause.is_paused || compared != epoch {
+                Ok(())
+            } else {
+                let reason = "checking the stream for lost events before publishing";
+                self.explain_if_slow(loss.update(&state, epoch), reason, must_retry).await
+            };
             let is_held_back = match checked {
                 // The epoch fences such a relay.
                 Ok(()) | Err(Obstacle::MayNotPublish) => false,
@@ -145,7 +154,7 @@ impl RestoreGate {
             if !is_held_back {
                 self.connection.forward(state, compared, pause.resumes);
             }
-            let must_retry = (compared != epoch && is_up) || is_held_back;
+            must_retry = (compared != epoch && is_up) || is_held_back;
             tokio::select! {
                 changed = connection.changed() => if changed.is_err() { return },
                 _ = epochs.changed() => {}
@@ -155,6 +164,18 @@ impl RestoreGate {
         }
     }
 
+    /// Runs a check, and shows `reason` in the status if it is slow. A retry keeps the reason of the earlier failure.
+    async fn explain_if_slow<T>(&self, check: impl Future<Output = T>, reason: &str, is_retry: bool) -> T {
+        let mut check = pin!(check);
+        if let Ok(result) = timeout(SLOW_CHECK, &mut check).await {
+            return result;
+        }
+        if !is_retry {
+            self.connection.block(reason);
+        }
+        check.await
+    }
+
     /// Must be called before the relay learns of a pause or its end.
     pub(super) fn set_paused(&self, is_paused: bool) {
         self.connection.set_paused(is_paused);
@@ -162,15 +183,14 @@ impl RestoreGate {
 
     /// Compares the database with the stream and returns whether publishing may start.
     ///
-    /// If the comparison is required and fails, the reported connection state gives the reason. If `connection` changed
-    /// in the meantime, a failed comparison is retried on the new connection.
+    /// If publishing must wait, the reported connection state gives the reason. If `connection` changed in the meantime,
+    /// a refused comparison is retried on the new connection.
     async fn compare(
         &self,
         context: &DatabaseContext,
         source: &str,
         epoch: Epoch,
         connection: &watch::Receiver<ConnectionState>,
-        failures: u32,
     ) -> bool {
         let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
             if comparison.is_needed() {
@@ -188,40 +208,51 @@ impl RestoreGate {
                 .map_err(CompareError::from_store)?;
             comparison.stream_of_repeats.clone_from(&self.stream_of_repeats);
             let required = comparison.is_needed();
-            let scan = self
-                .broker
-                .reverse_scan(filters)
-                .await
-                .map_err(|error| CompareError { required, why: error.to_string() })?;
-            compare(scan, source, failures, comparison, apply_page).await
+            let scan =
+                self.broker.reverse_scan(filters).await.map_err(|error| CompareError::from_read(error, required))?;
+            compare(scan, source, comparison, apply_page).await
         };
         let tenant = context.shared_status.tenant();
-        match compared.await {
-            Ok(None) => true,
-            Ok(Some(lost)) => {
+        let refusal = match compared.await {
+            Ok(Comparison { lost: Some(lost), .. }) => {
                 tracing::warn!(
                     tenant,
                     "the database is older than the stream, possibly restored from a backup: {lost}; new events \
                      continue with higher versions"
                 );
-                true
+                None
             }
-            Err(CompareError { required: true, why }) => {
+            Ok(Comparison { is_complete: false, .. }) => {
+                tracing::info!(
+                    tenant,
+                    "the end of the stream shows no sign of a restore; older messages were not read within {SCAN_TIMEOUT:?}"
+                );
+                None
+            }
+            Ok(_) => None,
+            Err(CompareError::Required(why)) => {
                 self.connection.block(&format!(
                     "the database may be older than the stream, and the comparison has not succeeded yet: {why}"
                 ));
-                false
+                return false;
             }
-            Err(CompareError { required: false, .. }) if connection.has_changed().unwrap_or(true) => false,
-            Err(CompareError { required: false, why }) => {
+            Err(CompareError::Unanswered(why)) => {
+                self.broker.check_stream();
+                self.connection.block(&format!("the database cannot be compared with the stream yet: {why}"));
+                return false;
+            }
+            Err(CompareError::Refused(_)) if connection.has_changed().unwrap_or(true) => return false,
+            Err(CompareError::Refused(why)) => {
                 tracing::warn!(
                     tenant,
                     why,
                     "cannot check whether the database is older than the stream; publishing anyway"
                 );
-                true
+                Some(why)
             }
-        }
+        };
+        self.link.loss.set_restore_refusal(refusal, &context.shared_status);
+        true
     }
 }
 
@@ -279,7 +310,8 @@ pub(crate) async fn compare_file(
     let apply_page = |comparison: Reconciliation, page: StoredEventPage| {
         std::future::ready(direct::write(file, |tx| comparison.process_page(tx, &page, actor)))
     };
-    compare(scan, source, 0, comparison, apply_page).await.map_err(|error| error.why)
+    let compared = compare(scan, source, comparison, apply_page).await;
+    compared.map(|compared| compared.lost).map_err(|error| error.to_string())
 }
 
 /// What determines the subjects of a tenant's events.
@@ -332,48 +364,83 @@ fn begin(
     Ok((reconciliation, filters))
 }
 
-/// A comparison that could not be completed.
-struct CompareError {
+/// The result of a comparison.
+struct Comparison {
+    lost: Option<LostEvents>,
+    /// `false` if the scan has stopped at [`SCAN_TIMEOUT`].
+    is_complete: bool,
+}
+
+/// Why a comparison could not be completed.
+#[derive(Debug, thiserror::Error)]
+enum CompareError {
     /// The database was restored or is a backup, so nothing may be published until a comparison succeeds.
-    required: bool,
-    why: String,
+    #[error("{0}")]
+    Required(String),
+    /// Nothing suggests a restore so far, and the next attempt may succeed.
+    #[error("{0}")]
+    Unanswered(String),
+    /// Nothing suggests a restore so far, and the server does not serve the read.
+    #[error("{0}")]
+    Refused(String),
 }
 
 impl CompareError {
     /// A database error leaves it unknown whether there was a restore, so the comparison stays required.
     fn from_store(error: StoreError) -> Self {
-        Self { required: true, why: chain(&error) }
+        Self::Required(chain(&error))
+    }
+
+    fn from_read(error: StreamReadError, is_required: bool) -> Self {
+        match error {
+            _ if is_required => Self::Required(error.to_string()),
+            StreamReadError::Unanswered(why) => Self::Unanswered(why),
+            StreamReadError::Refused(why) => Self::Refused(why),
+        }
     }
 }
 
 /// Scans the stream backwards until it reaches events that the database knows. `apply_page` processes one page in one
 /// transaction.
+///
+/// The stream that a backup used to publish to is skipped if the server refuses to read it. That is safe, because
+/// nothing is published to it any more.
 async fn compare<F: Future<Output = Result<Reconciliation, StoreError>>>(
     mut scan: ReverseScan,
     source: &str,
-    failures: u32,
     mut comparison: Reconciliation,
     apply_page: impl Fn(Reconciliation, StoredEventPage) -> F,
-) -> Result<Option<LostEvents>, CompareError> {
-    let started = Instant::now();
+) -> Result<Comparison, CompareError> {
+    let deadline = Instant::now() + SCAN_TIMEOUT;
     let mut former = match comparison.former_stream.take() {
-        Some(name) if name != scan.stream() => scan.for_stream(&name).await,
+        Some(name) if name != scan.stream() => match scan.for_stream(&name).await {
+            Ok(former) => former,
+            Err(StreamReadError::Refused(_)) => None,
+            Err(error) => return Err(CompareError::from_read(error, comparison.is_needed())),
+        },
         Some(_) | None => None,
     };
     comparison.former_stream = former.as_ref().map(|former| former.stream().to_owned());
-    while !comparison.is_done() && (comparison.is_needed() || started.elapsed() < SCAN_TIMEOUT) {
+    let mut is_first_page = true;
+    while !comparison.is_done() {
         let required = comparison.is_needed();
         let stream = match &mut former {
             Some(former) if comparison.former_stream.is_some() => former,
             _ => &mut scan,
         };
-        let page = match stream.next_page(source).await {
+        let read = stream.next_page(source);
+        let page = if required || std::mem::take(&mut is_first_page) {
+            read.await
+        } else {
+            let Ok(page) = timeout_at(deadline, read).await else { break };
+            page
+        };
+        let page = match page {
             Ok(page) => page,
-            // Skipping the former stream is safe because nothing is published to it any more.
-            Err(_) if failures >= MAX_FAILURES && comparison.former_stream.take().is_some() => continue,
-            Err(error) => return Err(CompareError { required, why: error.to_string() }),
+            Err(StreamReadError::Refused(_)) if comparison.former_stream.take().is_some() => continue,
+            Err(error) => return Err(CompareError::from_read(error, required)),
         };
         comparison = apply_page(comparison, page).await.map_err(CompareError::from_store)?;
     }
-    Ok(comparison.into_lost())
+    Ok(Comparison { is_complete: comparison.is_done(), lost: comparison.into_lost() })
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::nats::JetStream;
+use crate::nats::inspector::StreamReadError;
 use crate::nats::read::lost_acks::AckChecker;
 use crate::ports::{Broker, ConnectionState, StreamCapabilities};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, loss_remedy};
@@ -32,6 +33,10 @@ struct Checked {
     generation: Option<u64>,
     /// Whether events may be lost although no loss is reported.
     is_doubtful: bool,
+    /// Why the last comparison with the stream, which looks for a restore, was skipped.
+    restore_refusal: Option<String>,
+    /// Why the last check for lost events was skipped.
+    failure: Option<String>,
     loss: Option<Box<ReportedLoss>>,
 }
 
@@ -60,11 +65,29 @@ impl LossMemory {
         self.0.lock().loss.as_ref().is_some_and(|loss| loss.ack == *ack && loss.kind == kind)
     }
 
-    /// Copies the loss, or its end, to the status.
+    /// Records why the comparison with the stream was skipped, or that it was not.
+    pub(super) fn set_restore_refusal(&self, refusal: Option<String>, status: &SharedDatabaseStatus) {
+        self.0.lock().restore_refusal = refusal;
+        self.show(status);
+    }
+
+    /// Copies the loss and the skipped checks, or their end, to the status.
     pub(super) fn show(&self, status: &SharedDatabaseStatus) {
-        let loss = self.0.lock().loss.as_ref().map(|loss| (loss.why.clone(), loss.kind));
-        let (why, kind) = loss.unwrap_or_default();
-        status.update(|status| status.problems.set_stream_loss(why, kind));
+        let checked = self.0.lock();
+        let (why, kind) = checked.loss.as_ref().map(|loss| (loss.why.clone(), loss.kind)).unwrap_or_default();
+        let unchecked = match (&checked.restore_refusal, &checked.failure) {
+            (None, None) => String::new(),
+            (Some(why), None) => format!("the relay publishes without its check for a restore: {why}"),
+            (None, Some(why)) => format!("the relay publishes without its check for lost events: {why}"),
+            (Some(_), Some(why)) => {
+                format!("the relay publishes without its checks for a restore and for lost events: {why}")
+            }
+        };
+        drop(checked);
+        status.update(|status| {
+            status.problems.set_stream_loss(why, kind);
+            status.problems.stream_unchecked = unchecked;
+        });
     }
 }
 
@@ -134,6 +157,8 @@ impl<'a> LossMonitor<'a> {
         }?;
         self.checked = Some((epoch, generation));
         let has_failed = report.failure.is_some();
+        self.memory.0.lock().failure.clone_from(&report.failure);
+        self.memory.show(&self.context.shared_status);
         self.report(capabilities, report).await;
         let mut checked = self.memory.0.lock();
         checked.generation = Some(generation);
@@ -157,8 +182,11 @@ impl<'a> LossMonitor<'a> {
                 },
                 CheckEffect::ReadIds(sequences) => {
                     let checker = checker.as_ref().expect("the head is read first");
-                    let ids = checker.read_ids(&sequences).await;
-                    ids.map_or_else(|error| CheckInput::StreamFailed(error.to_string()), CheckInput::IdsRead)
+                    match checker.read_ids(&sequences).await {
+                        Ok(ids) => CheckInput::IdsRead(ids),
+                        Err(StreamReadError::Refused(why)) => CheckInput::StreamFailed(why),
+                        Err(StreamReadError::Unanswered(why)) => CheckInput::Obstructed(Obstacle::Unanswered(why)),
+                    }
                 }
                 CheckEffect::Wait(delay) => {
                     tokio::time::sleep(delay).await;

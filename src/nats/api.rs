@@ -1,39 +1,35 @@
 //! The JetStream API client.
 //!
 //! Responses are deserialized into our own minimal types, so fields and values added by later server versions do not
-//! break them. Requests about the durable consumer are in `consume::durable`.
+//! break them. Requests about the durable consumer are in `consume::durable`. [`waiting`] decides how long a request
+//! waits, and [`read_window`] how many stored messages are requested at a time.
+
+mod error;
+mod read_window;
+mod waiting;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use async_nats::client::RequestErrorKind;
-use async_nats::{Client, Message, Request, StatusCode};
+use async_nats::Client;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::limits;
 use crate::nats::connect::PermissionErrors;
-use crate::nats::permissions::PermissionError;
+pub(super) use error::{RequestError, none_if_missing};
 use outboxd_core::inbox::consumer::raw_headers;
 use outboxd_core::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 use outboxd_core::jetstream::inbound::InboundMessage;
-
-/// Timeout of an API request.
-pub(super) const API_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A command waits for another [`API_TIMEOUT`] if it has received this much in the last one, which is more than pings.
-const MIN_BYTES_PER_PERIOD: u64 = 1_024;
-const MAX_TIMEOUT_PERIODS: u32 = 60;
-
-const KIB: usize = 1_024;
+pub(super) use read_window::Measurement;
+use read_window::ReadWindow;
+use waiting::LatestProbe;
+pub(super) use waiting::{MAX_LOSSES, RequestKind, SILENCE_TIMEOUT};
 
 /// The API subject prefix if no domain is configured.
 const DEFAULT_PREFIX: &str = "$JS.API";
@@ -41,50 +37,11 @@ const DEFAULT_PREFIX: &str = "$JS.API";
 const MSG_GET: &str = "STREAM.MSG.GET";
 const INFO: &str = "STREAM.INFO";
 
-/// How long the leader's response may follow that of another replica, and how many replicas a stream can have.
+/// How long the leader's response may follow that of another replica.
 const LEADER_WAIT: Duration = Duration::from_millis(500);
-const MAX_REPLICAS: usize = 5;
-
-/// A failed API request. `what` names the request.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum RequestError {
-    #[error("JetStream does not respond ({what}, waited {API_TIMEOUT:?})")]
-    Timeout { what: &'static str },
-    /// Status 503: nothing is subscribed to the API subject. `why` lists the likely causes.
-    #[error("{why} ({what})")]
-    NoResponders { what: &'static str, why: String },
-    #[error("JetStream rejected {what}: {error}")]
-    Rejected { what: &'static str, error: ApiError },
-    #[error("{denied}")]
-    Denied { denied: PermissionError },
-    #[error("invalid JetStream response to {what}: {detail}")]
-    InvalidResponse { what: &'static str, detail: String },
-    #[error("the connection was lost ({what}: {detail})")]
-    Disconnected { what: &'static str, detail: String },
-    #[error("the stream has no leader at the moment")]
-    NoLeader,
-    /// Reading the stream stopped before it had a result.
-    #[error("{why}")]
-    Incomplete { why: String },
-}
-
-impl RequestError {
-    /// Returns the JetStream `err_code` of a rejection, or 0 for other errors.
-    pub(super) fn code(&self) -> u32 {
-        if let RequestError::Rejected { error, .. } = self { error.err_code } else { 0 }
-    }
-}
-
-/// Maps a rejection with the "not found" code `missing` to `None`.
-pub(super) fn none_if_missing<T>(missing: u32, response: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
-    match response {
-        Err(error) if error.code() == missing => Ok(None),
-        response => response.map(Some),
-    }
-}
 
 /// A client for the JetStream API of one domain, bound to one stream.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Api {
     pub(super) client: Client,
     pub(super) denials: PermissionErrors,
@@ -93,10 +50,9 @@ pub(super) struct Api {
     pub(super) stream: String,
     /// The stream's domain. Empty if it has none or it is unknown.
     pub(super) domain: String,
-    /// Limits the memory used by concurrent reads of stored messages. One permit is one KiB.
-    room: Arc<Semaphore>,
-    /// See [`Self::for_command`].
-    pub(super) is_patient: bool,
+    /// Shared by all reads of stored messages, also on a second connection.
+    pub(super) reads: Arc<ReadWindow>,
+    probe: Arc<LatestProbe>,
 }
 
 impl Api {
@@ -105,49 +61,30 @@ impl Api {
         let prefix = if domain.is_empty() { DEFAULT_PREFIX.to_owned() } else { format!("$JS.{domain}.API") };
         let domain =
             if domain.is_empty() { client.server_info().domain.unwrap_or_default() } else { domain.to_owned() };
-        let room = Arc::new(Semaphore::new(limits::STREAM_READ_BYTES / KIB));
-        Self { client, denials, prefix, stream: stream.to_owned(), domain, room, is_patient: false }
-    }
-
-    /// Returns a client for a command, which has no later attempt and does not share its connection. A request does not
-    /// time out while data is still arriving, and a read of the stream is repeated after a timeout.
-    pub(super) fn for_command(self) -> Self {
-        Self { is_patient: true, ..self }
-    }
-
-    /// Completes when a response is overdue.
-    async fn overdue(&self) {
-        let statistics = self.client.statistics();
-        for _ in 0..MAX_TIMEOUT_PERIODS {
-            let before = statistics.in_bytes.load(Ordering::Relaxed);
-            tokio::time::sleep(API_TIMEOUT).await;
-            let received = statistics.in_bytes.load(Ordering::Relaxed) - before;
-            if !self.is_patient || received < MIN_BYTES_PER_PERIOD {
-                return;
-            }
+        Self {
+            client,
+            denials,
+            prefix,
+            stream: stream.to_owned(),
+            domain,
+            reads: Arc::default(),
+            probe: Arc::default(),
         }
     }
 
     /// Returns a client for another stream in the same domain.
     pub(super) fn for_stream(&self, name: &str) -> Self {
-        Self { stream: name.to_owned(), ..self.clone() }
+        Self { stream: name.to_owned(), probe: Arc::default(), ..self.clone() }
     }
 
     /// Returns a client for the same stream that uses another connection.
     pub(super) fn with_client(&self, client: Client, denials: PermissionErrors) -> Self {
-        Self { client, denials, ..self.clone() }
+        Self { client, denials, probe: Arc::default(), ..self.clone() }
     }
 
     /// Returns `{prefix}.{operation}.{stream}`.
     pub(super) fn subject(&self, operation: &str) -> String {
         format!("{}.{operation}.{}", self.prefix, self.stream)
-    }
-
-    /// Reserves `bytes` of the read budget, waiting until they are available.
-    pub(super) async fn room(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
-        let kib = bytes.min(limits::STREAM_READ_BYTES).div_ceil(KIB);
-        // The semaphore is never closed.
-        self.room.acquire_many(u32::try_from(kib).unwrap_or(u32::MAX)).await.ok()
     }
 
     /// Sends a request about the stream and decodes the response.
@@ -177,59 +114,8 @@ impl Api {
         subject: String,
         body: Bytes,
     ) -> Result<T, RequestError> {
-        let response = self.send(what, subject, body).await?;
-        let size = response.payload.len();
-        if size > limits::API_RESPONSE_BYTES && what != MSG_GET {
-            return Err(RequestError::InvalidResponse { what, detail: format!("too large ({size} bytes)") });
-        }
-        decode(what, &response.payload)
-    }
-
-    /// Sends a request and returns the raw response.
-    pub(super) async fn send(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, RequestError> {
-        let request = Request::new().payload(body).timeout(None);
-        let denied = self.denials.watch(&subject);
-        let response = tokio::select! {
-            biased;
-            response = self.client.send_request(subject, request) => response,
-            denied = denied => return Err(RequestError::Denied { denied }),
-            () = self.overdue() => return Err(RequestError::Timeout { what }),
-        };
-        response.map_err(|error| match error.kind() {
-            RequestErrorKind::TimedOut => RequestError::Timeout { what },
-            RequestErrorKind::NoResponders => self.no_responders(what),
-            RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
-                RequestError::Disconnected { what, detail: error.to_string() }
-            }
-        })
-    }
-
-    /// Sends a request that has several responses, each of which must arrive within [`API_TIMEOUT`]. The caller detects
-    /// the last one.
-    pub(super) async fn send_for_many(
-        &self,
-        what: &'static str,
-        subject: String,
-        body: Bytes,
-    ) -> Result<impl Stream<Item = Result<Message, RequestError>> + Send, RequestError> {
-        let lost = move |error: &dyn std::fmt::Display| RequestError::Disconnected { what, detail: error.to_string() };
-        let inbox = self.client.new_inbox();
-        let responses = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
-        let denied = Box::pin(self.denials.watch(&subject));
-        self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
-        Ok(stream::unfold((responses, denied), move |(mut responses, mut denied)| async move {
-            let response = tokio::select! {
-                biased;
-                response = responses.next() => match response {
-                    Some(response) if is_no_responders(&response) => Err(self.no_responders(what)),
-                    Some(response) => Ok(response),
-                    None => Err(lost(&"the subscription was closed")),
-                },
-                denied = &mut denied => Err(RequestError::Denied { denied }),
-                () = self.overdue() => Err(RequestError::Timeout { what }),
-            };
-            Some((response, (responses, denied)))
-        }))
+        let response = self.send(what, RequestKind::Small, subject, body).await?;
+        decode_small(what, &response.payload)
     }
 
     fn no_responders(&self, what: &'static str) -> RequestError {
@@ -261,29 +147,38 @@ impl Api {
 
     /// Like [`Self::stream_info`], but returns a follower's response if the leader gives none. Its state proves nothing.
     pub(super) async fn any_stream_info(&self) -> Result<StreamInfo, RequestError> {
-        let first: StreamInfo = self.stream_request(INFO, Bytes::new()).await?;
+        let began = Instant::now();
+        let response = self.send_info().await?;
+        let first: StreamInfo = decode_small(INFO, &response.payload)?;
         if first.is_from_leader() {
             return Ok(first);
         }
         // A replica that has just joined responds beside the leader, and may be faster every time.
-        let responses = self.send_for_many(INFO, self.subject(INFO), Bytes::new()).await?;
-        let from_leader =
-            responses.take_until(tokio::time::sleep(LEADER_WAIT)).take(MAX_REPLICAS).filter_map(|response| {
-                let info = response.and_then(|response| decode::<StreamInfo>(INFO, &response.payload));
-                std::future::ready(info.ok().filter(StreamInfo::is_from_leader))
-            });
-        Ok(std::pin::pin!(from_leader).next().await.unwrap_or(first))
+        Ok(self.leader_info_within(began.elapsed() + LEADER_WAIT).await.unwrap_or(first))
     }
 
-    /// Reads one message from the stream's leader. `request` is the body of `STREAM.MSG.GET`.
+    /// Checks that another stream exists and responds. The request is refused if only our own stream responds.
+    pub(super) async fn check_other_stream(&self, name: &str) -> Result<(), RequestError> {
+        let subject = self.for_stream(name).subject(INFO);
+        self.request::<IgnoredAny>(INFO, subject, Bytes::new()).await.map(drop)
+    }
+
+    /// Reads one message from the stream's leader. `request` is the body of `STREAM.MSG.GET`, and the message is
+    /// expected to have about `size` bytes.
     ///
     /// Call this only through a `StreamReader`, because the response can be too large for a leaf node connection.
-    pub(super) async fn get_message(&self, request: Value) -> Result<Option<InboundMessage>, RequestError> {
-        let _permit = self.room(self.client.max_payload()).await;
-        let found = match none_if_missing(
-            NO_MESSAGE_FOUND,
-            self.stream_request::<GetMessageResponse>(MSG_GET, request.to_string().into()).await,
-        ) {
+    pub(super) async fn get_message(
+        &self,
+        request: Value,
+        size: usize,
+    ) -> Result<Option<InboundMessage>, RequestError> {
+        let encoded_size = size.saturating_add(size / 3);
+        let reservation = self.reads.reserve(encoded_size, self.client.max_payload()).await;
+        let measurement = reservation.measure();
+        let response = self.send(MSG_GET, RequestKind::Read, self.subject(MSG_GET), request.to_string().into()).await?;
+        measurement.on_response(response.length);
+        measurement.finish();
+        let found = match none_if_missing(NO_MESSAGE_FOUND, decode::<GetMessageResponse>(MSG_GET, &response.payload)) {
             // Servers before 2.10 respond this way to a deleted sequence.
             Err(RequestError::Rejected { error, .. }) if error.code == 404 && error.err_code == 0 => None,
             response => response?,
@@ -292,13 +187,6 @@ impl Api {
             || RequestError::InvalidResponse { what: MSG_GET, detail: "the message is not valid base64".into() };
         found.map(|found| found.message.into_inbound().ok_or_else(invalid_base64)).transpose()
     }
-}
-
-/// Returns whether this is a "no responders" status. A stored message can carry the same status, but it also has a
-/// reply subject (from a consumer) or a sequence header (from a direct get).
-fn is_no_responders(response: &Message) -> bool {
-    let has_sequence = || response.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
-    response.status == Some(StatusCode::NO_RESPONDERS) && response.reply.is_none() && !has_sequence()
 }
 
 /// The response to `STREAM.MSG.GET`.
@@ -337,6 +225,15 @@ impl StoredMessage {
 #[derive(Deserialize)]
 struct ErrorResponse {
     error: ApiError,
+}
+
+/// Decodes a response that holds no stored message.
+fn decode_small<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, RequestError> {
+    let size = payload.len();
+    if size > limits::API_RESPONSE_BYTES {
+        return Err(RequestError::InvalidResponse { what, detail: format!("too large ({size} bytes)") });
+    }
+    decode(what, payload)
 }
 
 fn decode<T: DeserializeOwned>(what: &'static str, payload: &[u8]) -> Result<T, RequestError> {

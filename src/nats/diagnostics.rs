@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::HeaderMap;
 use bytes::Bytes;
@@ -29,8 +29,12 @@ use outboxd_core::inbox::rules::start::{Progress, StreamReads};
 use outboxd_core::jetstream::ack_validation::is_foreign_domain;
 use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
 
-/// How long to wait for the trace events of a test message, including those from behind a leaf node.
+/// How long the trace events of a test message may follow the response to a later request.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The newest messages are read in ranges of this length, and no range is begun after this time.
+const SAMPLE_RANGE: u64 = 20;
+const SAMPLE_TIME: Duration = Duration::from_secs(2);
 
 /// The state of the stream that the relay publishes to.
 #[derive(Clone, Debug)]
@@ -117,7 +121,8 @@ impl Inspector {
     ) -> Result<Option<StreamDiagnostics>, StreamReadError> {
         let api = self.api(settings);
         let found = none_if_missing(STREAM_NOT_FOUND, api.any_stream_info().await);
-        let found = found.map_err(|error| StreamReadError(stream_setup::describe_error(&error, settings)))?;
+        let found =
+            found.map_err(|error| StreamReadError::new(&error, stream_setup::describe_error(&error, settings)))?;
         let Some(info) = found else { return Ok(None) };
         Ok(Some(StreamDiagnostics {
             view: stream_setup::evaluate(&info, settings, &self.server_info(), false),
@@ -141,7 +146,6 @@ impl Inspector {
 
     fn api(&self, settings: &PublishSettings) -> Api {
         Api::new(self.client.clone(), self.permission_errors.clone(), &settings.stream.domain, &settings.stream.name)
-            .for_command()
     }
 
     /// Publishes a message to `subject` that the server traces but neither stores nor delivers.
@@ -178,13 +182,16 @@ impl Inspector {
             }
             Ok::<_, String>(())
         };
+        let overdue = async {
+            api.stream_info().await.map_err(|error| error.to_string())?;
+            tokio::time::sleep(TRACE_TIMEOUT).await;
+            Ok::<_, String>(())
+        };
         tokio::select! {
-            result = tokio::time::timeout(TRACE_TIMEOUT, listening) => match result {
-                Ok(Err(reason)) => Err(reason),
-                // A server on the route did not report.
-                Err(_) if !collector.here => Ok(TraceResult::Allowed),
-                Ok(Ok(())) | Err(_) => Ok(collector.result()),
-            },
+            biased;
+            result = listening => result.map(|()| collector.result()),
+            // A server on the route did not report.
+            result = overdue => result.map(|()| if collector.here { collector.result() } else { TraceResult::Allowed }),
             // This user may only publish to its event subjects and the API. Direct the trace to an allowed subject,
             // which at least tests the permission.
             _ = inbox_denied => {
@@ -269,7 +276,7 @@ impl Inspector {
         stream.is_some_and(|stream| ServerAge::of(&stream, &self.server_info()) == ServerAge::Before2_10)
     }
 
-    /// Returns the sequence and message ID of up to `count` of the newest messages.
+    /// Returns the sequence and message ID of up to `count` of the newest messages, or of fewer on a slow link.
     ///
     /// # Errors
     /// Fails if the stream cannot be read.
@@ -282,9 +289,17 @@ impl Inspector {
         let from = last_seq.saturating_sub(count).saturating_add(1).max(1);
         let reader = StreamReader::open(ReadContext::new(self.api(settings), self.nats.clone())).await?;
         let mut newest = Vec::new();
-        let on_entry =
-            |StreamEntry { message, .. }| newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
-        reader.scan(from..=last_seq, on_entry).await?;
+        let began = Instant::now();
+        for last in (from..=last_seq).rev().step_by(SAMPLE_RANGE as usize) {
+            let first = last.saturating_sub(SAMPLE_RANGE - 1).max(from);
+            let on_entry = |StreamEntry { message, .. }| {
+                newest.extend(msg_id(&message).map(|id| (message.stream_seq, id.to_owned())));
+            };
+            reader.scan(first..=last, on_entry).await?;
+            if began.elapsed() >= SAMPLE_TIME {
+                break;
+            }
+        }
         newest.sort_unstable();
         Ok(newest)
     }

@@ -15,12 +15,29 @@ pub(crate) struct Inspector {
 
 /// The stream could not be read. Holds a message for the user.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct StreamReadError(pub String);
+pub(crate) enum StreamReadError {
+    /// The server is reachable and does not serve the read, so waiting would not help.
+    #[error("{0}")]
+    Refused(String),
+    /// The link is down, or the stream has no leader. A later attempt may succeed.
+    #[error("{0}")]
+    Unanswered(String),
+}
+
+impl StreamReadError {
+    /// Classifies `cause`, which `message` describes.
+    pub(super) fn new(cause: &RequestError, message: String) -> Self {
+        if cause.is_refusal() { Self::Refused(message) } else { Self::Unanswered(message) }
+    }
+
+    pub(super) fn disconnected() -> Self {
+        Self::Unanswered("the connection was lost".into())
+    }
+}
 
 impl From<RequestError> for StreamReadError {
     fn from(error: RequestError) -> Self {
-        Self(format!("the stream cannot be read: {error}"))
+        Self::new(&error, format!("the stream cannot be read: {error}"))
     }
 }
 

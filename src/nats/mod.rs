@@ -9,7 +9,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `connect`, `reconnect` | opening a connection, and replacing it when it is lost |
-//! | `api`, `permissions` | JetStream API requests and the server's permission errors |
+//! | `api`, `permissions` | JetStream API requests, how long they wait, and the server's permission errors |
 //! | `stream_setup` | creating the stream and validating its configuration |
 //! | `publish` | publishing events and handling their acks |
 //! | `consume` | the durable pull consumer of an inbox |
@@ -70,8 +70,8 @@ pub struct PublishSettings {
     pub has_relay: bool,
 }
 
-/// How long a new configuration may take to connect and check its stream.
-const RECONFIGURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new configuration may take to connect and check its stream. Both have their own, shorter limits.
+const RECONFIGURE_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// A new broker configuration was rejected, and the previous one remains in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::config::Manage;
 use crate::limits;
 use crate::nats::api::{
-    API_TIMEOUT, Api, Cluster, RequestError, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing,
+    Api, Cluster, RequestError, SILENCE_TIMEOUT, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing,
 };
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::StreamCapabilities;
@@ -138,7 +138,8 @@ pub(super) async fn check_stream(
 /// Waits briefly for a daemon that is starting to read its pause.
 async fn is_unpaused(pause: &PauseProbe) -> bool {
     const POLL_INTERVAL: Duration = Duration::from_millis(5);
-    let deadline = tokio::time::Instant::now() + API_TIMEOUT;
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while pause().is_none() && tokio::time::Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -199,7 +200,7 @@ pub(super) fn describe_error(fault: &RequestError, settings: &PublishSettings) -
         RequestError::NoResponders { why, .. } => why.clone(),
         RequestError::Timeout { .. } => {
             format!(
-                "JetStream{location} does not respond within {API_TIMEOUT:?}: it is stalled, or the stream has no leader"
+                "JetStream{location} does not respond within {SILENCE_TIMEOUT:?}: it is stalled, or the stream has no leader"
             )
         }
         RequestError::Denied { denied } => denied.to_string(),

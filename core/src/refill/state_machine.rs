@@ -72,7 +72,7 @@ pub enum CheckInput {
     Waited,
     Obstructed(Obstacle),
     DatabaseFailed(StoreError),
-    /// The stream's messages cannot be read, for this reason.
+    /// The server refuses to read the stream's messages, for this reason. A read without a response is an [`Obstacle`].
     StreamFailed(String),
 }
 

@@ -2,7 +2,6 @@
 //! consumers, and whether another database publishes under the same source.
 
 use std::path::Path;
-use std::time::Duration;
 
 use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::{self, Context};
@@ -23,9 +22,6 @@ use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::sqlite::error::chain;
 use outboxd_core::suggest;
-
-/// The time limit for all NATS checks together.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The fraction of its limit at which a stream that rejects further messages counts as nearly full.
 const NEARLY_FULL: f64 = 0.8;
@@ -69,13 +65,7 @@ pub(super) fn check(
         Err(error) => return vec![Finding::fail("nats", error.message, "free up memory or threads")],
     };
     let mut findings = Vec::new();
-    let result = runtime.block_on(async {
-        tokio::time::timeout(CHECK_TIMEOUT, check_server(context, diagnostics, daemon, &mut findings)).await
-    });
-    if result.is_err() {
-        let detail = format!("the checks timed out after {} s", CHECK_TIMEOUT.as_secs());
-        findings.push(Finding::fail("nats", detail, "check the server and the network connection to it"));
-    }
+    runtime.block_on(check_server(context, diagnostics, daemon, &mut findings));
     findings
 }
 

@@ -96,6 +96,7 @@ catalog! {
     LockedLong: "locked_long", Locked, FAIL, Check::new("write lock", Warn), Some(Stalled);
     NatsUnavailable: "nats_unavailable", Nats, FAIL, Check::probed("nats", Warn), None;
     StreamLostEvents: "stream_lost_events", Nats, FAIL, Check::new("published events", Warn), Some(Warning);
+    StreamUnchecked: "stream_unchecked", Nats, WARN, Check::new("stream checks", Warn), Some(Warning);
     DiskLow: "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
     DiskFilling: "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
     WalKept: "wal_kept", Wal, WARN, Check::probed("write-ahead log", Warn), Some(Warning);

@@ -242,6 +242,7 @@ fn find_in_outbox<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
     }
     let lost = present(&problems.stream_lost);
     found.add_if(StreamLostEvents, lost, |why| outbox::stream_lost_events(why, problems.stream_loss_kind()));
+    found.add_if(StreamUnchecked, present(&problems.stream_unchecked), outbox::stream_unchecked);
     found.add_if(WalKept, present(&problems.wal_kept), database::wal_kept);
 }
 
@@ -350,6 +351,7 @@ fn find_in_inbox<'a>(status: &'a Status, found: &mut Found<'a>) {
             false => inbox::waiting(events, Some(&durable.counts.durable), reason),
         };
         found.add_if(InboxWaiting, present(&durable.consumer.trouble), describe);
+        found.add_if(StreamUnchecked, present(&durable.consumer.stream_unchecked), outbox::stream_unchecked);
         let until = durable.consumer.unread_until_seq;
         if until > 0 {
             found.add(InboxHistoryMissing, move || inbox::history_missing(&durable.counts.durable, until));

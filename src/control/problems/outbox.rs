@@ -30,6 +30,12 @@ pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
     Description::with_fix(headline, &format!("the {why}"), &loss_remedy(kind))
 }
 
+pub(super) fn stream_unchecked(why: &str) -> Description {
+    let fix = "let the NATS user read the stream (docs/security.md lists the permissions), or remove a message that is \
+               too large for the link, and then restart the daemon";
+    Description::with_fix("A safety check was skipped", why, fix)
+}
+
 pub(super) fn paused(until: Millis) -> Description {
     let end = PauseEnd::new(until);
     let resume = suggest!(Resume);

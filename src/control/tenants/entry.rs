@@ -57,12 +57,13 @@ pub(super) struct Remembered {
     pub(super) parked_aggregates: u64,
     stream_lost: String,
     stream_loss_kind: LossKind,
+    stream_unchecked: String,
 }
 
 impl Remembered {
     /// Returns the problems that outlast the opening.
     pub(super) fn problems(&self) -> DatabaseProblems {
-        let mut problems = DatabaseProblems::default();
+        let mut problems = DatabaseProblems { stream_unchecked: self.stream_unchecked.clone(), ..Default::default() };
         problems.set_stream_loss(self.stream_lost.clone(), self.stream_loss_kind);
         problems
     }
@@ -117,6 +118,7 @@ impl Entry {
             parked_aggregates: live.parked_aggregates.iter().sum(),
             stream_lost: live.problems.stream_lost.clone(),
             stream_loss_kind: live.problems.stream_loss_kind(),
+            stream_unchecked: live.problems.stream_unchecked.clone(),
         };
         self.remembered = (remembered != Remembered::default()).then(|| Box::new(remembered));
     }

@@ -3,12 +3,12 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use async_nats::{Client, Request};
+use async_nats::Client;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::nats::api::{self, API_TIMEOUT, Api, RequestError, StreamInfo};
+use crate::nats::api::{self, Api, RequestError, RequestKind, StreamInfo};
 use crate::nats::connect::PermissionErrors;
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::plan::{ConsumerConfig, ConsumerInfo, consumer_config, lower_to_limit};
@@ -100,15 +100,15 @@ impl DurableConsumer {
     /// reply to the last nak confirms all of them.
     pub(super) async fn nak_unacked(&self, consumer: &ConsumerInfo) -> Result<(), RequestError> {
         let Some(sequences) = consumer.unacked() else { return Ok(()) };
-        let lost = |detail: String| RequestError::Disconnected { what: "requesting redelivery", detail };
+        const WHAT: &str = "a request for redelivery";
+        let lost = |detail: String| RequestError::Disconnected { what: WHAT, detail };
         for seq in sequences.clone() {
             let reply = self.ack_subject(seq, consumer.delivered.consumer_seq);
             let nak = Bytes::from_static(b"-NAK");
             if seq < *sequences.end() {
                 self.api.client.publish(reply, nak).await.map_err(|e| lost(e.to_string()))?;
             } else {
-                let request = Request::new().payload(nak).timeout(Some(API_TIMEOUT));
-                self.api.client.send_request(reply, request).await.map_err(|e| lost(e.to_string()))?;
+                self.api.send(WHAT, RequestKind::Small, reply, nak).await?;
             }
         }
         Ok(())
@@ -119,7 +119,8 @@ impl DurableConsumer {
         if sequences.is_empty() {
             return Ok(());
         }
-        let lost = |detail: String| RequestError::Disconnected { what: "acking processed messages", detail };
+        const WHAT: &str = "an ack of processed messages";
+        let lost = |detail: String| RequestError::Disconnected { what: WHAT, detail };
         let last = *sequences.end();
         for seq in sequences {
             let ack = Bytes::from_static(b"+ACK");
@@ -127,13 +128,7 @@ impl DurableConsumer {
         }
         // The server does not reply to an ack for a message that is not pending. It does reply to a progress ack, which
         // has no effect here and confirms the acks before it.
-        let request = Request::new().payload(Bytes::from_static(b"+WPI")).timeout(Some(API_TIMEOUT));
-        self.api
-            .client
-            .send_request(self.ack_subject(last, 1), request)
-            .await
-            .map(drop)
-            .map_err(|e| lost(e.to_string()))
+        self.api.send(WHAT, RequestKind::Small, self.ack_subject(last, 1), Bytes::from_static(b"+WPI")).await.map(drop)
     }
 
     /// Returns the ack subject of a message. `delivery` is the consumer sequence.

@@ -1,8 +1,9 @@
 //! Consumes a stream for an inbox, using a durable pull consumer.
 //!
 //! Each inbox has its own connection, so a malformed message that breaks it does not affect the relay. When a session
-//! ends, the next one starts at the position recorded in the database (see `plan`) and reads any messages that the
-//! client cannot parse directly from the stream.
+//! ends, the next one starts at the position recorded in the database (see `plan`). If a session loses its connection
+//! before it has received any of a backlog, the next one first reads from the stream directly, because the client may be
+//! unable to parse the next message.
 //!
 //! The state appears in the status as `inbox_connected` and, while no messages can be received, `inbox_reason`.
 
@@ -190,9 +191,22 @@ impl ConsumeContext {
         self.status.update_inbox(&self.settings.inbox.durable, |status| status.unread_until_seq = until.unwrap_or(0));
     }
 
+    /// Shows in the status which check was skipped and why. An empty text ends the report.
+    pub(super) fn report_unchecked(&self, text: String) {
+        self.status.update_inbox(&self.settings.inbox.durable, |status| status.stream_unchecked = text);
+    }
+
     /// Shows in the status how many messages are pending or unacknowledged. `None` means that this is unknown.
     pub(super) fn report_lag(&self, lag: Option<u64>) {
         self.status.update_inbox(&self.settings.inbox.durable, |status| status.lag = lag);
+    }
+
+    /// Shows in the status what an inbox that is not pulling yet is waiting for.
+    pub(super) fn report_progress(&self, reason: &str) {
+        self.status.update_inbox(&self.settings.inbox.durable, |status| {
+            status.connected = false;
+            status.reason = reason.to_owned();
+        });
     }
 
     /// Updates the inbox status, and logs it if it has changed.
@@ -236,7 +250,6 @@ impl ConnectionHandler for ConsumeHandler {
         let end = session::run(&self.context, &mut self.history, client, events).await;
         let progressed = std::mem::take(&mut self.history.progressed);
         let SessionEnd::Lost { reason } = end else { return end };
-        // An unparsable message can end the client with an error or silence, so suspect one after any loss.
         self.history.connection_lost = true;
         if !progressed {
             return SessionEnd::Lost { reason };

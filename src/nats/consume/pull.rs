@@ -1,14 +1,17 @@
 //! The pull loop: requests messages, passes them to the inbox in batches, and acks them.
 //!
-//! The inbox holds at most two batches, and at most three more are collected or requested. Progress acks prevent the
-//! redelivery of slow batches. After two missed heartbeats, the session checks that the consumer still exists.
+//! The inbox holds at most two batches, and at most three more are collected or requested, plus what covers a long
+//! round trip. Progress acks prevent the redelivery of slow batches. After two missed heartbeats, the session checks that
+//! the consumer still exists.
 //!
 //! A session that receives nothing polls the consumer's state every few seconds, because the server does not notify
 //! clients of a pause, or of the backlog that grows behind a full inbox.
+//! After a quiet minute it polls once a minute, to spare a metered link.
 //! After a rejected request it reads the consumer's limits again, and ends if they do not explain the rejection.
 
 mod replay;
 mod requests;
+mod window;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::limits;
+use crate::nats::api::RequestError;
 use crate::nats::connect::ClientEvents;
 use crate::nats::consume::ConsumeContext;
 use crate::nats::consume::batch_size::BatchSize;
@@ -35,9 +39,12 @@ use outboxd_core::inbox::consumer::deliveries;
 use outboxd_core::inbox::types::AckAction;
 use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
 use requests::PullRequests;
+use window::PullWindow;
 
 /// Interval at which the consumer's state is read while no messages arrive.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval once the inbox has had nothing to do for this long.
+const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The server may respond to the first poll before it has registered the first pull request, so the second follows soon.
 const SECOND_POLL_DELAY: Duration = Duration::from_millis(500);
 /// The consumer is checked if nothing arrives for this long.
@@ -46,7 +53,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
 const ACK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for space in the client's send queue.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// This many consecutive failed checks end the session, which takes at most twice the silence timeout.
+/// This many consecutive failed checks end the session. A check without any response ends it at once.
 const MAX_FAILED_CHECKS: u32 = 2;
 /// Bounds of the timer interval.
 const MAX_TICK: Duration = Duration::from_secs(1);
@@ -87,6 +94,9 @@ pub(super) struct PullSession<'a> {
     flows: bool,
     paused: bool,
     next_poll: Instant,
+    last_poll: Instant,
+    /// When the session last had a message to work on, or else its start.
+    last_busy: Instant,
     /// The server's reason for rejecting a request that was within the known limits.
     rejection: Option<String>,
 }
@@ -95,6 +105,11 @@ type StepResult = Result<(), SessionEnd>;
 
 fn lost(reason: impl Into<String>) -> SessionEnd {
     SessionEnd::Lost { reason: reason.into() }
+}
+
+/// Ends the session because this session has not received a delivery. No later message may be applied before it.
+fn missed_delivery() -> SessionEnd {
+    lost("a delivery was lost or went to another client; resuming at the recorded position")
 }
 
 /// Ends the session because a pull request was rejected. The next session starts after a backoff.
@@ -119,7 +134,8 @@ impl<'a> PullSession<'a> {
         let messages = client.subscribe(format!("{inbox}.>")).await.map_err(|e| lost(e.to_string()))?;
         let now = Instant::now();
         let max_bytes = limits::INBOX_BATCH_BYTES.max(client.max_payload().saturating_mul(2));
-        let requests = PullRequests::new(ready.limits, max_bytes, now);
+        let window = PullWindow::new(2 * max_bytes, ready.message_size, ready.round_trip, ready.undelivered);
+        let requests = PullRequests::new(ready.limits, max_bytes, window, now);
         Ok(Self {
             context,
             durable,
@@ -139,6 +155,8 @@ impl<'a> PullSession<'a> {
             flows: false,
             paused: false,
             next_poll: now + SECOND_POLL_DELAY,
+            last_poll: now,
+            last_busy: now,
             rejection: None,
         })
     }
@@ -148,9 +166,13 @@ impl<'a> PullSession<'a> {
         let mut tick = tokio::time::interval(self.tick_interval());
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.pull().await?;
-        self.poll(history).await;
+        self.poll(history).await?;
         loop {
             self.handle_rejection().await?;
+            if self.ready.deliveries.skipped {
+                // Keep the link busy during the round trip of `verify_consumer_identity`.
+                self.pull().await?;
+            }
             self.deliver_batches().await?;
             self.show_lag();
             // Read this before pulling, so that a delay that ends in between still wakes the loop.
@@ -181,9 +203,19 @@ impl<'a> PullSession<'a> {
         Err(SessionEnd::Reconnect)
     }
 
-    /// Reads the consumer's state. A persistent failure is also detected as silence.
-    async fn poll(&mut self, history: &SessionHistory) {
-        let Ok(Some(consumer)) = self.durable.info().await else { return };
+    /// Requests the consumer's state. Returns `None` if the session is asked to stop first.
+    async fn consumer_info(&self) -> Option<Result<Option<ConsumerInfo>, RequestError>> {
+        self.context.stop.run_until_cancelled(self.durable.info()).await
+    }
+
+    /// Reads the consumer's state. Other persistent failures than a silent server are detected as missing heartbeats.
+    async fn poll(&mut self, history: &SessionHistory) -> StepResult {
+        self.last_poll = Instant::now();
+        let consumer = match self.consumer_info().await {
+            Some(Ok(Some(consumer))) => consumer,
+            Some(Err(error @ RequestError::Timeout { .. })) => return Err(lost(error.to_string())),
+            Some(Ok(None) | Err(_)) | None => return Ok(()),
+        };
         self.observe(&consumer);
         self.undelivered = Some(consumer.num_pending + self.awaiting_redelivery(&consumer));
         // The inbox counts as connected once the server has accepted a request, as shown by a message, a heartbeat or
@@ -191,6 +223,13 @@ impl<'a> PullSession<'a> {
         if history.direct_read_error.is_empty() && consumer.num_waiting > 0 {
             self.flows();
         }
+        Ok(())
+    }
+
+    /// Returns whether the consumer's state should be read, given that no message has arrived for a few seconds.
+    fn needs_poll(&self, now: Instant) -> bool {
+        let is_quiet = self.flows && now.duration_since(self.last_busy) >= QUIET_POLL_INTERVAL;
+        !is_quiet || now.duration_since(self.last_poll) >= QUIET_POLL_INTERVAL
     }
 
     /// Returns how many of the consumer's unacknowledged messages this session does not have.
@@ -239,7 +278,8 @@ impl<'a> PullSession<'a> {
     /// After a rejected request, continues under the consumer's new limits or ends the session.
     async fn handle_rejection(&mut self) -> StepResult {
         let Some(description) = self.rejection.take() else { return Ok(()) };
-        match self.durable.info().await {
+        let Some(info) = self.consumer_info().await else { return Ok(()) };
+        match info {
             Ok(Some(consumer)) if self.observe(&consumer) => Ok(()),
             Ok(Some(_)) => Err(rejected(&description)),
             Ok(None) => Err(lost("the consumer was deleted")),
@@ -269,13 +309,13 @@ impl<'a> PullSession<'a> {
         // Identify deliveries by their reply subject, because a publisher can put any status into a message.
         let reply = message.reply.take();
         let metadata = reply.as_ref().and_then(|reply| deliveries::parse(reply));
-        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message) };
+        let (Some(metadata), Some(reply)) = (metadata, reply) else { return self.on_status(&message, now) };
         self.paused = false;
         self.next_poll = now + POLL_INTERVAL;
         self.flows();
-        self.requests.on_delivered(message.length);
+        self.requests.on_delivered(message.length, metadata.pending, now);
         if !self.ready.deliveries.advance(metadata) {
-            return Err(lost("a delivery was lost or went to another client; resuming at the recorded position"));
+            return Err(missed_delivery());
         }
         self.undelivered = Some(metadata.pending);
         let inbound = InboundMessage {
@@ -291,10 +331,11 @@ impl<'a> PullSession<'a> {
     }
 
     /// Handles the server's replies to pull requests and acks.
-    fn on_status(&mut self, message: &Message) -> StepResult {
+    fn on_status(&mut self, message: &Message, now: Instant) -> StepResult {
         let description = message.description.as_deref().unwrap_or_default();
+        let header = |name: &str| Some(message.headers.as_ref()?.get(name)?.as_str());
         // An ended request reports its remaining messages and bytes in headers.
-        let remaining = |name: &str| message.headers.as_ref()?.get(name)?.as_str().parse::<usize>().ok();
+        let remaining = |name: &str| header(name)?.parse::<usize>().ok();
         let subject = message.subject.strip_prefix(self.inbox.as_str()).unwrap_or_default();
         match message.status.map(|status| status.as_u16()) {
             // The confirmation of an ack.
@@ -303,8 +344,15 @@ impl<'a> PullSession<'a> {
                     self.confirmations.retain(|(waiting, _)| *waiting > number);
                 }
             }
-            // A heartbeat, or a request that was filled.
-            Some(100) => self.flows(),
+            // A heartbeat, which follows the deliveries that it counts.
+            Some(100) => {
+                let last_delivery = header("Nats-Last-Consumer").and_then(|seq| seq.parse::<u64>().ok());
+                if last_delivery.is_some_and(|last| last >= self.ready.deliveries.next) {
+                    return Err(missed_delivery());
+                }
+                self.flows();
+            }
+            // A request that was filled.
             Some(409) if description.contains("Batch Completed") => {}
             Some(503) => {
                 return Err(lost(
@@ -318,7 +366,7 @@ impl<'a> PullSession<'a> {
                 self.flows();
             }
             Some(409) if description.contains("Exceeds MaxBytes") => {
-                self.requests.on_out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"));
+                self.requests.on_out_of_bytes(remaining("Nats-Pending-Messages"), remaining("Nats-Pending-Bytes"), now);
             }
             Some(409) if description.contains("Leadership Change") || description.contains("Server Shutdown") => {
                 tracing::debug!(description, "inbox: the server ended a pull request");
@@ -357,17 +405,22 @@ impl<'a> PullSession<'a> {
         }
     }
 
-    /// If sequences were skipped, checks that the consumer has not been re-created since the session started.
-    async fn verify_consumer_identity(&mut self) -> StepResult {
-        let ready = &mut self.ready;
-        if !std::mem::take(&mut ready.deliveries.skipped) {
-            return Ok(());
+    /// If sequences were skipped, checks that the consumer has not been re-created since the session started. Returns
+    /// `false` if the session is asked to stop first.
+    async fn verify_consumer_identity(&mut self) -> Result<bool, SessionEnd> {
+        if !self.ready.deliveries.skipped {
+            return Ok(true);
         }
-        match self.durable.info().await {
-            Ok(Some(consumer)) if consumer.created == ready.consumer_created => Ok(()),
-            Ok(_) => Err(lost("another client has re-created the consumer; resuming at the recorded position")),
-            Err(error) => Err(lost(error.to_string())),
+        match self.consumer_info().await {
+            None => return Ok(false),
+            Some(Ok(Some(consumer))) if consumer.created == self.ready.consumer_created => {}
+            Some(Ok(_)) => {
+                return Err(lost("another client has re-created the consumer; resuming at the recorded position"));
+            }
+            Some(Err(error)) => return Err(lost(error.to_string())),
         }
+        self.ready.deliveries.skipped = false;
+        Ok(true)
     }
 
     /// Passes the batches that are ready to the inbox.
@@ -375,7 +428,9 @@ impl<'a> PullSession<'a> {
         let batch = self.batch_size.get();
         while self.batches.has_batch_ready(batch) {
             // Check once per batch rather than once per message.
-            self.verify_consumer_identity().await?;
+            if !self.verify_consumer_identity().await? {
+                break;
+            }
             if self.batches.is_idle() {
                 self.batch_started = Instant::now();
             }
@@ -397,7 +452,7 @@ impl<'a> PullSession<'a> {
         Ok(())
     }
 
-    /// Sends a pull request if one is due.
+    /// Sends the pull requests that are due.
     async fn pull(&mut self) -> StepResult {
         let batch = self.batch_size.get();
         let now = Instant::now();
@@ -405,17 +460,19 @@ impl<'a> PullSession<'a> {
             return Ok(());
         }
         let was_open = self.requests.is_open();
-        let Some(request) = self.requests.next(batch, self.batches.collected(), now) else { return Ok(()) };
-        if !was_open {
-            // No request was open, so the silence so far was expected.
-            self.liveness.last_received = now;
+        while let Some(request) = self.requests.next(batch, self.batches.collected(), now) {
+            if !was_open {
+                // No request was open, so the silence so far was expected.
+                self.liveness.last_received = now;
+            }
+            let send = self.durable.api.client.publish_with_reply(
+                self.durable.subject("CONSUMER.MSG.NEXT"),
+                format!("{}.p.{}", self.inbox, request.tag),
+                request.body.to_string().into(),
+            );
+            send_with_timeout(send).await?;
         }
-        let send = self.durable.api.client.publish_with_reply(
-            self.durable.subject("CONSUMER.MSG.NEXT"),
-            format!("{}.p.{}", self.inbox, request.tag),
-            request.body.to_string().into(),
-        );
-        send_with_timeout(send).await
+        Ok(())
     }
 
     /// Acks or terminates the messages of a batch according to the inbox's result.
@@ -431,6 +488,7 @@ impl<'a> PullSession<'a> {
         };
         history.progressed = true;
         let now = Instant::now();
+        self.last_busy = now;
         self.batch_size.record(replies.len(), now - std::mem::replace(&mut self.batch_started, now));
         let last = replies.len().saturating_sub(1);
         let confirm = format!("{}.a.{batch_id}", self.inbox);
@@ -453,6 +511,9 @@ impl<'a> PullSession<'a> {
 
     async fn on_tick(&mut self, history: &mut SessionHistory) -> StepResult {
         let now = Instant::now();
+        if !self.batches.is_idle() {
+            self.last_busy = now;
+        }
         self.send_progress_acks(now).await?;
         let unconfirmed = self.confirmations.front().is_some_and(|(_, until)| now > *until);
         let silent = self.requests.is_open() && now.duration_since(self.liveness.last_received) > SILENCE_TIMEOUT;
@@ -460,7 +521,9 @@ impl<'a> PullSession<'a> {
             self.check_consumer(silent).await?;
         } else if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
-            self.poll(history).await;
+            if self.needs_poll(now) {
+                self.poll(history).await?;
+            }
             self.follow_replay_when_idle(history).await?;
         }
         self.confirmations.retain(|(_, until)| now <= *until);
@@ -486,7 +549,8 @@ impl<'a> PullSession<'a> {
 
     /// Checks that the consumer still exists and that the server responds.
     async fn check_consumer(&mut self, silent: bool) -> StepResult {
-        let reason = match self.durable.info().await {
+        let Some(info) = self.consumer_info().await else { return Ok(()) };
+        let reason = match info {
             Ok(Some(consumer)) if silent => {
                 self.requests.on_ended(None);
                 match consumer.config.pull_limits.waiting().filter(|max| consumer.num_waiting >= *max as u64) {
@@ -498,6 +562,7 @@ impl<'a> PullSession<'a> {
             }
             Ok(Some(_)) => return Ok(()),
             Ok(None) => return Err(lost("the consumer was deleted")),
+            Err(error @ RequestError::Timeout { .. }) => return Err(lost(error.to_string())),
             Err(error) => error.to_string(),
         };
         self.liveness.failed_checks += 1;

@@ -7,13 +7,14 @@
 //! - A message is acked only after the inbox has committed it.
 //! - Every ack is either confirmed by the server or followed by a check of the consumer.
 //! - Messages that a session loses are redelivered, because the next session starts at the database's position.
+//! - A check of the stream is skipped only if the server refuses the read, and the status then says so.
 //! - During a replay, a session starts at its cursor instead, after the same check of the position.
 
 mod direct_read;
 mod replay;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_nats::{Client, Event};
 
@@ -25,26 +26,29 @@ use crate::nats::consume::expiry_warning::ExpiryWarning;
 use crate::nats::consume::plan::{self, ConsumerConfig, ConsumerInfo, PullLimits, Refusal, ServerAge, StartPlan};
 use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
-use crate::nats::read::{ReadContext, StreamReader};
+use crate::nats::read::{FailedReads, ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::consumer::deliveries::DeliveryTracker;
 use outboxd_core::inbox::rules::start::StreamReads;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{Backlog, MessageMarker};
+use outboxd_core::link;
 
 /// How long to wait for the results of open batches after the connection was lost.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// After this many failed checks for a rollback in a row, a session starts without the check. A stream that this daemon
-/// cannot read must not stop the inbox for good.
-const MAX_FAILED_CHECKS: u32 = 3;
+/// How long the setup may continue after a request to stop, so that it does not end between two changes of the consumer.
+const SETUP_GRACE: Duration = Duration::from_secs(3);
 
 /// State that carries over from one session to the next.
 #[derive(Debug, Default)]
 pub(super) struct SessionHistory {
-    /// The previous session lost its connection, possibly because of an unparsable message.
+    /// The previous session lost its connection, and possibly some acks.
     pub(super) connection_lost: bool,
+    /// That session had a backlog and processed none of it. An unparsable message ends the client with an error or with
+    /// silence, so this is the only sign of one.
+    suspects_unparsable: bool,
     /// The inbox has processed messages since this flag was last reset.
     pub(super) progressed: bool,
     /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
@@ -52,28 +56,21 @@ pub(super) struct SessionHistory {
     /// The configuration of a consumer that was deleted for re-creation, kept until its replacement exists.
     replaced: Option<ConsumerConfig>,
     expiry_warning: ExpiryWarning,
-    /// The number of checks for a rollback that have failed in a row.
-    failed_checks: u32,
+    failed_reads: FailedReads,
+    /// Why the messages that the consumer had passed over before its filter was widened could not be read.
+    passed_over_refusal: Option<RequestError>,
+    /// Why the last check for a rollback was skipped.
+    rollback_refusal: Option<RequestError>,
 }
 
 impl SessionHistory {
-    /// Notes that the message at the position cannot be read. Fails the session if another attempt may succeed.
-    fn on_failed_check(&mut self, durable: &str, fault: RequestError) -> Result<(), SessionEnd> {
-        if self.failed_checks >= MAX_FAILED_CHECKS {
-            return Ok(());
+    /// Describes the checks that were skipped, or returns an empty text.
+    fn skipped_checks(&self, durable: &str) -> String {
+        match (&self.passed_over_refusal, &self.rollback_refusal) {
+            (Some(why), _) => format!("inbox {durable} may have skipped events when its filter was widened: {why}"),
+            (None, Some(why)) => format!("inbox {durable} runs without its check for a rollback of the stream: {why}"),
+            (None, None) => String::new(),
         }
-        let is_lasting = matches!(fault, RequestError::Denied { .. } | RequestError::Incomplete { .. });
-        self.failed_checks = if is_lasting { MAX_FAILED_CHECKS } else { self.failed_checks + 1 };
-        if self.failed_checks < MAX_FAILED_CHECKS {
-            return Err(failed(format!("cannot check whether the stream has lost messages: {fault}")));
-        }
-        tracing::warn!(
-            durable,
-            %fault,
-            "inbox: cannot check whether the stream has lost messages; until the stream can be read, a power failure at \
-             the NATS server can make the inbox skip events"
-        );
-        Ok(())
     }
 }
 
@@ -85,9 +82,18 @@ pub(super) async fn run(
     mut events: ClientEvents,
 ) -> SessionEnd {
     let durable = DurableConsumer::new(client, events.permission_errors.clone(), &context.settings);
-    let read_context = ReadContext::new(durable.api.clone(), context.settings.nats.clone());
+    let read_context =
+        ReadContext::after(durable.api.clone(), context.settings.nats.clone(), history.failed_reads.clone());
     let mut setup = SessionSetup { context, settings: &context.settings, durable, read_context, history };
-    let ready = match setup.prepare().await {
+    let stopped = async {
+        context.stop.cancelled().await;
+        tokio::time::sleep(SETUP_GRACE).await;
+    };
+    let prepared = tokio::select! {
+        prepared = setup.prepare() => prepared,
+        () = stopped => Err(SessionEnd::Stopped),
+    };
+    let ready = match prepared {
         Ok(ready) => ready,
         Err(end) => return with_server_errors(end, &mut events),
     };
@@ -97,6 +103,8 @@ pub(super) async fn run(
             return SessionEnd::Lost { reason: "the connection was lost".into() };
         }
     }
+    let has_backlog = ready.undelivered > 0;
+    let progressed_before = std::mem::take(&mut setup.history.progressed);
     let mut session = match PullSession::start(context, setup.durable, ready, events).await {
         Ok(session) => session,
         Err(end) => return end,
@@ -107,6 +115,11 @@ pub(super) async fn run(
         // The batches that the inbox still holds determine where the next session starts.
         let _ = tokio::time::timeout(RESULT_TIMEOUT, session.await_results(history)).await;
     }
+    if history.progressed {
+        history.direct_read_error.clear();
+    }
+    history.suspects_unparsable = matches!(end, SessionEnd::Lost { .. }) && has_backlog && !history.progressed;
+    history.progressed |= progressed_before;
     end
 }
 
@@ -123,6 +136,12 @@ pub(super) struct SessionStart {
     /// The consumer's creation time.
     pub(super) consumer_created: String,
     pub(super) limits: PullLimits,
+    /// The messages that the consumer has to deliver, or to deliver again.
+    pub(super) undelivered: u64,
+    /// The mean size of the stream's messages.
+    pub(super) message_size: usize,
+    /// How long the last request of the setup took.
+    pub(super) round_trip: Duration,
     /// The replay at whose cursor the session has started.
     pub(super) replay: Option<Replay>,
 }
@@ -185,11 +204,14 @@ struct RecordedStart {
 impl SessionSetup<'_> {
     /// Brings the database position and the consumer into agreement before the first pull.
     async fn prepare(&mut self) -> Result<SessionStart, SessionEnd> {
-        if self.history.connection_lost {
-            self.recover().await?;
-            self.history.connection_lost = false;
-        }
         let mut start = self.record_start().await?;
+        let may_need_acks = self.history.connection_lost && start.stream.retains_until_acked();
+        if may_need_acks || self.history.suspects_unparsable {
+            self.recover(&start).await?;
+            start = self.record_start().await?;
+        }
+        self.history.connection_lost = false;
+        self.history.suspects_unparsable = false;
         if self.end_exhausted_replay(&start).await? {
             start = self.record_start().await?;
         }
@@ -219,7 +241,11 @@ impl SessionSetup<'_> {
             1
         };
         self.history.replaced = None;
+        self.context.report_unchecked(self.history.skipped_checks(&self.settings.inbox.durable));
+        let asked = Instant::now();
         let consumer = self.durable.info().await?.unwrap_or_default();
+        let round_trip = asked.elapsed();
+        let mean_size = stream.state.bytes / stream.state.messages.max(1);
         let limits = consumer.config.limits().join(", ");
         if !limits.is_empty() {
             tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
@@ -235,6 +261,9 @@ impl SessionSetup<'_> {
             after: plan.start_after,
             covers_stream,
             deliveries: DeliveryTracker { next, newest: plan.start_after, skipped: false },
+            undelivered: consumer.num_pending + consumer.num_ack_pending,
+            message_size: usize::try_from(mean_size).unwrap_or(usize::MAX),
+            round_trip,
             consumer_created: consumer.created,
             limits: consumer.config.pull_limits,
             replay,
@@ -288,7 +317,7 @@ impl SessionSetup<'_> {
             self.context.sink.set_position(progress).await.map_err(position_error)?;
         }
         self.context.report_unread(plan.unread_until);
-        if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await {
+        if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await? {
             self.context.sink.report_loss();
         }
         let obstacle = stream.retains_until_acked().then_some(Interruption::StreamDropsMessages);
@@ -299,13 +328,14 @@ impl SessionSetup<'_> {
         Ok(RecordedStart { stream, consumer, plan, replay })
     }
 
-    /// Moves the position past any message that may have broken the previous connection.
-    async fn recover(&mut self) -> Result<(), SessionEnd> {
-        let start = self.record_start().await?;
+    /// Moves the position past a message that may have broken the previous connection, and repeats a work queue's acks.
+    async fn recover(&mut self, start: &RecordedStart) -> Result<(), SessionEnd> {
         // Reading the stream directly would bypass a pause.
         let is_paused = start.consumer.as_ref().is_some_and(|consumer| consumer.paused);
-        let after = start.plan.start_after;
-        let position = if is_paused { after } else { self.read_directly(&start, after.saturating_add(1)).await? };
+        let mut position = start.plan.start_after;
+        if self.history.suspects_unparsable && !is_paused {
+            position = self.read_past_unparsable(start).await?;
+        }
         if start.stream.retains_until_acked() {
             self.ack_processed(start.consumer.as_ref(), position).await;
         }
@@ -344,14 +374,24 @@ impl SessionSetup<'_> {
     }
 
     /// Returns whether the message after `seq` has been removed. A later one would show that too, but none may come.
-    async fn lacks_next(&self, stream: &StreamInfo, seq: u64) -> bool {
-        if stream.retains_until_acked() || stream.state.last_seq <= seq {
-            return false;
+    async fn lacks_next(&self, stream: &StreamInfo, seq: u64) -> Result<bool, RequestError> {
+        let state = &stream.state;
+        if stream.retains_until_acked() || state.last_seq <= seq {
+            return Ok(false);
+        }
+        if state.first_seq > seq + 1 {
+            return Ok(true);
+        }
+        let has_gaps = state.messages <= state.last_seq - state.first_seq;
+        if !has_gaps {
+            return Ok(false);
         }
         let reader = StreamReader::new(self.read_context.clone(), stream.clone());
-        stream.state.first_seq > seq + 1
-            || stream.state.messages <= stream.state.last_seq - stream.state.first_seq
-                && reader.first(seq + 1, ">").await.is_ok_and(|next| next.is_none())
+        match reader.first(seq + 1, ">").await {
+            Ok(next) => Ok(next.is_none()),
+            Err(fault) if fault.is_refusal() => Ok(false),
+            Err(fault) => Err(fault),
+        }
     }
 
     async fn stream_info(&self) -> Result<StreamInfo, SessionEnd> {
@@ -370,35 +410,46 @@ impl SessionSetup<'_> {
         let mut reads = StreamReads::new();
         loop {
             let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())?;
-            let Some(seq) = plan.wanted_read else { return Ok((consumer, plan)) };
-            match reader.first(seq, ">").await {
+            let Some(seq) = plan.wanted_read else {
+                self.history.rollback_refusal = None;
+                return Ok((consumer, plan));
+            };
+            match self.explain_if_slow(reader.first(seq, ">")).await {
                 Ok(found) => reads.insert(seq, found.map(|entry| MessageMarker::of(&entry.message))),
-                Err(fault) if reads.is_empty() && !matches!(fault, RequestError::Disconnected { .. }) => {
-                    self.history.on_failed_check(&inbox.durable, fault)?;
+                // A later read follows a sign of a rollback. The inbox would skip events if it started without it.
+                Err(fault) if fault.is_refusal() && reads.is_empty() => {
+                    self.on_rollback_check_refused(fault);
                     return Ok((consumer, plan));
                 }
-                Err(fault) => return Err(fault.into()),
+                Err(fault) => {
+                    return Err(failed(format!("cannot check whether the stream has lost messages: {fault}")));
+                }
             };
-            self.history.failed_checks = 0;
         }
+    }
+
+    /// Runs a read of the check for a rollback, and names the check in the status if the read is slow.
+    async fn explain_if_slow<T>(&self, read: impl Future<Output = T>) -> T {
+        let mut read = std::pin::pin!(read);
+        if let Ok(result) = tokio::time::timeout(link::TARGET_DELAY, &mut read).await {
+            return result;
+        }
+        self.context.report_progress("checking whether the stream has lost messages");
+        read.await
+    }
+
+    fn on_rollback_check_refused(&mut self, fault: RequestError) {
+        if self.history.rollback_refusal.is_none() {
+            tracing::warn!(
+                durable = self.settings.inbox.durable,
+                %fault,
+                "inbox: cannot check whether the stream has lost messages; until the stream can be read, a power \
+                 failure at the NATS server can make the inbox skip events"
+            );
+        }
+        self.history.rollback_refusal = Some(fault);
     }
 }
 
 /// The reason given when the consumer actor exits while holding a batch, or the database rejects the whole batch.
 pub(super) const LOST_BATCH: &str = "the inbox could not process a batch; it will be redelivered";
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn check_for_a_rollback_is_given_up_only_if_it_keeps_failing() {
-        let timeout = || RequestError::Timeout { what: "STREAM.MSG.GET" };
-        let mut history = SessionHistory::default();
-        let starts = [(); 4].map(|()| history.on_failed_check("hub", timeout()).is_ok());
-        assert_eq!(starts, [false, false, true, true]);
-
-        let too_large = RequestError::Incomplete { why: "too large".into() };
-        assert!(SessionHistory::default().on_failed_check("hub", too_large).is_ok());
-    }
-}

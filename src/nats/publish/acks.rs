@@ -46,7 +46,7 @@ impl PublishSession {
         };
         match ack.classify(&self.settings.stream.name, count, &self.validator, self.pipeline.sent(), now.into_std()) {
             AckStatus::Stored => self.on_stored(id, ack.seq, DuplicateStatus::New, now),
-            AckStatus::NeedsVerification(duplicate) => self.start_comparison(id, ack.seq, duplicate),
+            AckStatus::NeedsVerification(duplicate) => self.start_comparison(id, ack.seq, duplicate, now),
             AckStatus::Rejected(error, result) => self.on_rejection(id, &error, result),
             AckStatus::Unrelated(detail) => {
                 self.set_timeout_detail(id, detail);
@@ -134,14 +134,18 @@ impl PublishSession {
     }
 
     /// Starts reading the message at the sequence of a duplicate or implausible ack, to compare it with what was sent.
-    fn start_comparison(&mut self, id: u64, seq: u64, duplicate: DuplicateStatus) {
+    fn start_comparison(&mut self, id: u64, seq: u64, duplicate: DuplicateStatus, now: Instant) {
         let Some(request) =
             self.pipeline.in_flight_mut(id).filter(|request| request.comparisons < limits::SUSPICIOUS_ACKS)
         else {
             return;
         };
         request.comparisons += 1;
+        request.is_comparing = true;
         let message = request.message.clone();
+        if duplicate != DuplicateStatus::New {
+            self.health.on_reply(now);
+        }
         let context = self.read_context.clone();
         let permits = self.comparison_permits.clone();
         self.tasks.push(Box::pin(async move {
@@ -158,6 +162,9 @@ impl PublishSession {
         status: DuplicateStatus,
         result: Result<MessageComparison, RequestError>,
     ) {
+        if let Some(request) = self.pipeline.in_flight_mut(id) {
+            request.is_comparing = false;
+        }
         match result.map(|compared| compared.verify_ack(seq, status, self.validator.highest_known_seq())) {
             Ok(AckVerification::Stored(duplicate)) => self.on_stored(id, seq, duplicate, Instant::now()),
             Ok(AckVerification::Unconfirmed(duplicate)) => {

@@ -124,6 +124,8 @@ pub(super) struct InFlightRequest {
     pub(super) timeout_detail: Option<String>,
     /// How many acks for this request have required reading the stream.
     pub(super) comparisons: u32,
+    /// Whether one of these reads is in progress.
+    pub(super) is_comparing: bool,
 }
 
 /// All unfinished publish requests of one connection.
@@ -318,6 +320,7 @@ impl Pipeline {
                 size,
                 timeout_detail: None,
                 comparisons: 0,
+                is_comparing: false,
             });
         }
         SendResult::Sent
@@ -427,10 +430,12 @@ impl Pipeline {
     /// Returns the deadline and ID of the oldest in-flight request.
     ///
     /// Messages are stored in the order in which they were sent. Unless a later one has been stored, this one may still
-    /// be queued behind a slow link or disk, so its deadline is extended while acks keep arriving.
+    /// be queued behind a slow link or disk, so its deadline is extended while acks keep arriving. The same holds for the
+    /// read that verifies its ack.
     fn first_expiry(&self, last_ack: Instant) -> Option<(Instant, u64)> {
-        let (id, &InFlightRequest { expires: at, .. }) = self.in_flight.iter().next()?;
-        Some((if id < self.last_stored_id { at } else { at.max(last_ack + self.ack_wait) }, id))
+        let (id, &InFlightRequest { expires: at, is_comparing, .. }) = self.in_flight.iter().next()?;
+        let was_overtaken = id < self.last_stored_id && !is_comparing;
+        Some((if was_overtaken { at } else { at.max(last_ack + self.ack_wait) }, id))
     }
 
     /// Returns when [`Pipeline::expire`] should be called next.

@@ -35,8 +35,8 @@ use crate::nats::publish::acks::UnconfirmedAck;
 use crate::nats::publish::pipeline::{Pipeline, SendProgress, Submission};
 use crate::nats::publish::session_state::{CheckSchedule, PublishHealth, SessionState};
 use crate::nats::publish::worker::{self, StateReporter};
-use crate::nats::read::ReadContext;
 use crate::nats::read::lookup;
+use crate::nats::read::{FailedReads, ReadContext};
 use crate::nats::reconnect::SessionEnd;
 use crate::nats::stream_setup::{self, StreamView};
 use crate::ports::{LookupError, LookupRequest, LookupResponse};
@@ -69,6 +69,9 @@ const MAX_COMPARISONS: usize = 64;
 
 /// A connection whose reply inbox is denied is replaced after this many stream checks, at four per second.
 const MAX_CHECKS_WITHOUT_INBOX: u64 = 40;
+
+/// How long the server's size limits may take to check. Each of two probes needs about ten round trips.
+const LIMITS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of one of the session's background tasks.
 pub(super) enum TaskResult {
@@ -141,13 +144,15 @@ impl PublishSession {
         settings: Arc<PublishSettings>,
         mut inputs: SessionInputs,
         limits: &mut ProtocolLimits,
+        failed_reads: FailedReads,
     ) -> SessionEnd {
         let inbox = format!("{}.", client.new_inbox());
         let subscribed = client.subscribe(format!("{inbox}*")).await;
         let announced = client.subscribe(format!("{STREAM_CREATED}{}", settings.stream.name)).await;
         let denials = inputs.events.permission_errors.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
-        let mut session = Self::new(api, owner, settings, inbox, std::mem::take(limits));
+        let read_context = ReadContext::after(api, settings.nats.clone(), failed_reads);
+        let mut session = Self::new(read_context, owner, settings, inbox, std::mem::take(limits));
         let end = match (subscribed, announced) {
             (Ok(mut acks), Ok(mut creations)) => session.event_loop(&mut inputs, &mut acks, &mut creations).await,
             (Err(error), _) | (_, Err(error)) => SessionEnd::Lost { reason: error.to_string() },
@@ -161,13 +166,13 @@ impl PublishSession {
     }
 
     fn new(
-        api: Api,
+        read_context: Arc<ReadContext>,
         reporter: StateReporter,
         settings: Arc<PublishSettings>,
         inbox: String,
         limits: ProtocolLimits,
     ) -> Self {
-        let read_context = ReadContext::new(api.clone(), settings.nats.clone());
+        let api = &read_context.api;
         let client = api.client.clone();
         let now = Instant::now();
         Self {
@@ -313,11 +318,14 @@ impl PublishSession {
             }
             // Dropping the submission reports its requests as not sent.
             SessionCommand::Publish { .. } => {}
-            SessionCommand::LookUp(requests, reply) => {
+            SessionCommand::LookUp(requests, mut reply) => {
                 let lookup = lookup::look_up(self.read_context.clone(), requests);
                 tokio::spawn(async move {
-                    // The caller may have stopped waiting.
-                    let _ = reply.send(lookup.await);
+                    tokio::select! {
+                        // The caller may have stopped waiting.
+                        result = lookup => drop(reply.send(result)),
+                        () = reply.closed() => {}
+                    }
                 });
             }
             SessionCommand::ThrottleBacklogs => self.pipeline.throttle.engage(Instant::now()),
@@ -373,7 +381,7 @@ impl PublishSession {
         };
         self.checked_max_payload = Some(self.client.max_payload());
         // The time limit ensures that the requests complete even if no server responds.
-        let current = probe::current_limits(self.settings.nats.clone(), probes, self.settings.ack_wait);
+        let current = probe::current_limits(self.settings.nats.clone(), probes, LIMITS_TIMEOUT);
         self.tasks.push(Box::pin(async move {
             sleep(limits::PROBE_INTERVAL).await;
             TaskResult::Limits(current.await)

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::config::Nats;
 use crate::nats::connect::{ClientEvents, probe};
 use crate::nats::publish::session::{PublishSession, SessionCommand, SessionInputs};
+use crate::nats::read::FailedReads;
 use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
 use crate::nats::stream_setup::{StreamFinding, StreamView};
 use crate::nats::{PauseProbe, PublishSettings};
@@ -311,8 +312,13 @@ impl PublishWorker {
         let may_refill = settings.stream.refill;
         let reporter =
             StateReporter { shared: shared.clone(), worker_id, generation: 0, session, may_refill, takeover };
-        let mut handler =
-            PublishHandler { reporter, settings, drain: stop.drain.clone(), limits: ProtocolLimits::default() };
+        let mut handler = PublishHandler {
+            reporter,
+            settings,
+            drain: stop.drain.clone(),
+            limits: ProtocolLimits::default(),
+            failed_reads: FailedReads::default(),
+        };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
             reconnect::run(&mut handler, &stop, None);
             handler.report_down(STOPPED.into());
@@ -346,6 +352,7 @@ struct PublishHandler {
     settings: Arc<PublishSettings>,
     drain: CancellationToken,
     limits: ProtocolLimits,
+    failed_reads: FailedReads,
 }
 
 impl ConnectionHandler for PublishHandler {
@@ -369,7 +376,16 @@ impl ConnectionHandler for PublishHandler {
         self.reporter.session = session;
         self.reporter.generation = self.reporter.shared.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let inlets = SessionInputs { commands, events, drain: self.drain.clone() };
-        PublishSession::run(client, self.reporter.clone(), self.settings.clone(), inlets, &mut self.limits).await
+        let failed_reads = self.failed_reads.clone();
+        PublishSession::run(
+            client,
+            self.reporter.clone(),
+            self.settings.clone(),
+            inlets,
+            &mut self.limits,
+            failed_reads,
+        )
+        .await
     }
 
     fn report_down(&self, reason: String) {

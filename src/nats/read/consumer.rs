@@ -15,15 +15,16 @@ use serde_json::json;
 
 use super::page::{ALL_SUBJECTS, PageRead, StreamEntry, stored_headers};
 use super::route::MAX_SUBJECT_LEN;
-use crate::nats::api::{Api, RequestError, nanos};
+use crate::nats::api::{Api, Measurement, RequestError, nanos};
 use outboxd_core::jetstream::inbound::InboundMessage;
 
 pub(super) const CREATE: &str = "CONSUMER.CREATE";
 const NEXT: &str = "CONSUMER.MSG.NEXT";
 const DELETE: &str = "CONSUMER.DELETE";
 
-/// The server removes a consumer that we could not delete after this time.
-const INACTIVE_THRESHOLD: Duration = Duration::from_secs(5);
+/// The server removes a consumer that we could not delete after this time. The pull must arrive earlier, also on a slow
+/// link.
+const INACTIVE_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// The size of the omitted payload, appended by the server.
 const PAYLOAD_SIZE: &str = "Nats-Msg-Size";
@@ -78,20 +79,29 @@ impl TemporaryConsumer {
         Ok(Self { name, content, available })
     }
 
+    /// Returns the byte limit of a pull, which fits the largest message. The server counts both subjects too.
+    pub(super) fn max_bytes(api: &Api) -> usize {
+        api.client.max_payload() + 2 * MAX_SUBJECT_LEN
+    }
+
     /// Reads up to `limit` messages into the page.
-    pub(super) async fn pull(&self, api: &Api, page: &mut PageRead<'_>, limit: usize) -> Result<(), RequestError> {
+    pub(super) async fn pull(
+        &self,
+        api: &Api,
+        page: &mut PageRead<'_>,
+        limit: usize,
+        measurement: Measurement<'_>,
+    ) -> Result<(), RequestError> {
         let count = page.remaining().min(limit).min(self.available);
         if count == 0 {
             return Ok(());
         }
-        // The server counts the subject and the reply subject too.
-        let max_bytes = api.client.max_payload() + 2 * MAX_SUBJECT_LEN;
-        let _permit = api.room(max_bytes).await;
-        let request = json!({ "batch": count, "max_bytes": max_bytes, "no_wait": true }).to_string();
+        let request = json!({ "batch": count, "max_bytes": Self::max_bytes(api), "no_wait": true }).to_string();
         let subject = format!("{}.{}", api.subject(NEXT), self.name);
         let mut responses = pin!(api.send_for_many(NEXT, subject, request.into()).await?);
         for number in (1..).take(count) {
             let Some(response) = responses.next().await.transpose()? else { break };
+            measurement.on_response(response.length);
             match self.parse(&response, &api.stream) {
                 Some((delivery, entry)) if delivery == number => page.push(entry),
                 // A delivery was lost.
@@ -110,6 +120,7 @@ impl TemporaryConsumer {
                 break;
             }
         }
+        measurement.finish();
         Ok(())
     }
 

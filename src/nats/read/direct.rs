@@ -10,9 +10,10 @@ use async_nats::Message;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 
-use super::page::{PageRead, StreamEntry, stored_headers};
+use super::CONCURRENCY;
+use super::page::{PageRead, PageSize, StreamEntry, stored_headers};
 use crate::limits;
-use crate::nats::api::{Api, RequestError, unix_nanos};
+use crate::nats::api::{Api, RequestError, RequestKind, unix_nanos};
 use outboxd_core::jetstream::inbound::InboundMessage;
 
 const DIRECT_GET: &str = "DIRECT.GET";
@@ -30,27 +31,29 @@ const PREVIOUS: &str = "Nats-Last-Sequence";
 const ADDED: &[&str] = &[STREAM, SUBJECT, SEQUENCE, TIME];
 const ADDED_IN_BATCH: &[&str] = &[STREAM, SUBJECT, SEQUENCE, TIME, PREVIOUS, "Nats-Num-Pending"];
 
-/// Reads one message. Returns `None` if no replica of our stream returned one.
-pub(super) async fn get(api: &Api, request: Value) -> Result<Option<StreamEntry>, RequestError> {
-    parse(api.send(DIRECT_GET, api.subject(DIRECT_GET), request.to_string().into()).await?, &api.stream, ADDED)
+/// Reads one message of about `size` bytes. Returns `None` if no replica of our stream returned one.
+pub(super) async fn get(api: &Api, request: Value, size: usize) -> Result<Option<StreamEntry>, RequestError> {
+    let reservation = api.reads.reserve(size, api.client.max_payload()).await;
+    let measurement = reservation.measure();
+    let response = api.send(DIRECT_GET, RequestKind::Read, api.subject(DIRECT_GET), request.to_string().into()).await?;
+    measurement.on_response(response.length);
+    measurement.finish();
+    parse(response, &api.stream, ADDED)
 }
 
-/// Reads the start of a page with up to `concurrency` requests at a time, for servers without batched gets.
-pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, concurrency: usize) -> Result<(), RequestError> {
-    let largest = api.client.max_payload().max(1);
-    let count = if page.is_contiguous() {
-        page.remaining().min(concurrency).min(limits::STREAM_READ_BYTES / largest)
-    } else {
-        1
-    };
-    let _permit = api.room(count.max(1) * largest).await;
+/// Reads the start of a page with one request per message, for servers without batched gets.
+pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, size: PageSize) -> Result<(), RequestError> {
+    // Responses that arrive out of order wait in memory.
+    let fitting = limits::STREAM_READ_BYTES / api.client.max_payload().max(1);
+    let count =
+        if page.is_contiguous() { page.remaining().min(size.messages()).min(fitting).min(CONCURRENCY) } else { 1 };
     let first = page.next;
     let filter = page.filter;
     // Only the first request skips deleted messages. The others would all return the same one.
     let request =
         |seq| if seq == first { json!({ "seq": seq, "next_by_subj": filter }) } else { json!({ "seq": seq }) };
-    let read = |seq| async move { (seq, get(api, request(seq)).await) };
-    let mut responses = stream::iter((first..).take(count.max(1))).map(read).buffered(concurrency);
+    let read = |seq| async move { (seq, get(api, request(seq), size.message).await) };
+    let mut responses = stream::iter((first..).take(count.max(1))).map(read).buffered(CONCURRENCY);
     while let Some((seq, response)) = responses.next().await {
         match response? {
             Some(entry) => page.push(entry),
@@ -61,15 +64,17 @@ pub(super) async fn read_singly(api: &Api, page: &mut PageRead<'_>, concurrency:
     Ok(())
 }
 
-/// Reads the start of a page with one request. The first message may exceed `max_bytes`.
-pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>, max_bytes: usize) -> Result<(), RequestError> {
+/// Reads the start of a page with one request. The first message may exceed the size of the page.
+pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>, size: PageSize) -> Result<(), RequestError> {
     let count = page.remaining().min(BATCH);
-    let request = json!({ "seq": page.next, "next_by_subj": page.filter, "batch": count, "max_bytes": max_bytes });
-    let _permit = api.room(max_bytes.max(api.client.max_payload())).await;
+    let request = json!({ "seq": page.next, "next_by_subj": page.filter, "batch": count, "max_bytes": size.bytes });
+    let reservation = api.reads.reserve(size.expected(count), size.bytes.max(api.client.max_payload())).await;
+    let measurement = reservation.measure();
     let mut responses = pin!(api.send_for_many(DIRECT_GET, api.subject(DIRECT_GET), request.to_string().into()).await?);
     let mut previous = 0;
     while page.remaining() > 0 {
         let Some(response) = responses.next().await.transpose()? else { break };
+        measurement.on_response(response.length);
         // A connection between servers that breaks and recovers loses messages from the middle of a batch.
         let follows = appended_header(&response, PREVIOUS).and_then(|seq| seq.parse().ok()).unwrap_or(0) == previous;
         let Some(entry) = parse(response, &api.stream, ADDED_IN_BATCH)? else { break };
@@ -79,6 +84,7 @@ pub(super) async fn read_batch(api: &Api, page: &mut PageRead<'_>, max_bytes: us
         previous = entry.message.stream_seq;
         page.push(entry);
     }
+    measurement.finish();
     Ok(())
 }
 

@@ -10,15 +10,18 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 
 use crate::nats::api::RequestError;
-use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
+use crate::nats::read::{CONCURRENCY, ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
 use outboxd_core::jetstream::ack::MessageComparison;
 use outboxd_core::jetstream::head::MessageHead;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
 
-/// Time limit of one lookup, because a publisher waits for it. The next lookup continues where this one stopped.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a long lookup logs its progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);
+
+/// How long the expected subjects are tried before the scan.
+const SUBJECTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An index that was not used for this long is discarded.
 const INDEX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -73,7 +76,7 @@ pub(in crate::nats) async fn compare_stored(
     Ok(MessageComparison::new(stored.as_ref().map(|stored| (msg_id(stored), &*stored.payload)), head.msg_id(), event))
 }
 
-/// Looks up messages in the stream, within the time that a publisher can wait.
+/// Looks up messages in the stream. After an error, the next lookup on this connection continues where this one stopped.
 ///
 /// Messages stored after the lookup started are ignored. Any connection that could still deliver one is either closed
 /// by then or is this one, whose commands the server processes in order. The duplicate window covers the remaining
@@ -83,8 +86,7 @@ pub(in crate::nats) async fn look_up(
     requests: Vec<LookupRequest>,
 ) -> Result<LookupResponse, LookupError> {
     let stream = context.api.stream.as_str().into();
-    let results =
-        search(context, &requests, Some(LOOKUP_TIMEOUT)).await.map_err(|error| LookupError(error.to_string()))?;
+    let results = search(context, &requests).await.map_err(|error| LookupError(error.to_string()))?;
     Ok(LookupResponse { stream, results })
 }
 
@@ -92,7 +94,6 @@ pub(in crate::nats) async fn look_up(
 pub(super) async fn search(
     context: Arc<ReadContext>,
     requests: &[LookupRequest],
-    limit: Option<Duration>,
 ) -> Result<Vec<LookupResult>, RequestError> {
     if requests.is_empty() {
         return Ok(Vec::new());
@@ -105,19 +106,11 @@ pub(super) async fn search(
     let index = reader.context.lookups.index(created, last < highest, requests);
     let mut search = StreamSearch::new(created, last, requests);
     search.resume(&mut index.lock());
-    let result = tokio::time::timeout(limit.unwrap_or(Duration::MAX), run(&reader, &mut search, &index)).await;
-    let error = match result {
-        Ok(Ok(())) => return Ok(search.into_results()),
-        Ok(Err(error)) => error,
-        Err(_) => {
-            let next = search.next().unwrap_or(last);
-            RequestError::Incomplete {
-                why: format!("the lookup has reached sequence {next} of {last}, and will continue from there"),
-            }
-        }
-    };
-    search.suspend(&mut index.lock());
-    Err(error)
+    if let Err(error) = run(&reader, &mut search, &index).await {
+        search.suspend(&mut index.lock());
+        return Err(error);
+    }
+    Ok(search.into_results())
 }
 
 async fn run(
@@ -127,6 +120,7 @@ async fn run(
 ) -> Result<(), RequestError> {
     // Across a leaf node connection each subject would need a consumer of its own.
     let mut may_try_subjects = !reader.is_limited();
+    let mut logged_at = Instant::now();
     loop {
         let guard = reader.context.lookups.scan_lock.lock().await;
         let step = search.step(&index.lock());
@@ -140,7 +134,7 @@ async fn run(
                 drop(guard);
                 may_try_subjects = false;
                 // Only a shortcut: it must leave time for the scan, which also finds whatever this misses.
-                let _ = tokio::time::timeout(LOOKUP_TIMEOUT / 4, try_subjects(reader, search)).await;
+                let _ = tokio::time::timeout(SUBJECTS_TIMEOUT, try_subjects(reader, search)).await;
             }
             SearchStep::Scan(gap) => {
                 index.lock().clear_if_full();
@@ -153,6 +147,17 @@ async fn run(
                 };
                 let next = reader.page(gap.clone(), on_entry).await?;
                 index.lock().cover(*gap.start()..next);
+                if logged_at.elapsed() >= PROGRESS_INTERVAL {
+                    logged_at = Instant::now();
+                    let stream = &reader.context.api.stream;
+                    let last_seq = reader.info.state.last_seq;
+                    tracing::info!(
+                        stream,
+                        next_seq = next,
+                        last_seq,
+                        "searching the stream for events whose acks were lost"
+                    );
+                }
             }
         }
     }
@@ -166,7 +171,7 @@ async fn fetch(
     let read = |MessageLocation { stream_seq, size }| async move {
         reader.fetch(stream_seq, size).await.map(|message| (stream_seq, message))
     };
-    let mut fetched = stream::iter(locations).map(read).buffer_unordered(reader.concurrency());
+    let mut fetched = stream::iter(locations).map(read).buffer_unordered(CONCURRENCY);
     while let Some((stream_seq, message)) = fetched.try_next().await? {
         if let Some(message) = message {
             compare(search, &message);
@@ -188,7 +193,7 @@ async fn try_subjects(reader: &StreamReader, search: &mut StreamSearch<'_>) -> R
         }
         Ok(())
     };
-    stream::iter(subjects).map(follow).buffer_unordered(reader.concurrency()).try_collect().await
+    stream::iter(subjects).map(follow).buffer_unordered(CONCURRENCY).try_collect().await
 }
 
 fn compare(search: &mut StreamSearch<'_>, message: &InboundMessage) {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::StreamReadError;
-use crate::nats::read::{StreamEntry, StreamReader, msg_id};
+use crate::nats::read::{CONCURRENCY, StreamEntry, StreamReader, msg_id};
 use outboxd_core::event::time;
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::refill::stream::{MessageIds, StreamHead};
@@ -49,7 +49,7 @@ pub(crate) struct AckChecker {
 impl JetStream {
     /// Returns a checker for the stream that the relay publishes to.
     pub(crate) async fn ack_checker(&self) -> Result<AckChecker, StreamReadError> {
-        let context = self.read_context().await.ok_or_else(|| StreamReadError("the connection was lost".into()))?;
+        let context = self.read_context().await.ok_or_else(StreamReadError::disconnected)?;
         Ok(AckChecker { reader: StreamReader::open(context).await? })
     }
 }
@@ -72,7 +72,7 @@ impl AckChecker {
     /// Reads the messages at these ascending sequences, and possibly some in between.
     pub(crate) async fn read_ids(&self, sequences: &[u64]) -> Result<MessageIds, StreamReadError> {
         let is_limited = self.reader.is_limited();
-        let concurrency = if is_limited { 1 } else { self.reader.concurrency() };
+        let concurrency = if is_limited { 1 } else { CONCURRENCY };
         let gap = if is_limited { MAX_LEAF_GAP } else { MAX_GAP };
         let runs = sequences.chunk_by(|one, next| next - one <= gap);
         let ranges = Vec::from_iter(runs.map(|run| run[0]..=run[run.len() - 1]));

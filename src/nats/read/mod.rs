@@ -12,9 +12,11 @@
 //! Only the stream's leader responds to `STREAM.MSG.GET`, so only that method can prove that there are no more
 //! messages.
 
+mod attempts;
 mod connection;
 mod consumer;
 mod direct;
+mod failed_reads;
 mod history;
 mod id_index;
 pub(crate) mod lookup;
@@ -37,11 +39,13 @@ use crate::config::Nats;
 use crate::nats::api::{Api, RequestError, StreamInfo};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::lookup::LookupState;
-use connection::{ReadConnection, SharedConnection, while_open};
+use connection::{ReadConnection, SharedConnection};
 use consumer::{Content, TemporaryConsumer};
-use history::{ReadHistory, Transfer};
+pub(super) use failed_reads::FailedReads;
+use failed_reads::ReadTarget;
+use history::ReadHistory;
 use outboxd_core::jetstream::inbound::InboundMessage;
-use page::{ALL_SUBJECTS, PageRead};
+use page::{ALL_SUBJECTS, PageRead, PageSize};
 pub(super) use page::{StreamEntry, msg_id};
 use route::ReadRoute;
 
@@ -51,22 +55,25 @@ const SHORT_RANGE: usize = 64;
 /// Ranges above this length are worth a consumer if batched gets are unavailable.
 const LONG_RANGE: usize = 2_048;
 
-/// The page size per unit of concurrency, when reading from the leader and when reading headers from a consumer.
-const LEADER_PAGE: usize = 4;
-const CONSUMER_PAGE: usize = 64;
+/// The most reads that one caller runs at a time. The connection's window admits fewer on a slow link.
+pub(super) const CONCURRENCY: usize = 64;
+
+/// The most messages in a page that is read from the leader, and from a consumer.
+const LEADER_PAGE: usize = 256;
+const CONSUMER_PAGE: usize = 4_096;
+
+/// The most bytes in a page.
+const MAX_PAGE_BYTES: usize = 8 << 20;
+
+/// About what the protocol adds to a stored message, and what a consumer delivers of a message without its payload.
+const RESPONSE_OVERHEAD: usize = 200;
+const HEADERS_SIZE: usize = 600;
 
 /// How many direct gets are tried before asking the leader. If there is a mirror, it responds to about half of them.
 const DIRECT_ATTEMPTS: usize = 4;
 
 /// Multiplies the number of attempts for a message that is expected to exist.
 const EXPECTED_MESSAGE_FACTOR: usize = 4;
-
-/// How many timeouts a search by subject tolerates. The server may have to load every block of a long stream, and keeps
-/// their indexes for the next attempt.
-const SEARCH_TIMEOUTS: u32 = 5;
-
-/// How many timeouts in a row a command's read tolerates.
-const READ_TIMEOUTS: u32 = 2;
 
 /// The delay between attempts, which lets a lagging replica catch up.
 const REPLICA_RETRY_DELAY: Duration = Duration::from_millis(25);
@@ -86,21 +93,30 @@ pub(super) struct ReadContext {
     recent_ids: lost_acks::RecentIds,
     pool: SharedConnection,
     history: Mutex<ReadHistory>,
+    failed_reads: FailedReads,
     info: tokio::sync::Mutex<Option<(Instant, StreamInfo)>>,
 }
 
 impl ReadContext {
     pub(super) fn new(api: Api, nats: Nats) -> Arc<Self> {
+        Self::after(api, nats, FailedReads::default())
+    }
+
+    /// Creates the context of a connection that replaces others, on which these reads have failed.
+    pub(super) fn after(api: Api, nats: Nats, failed_reads: FailedReads) -> Arc<Self> {
         let (lookups, pool, history, info) = Default::default();
-        Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, info })
+        Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, failed_reads, info })
     }
 }
 
 impl Inspector {
     /// Returns a reader for a stream, or `None` if the stream does not exist.
     pub(super) async fn reader(&self, stream: &str, domain: &str) -> Result<Option<StreamReader>, StreamReadError> {
-        let api = Api::new(self.client.clone(), self.permission_errors.clone(), domain, stream).for_command();
-        let info = api.find_stream().await.map_err(|error| StreamReadError(format!("stream {stream}: {error}")))?;
+        let api = Api::new(self.client.clone(), self.permission_errors.clone(), domain, stream);
+        let info = api
+            .find_stream()
+            .await
+            .map_err(|error| StreamReadError::new(&error, format!("stream {stream}: {error}")))?;
         Ok(info.map(|info| StreamReader::new(ReadContext::new(api, self.nats.clone()), info)))
     }
 }
@@ -159,15 +175,12 @@ impl StreamReader {
         self.route.is_limited()
     }
 
-    /// Returns how many reads to run at a time.
-    pub(super) fn concurrency(&self) -> usize {
-        self.history().width()
-    }
-
-    /// Returns how many messages are expected to fit into a page.
-    fn page_messages(&self) -> usize {
-        let mean_size = self.info.state.bytes / self.info.state.messages.max(1);
-        self.history().page_messages(usize::try_from(mean_size).unwrap_or(usize::MAX))
+    /// Returns how much the next read should request.
+    fn page_size(&self) -> PageSize {
+        let mean = self.info.state.bytes / self.info.state.messages.max(1);
+        let stored = usize::try_from(mean).unwrap_or(usize::MAX).max(self.history().largest_message);
+        let bytes = self.context.api.reads.bytes().min(MAX_PAGE_BYTES);
+        PageSize { bytes, message: stored.min(MAX_PAGE_BYTES) + RESPONSE_OVERHEAD }
     }
 
     /// Passes every message in the range to `each`, once and in any order.
@@ -193,15 +206,11 @@ impl StreamReader {
         let last = self.info.state.last_seq;
         // The limit keeps a filter with few messages from getting a consumer.
         let mut page = PageRead { next, last, filter, limit: LONG_RANGE, on_entry: &mut each };
-        let mut timeouts = 0;
         while page.next <= last {
             if page.limit == 0 {
                 page.limit = usize::MAX;
             }
-            match self.read(&mut page).await {
-                Err(RequestError::Timeout { .. }) if timeouts < SEARCH_TIMEOUTS => timeouts += 1,
-                result => result?,
-            }
+            self.read(&mut page).await?;
         }
         Ok(())
     }
@@ -255,11 +264,9 @@ impl StreamReader {
         if self.is_limited()
             && self.route.fits_direct(size)
             && let Some(api) = self.second_connection().await
+            && let Ok(Some(entry)) = direct::get(&api, json!({ "seq": seq }), size).await
         {
-            let _permit = api.room(api.client.max_payload()).await;
-            if let Ok(Some(entry)) = while_open(&api, direct::get(&api, json!({ "seq": seq }))).await {
-                return Ok(Some(entry.message));
-            }
+            return Ok(Some(entry.message));
         }
         self.read_with_payload(seq, size).await
     }
@@ -275,9 +282,19 @@ impl StreamReader {
         self.read_with_payload(seq, size).await
     }
 
+    /// Returns the last message whose subject matches `filter`. The route must not be limited.
+    async fn last(&self, filter: &str) -> Result<Option<InboundMessage>, RequestError> {
+        let read = || self.context.api.get_message(json!({ "last_by_subj": filter }), self.page_size().message);
+        self.read_single(ReadTarget::Last { filter: filter.into() }, read).await
+    }
+
     async fn read_with_payload(&self, seq: u64, size: usize) -> Result<Option<InboundMessage>, RequestError> {
+        self.read_single(ReadTarget::Message(seq), || self.attempt_with_payload(seq, size)).await
+    }
+
+    async fn attempt_with_payload(&self, seq: u64, size: usize) -> Result<Option<InboundMessage>, RequestError> {
         if self.route.fits_json(size) {
-            return self.context.api.get_message(json!({ "seq": seq })).await;
+            return self.context.api.get_message(json!({ "seq": seq }), size).await;
         }
         let mut found = None;
         let on_entry = &mut |entry: StreamEntry| found = Some(entry.message);
@@ -291,47 +308,9 @@ impl StreamReader {
         }
         if page.next == seq {
             // No replica has it, so it was most likely deleted.
-            return self.context.api.get_message(json!({ "seq": seq })).await;
+            return self.context.api.get_message(json!({ "seq": seq }), size).await;
         }
         Ok(found)
-    }
-
-    /// Advances the page by at least one sequence.
-    async fn read(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
-        let start = page.next;
-        // A search by subject has its own attempts.
-        let mut retries = if self.context.api.is_patient && page.filter == ALL_SUBJECTS { READ_TIMEOUTS } else { 0 };
-        loop {
-            // Every method passes its messages on in order, so the next attempt repeats none.
-            match self.read_once(page).await {
-                Err(RequestError::Timeout { .. }) if retries > 0 && page.next > start => return Ok(()),
-                Err(RequestError::Timeout { .. }) if retries > 0 => retries -= 1,
-                result => return result,
-            }
-        }
-    }
-
-    /// Makes one attempt to advance the page, and learns from its result.
-    async fn read_once(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
-        let range = page.next..=page.last;
-        let began = Instant::now();
-        let mut transfer = Transfer::default();
-        let on_entry = &mut |entry: StreamEntry| {
-            transfer.add(entry.message.approx_size());
-            (page.on_entry)(entry);
-        };
-        let mut part = PageRead { next: page.next, last: page.last, filter: page.filter, limit: page.limit, on_entry };
-        let result =
-            if self.is_limited() { self.read_limited(&mut part).await } else { self.read_unlimited(&mut part).await };
-        page.next = part.next;
-        page.limit = part.limit;
-        self.history().on_transferred(transfer, began.elapsed());
-        match result {
-            Ok(()) => self.history().on_success(&(*range.start()..=page.next - 1)),
-            Err(RequestError::Timeout { .. }) => self.history().on_timeout(),
-            Err(_) => {}
-        }
-        result
     }
 
     async fn read_unlimited(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
@@ -343,7 +322,10 @@ impl StreamReader {
         for (method, _) in methods.into_iter().filter(|(_, is_worthwhile)| *is_worthwhile) {
             // These methods are only optimisations. The leader serves whatever they cannot.
             match self.attempt(method, page).await {
-                None | Some(Ok(()) | Err(RequestError::Disconnected { .. })) => {}
+                None | Some(Ok(())) => {}
+                Some(Err(error @ RequestError::Timeout { .. })) => return Err(error),
+                // The cause is an unparsable message, which the leader can serve, or the link.
+                Some(Err(RequestError::Disconnected { .. })) => {}
                 Some(Err(error)) => self.disable(method, &error),
             }
             if page.next > start {
@@ -355,32 +337,14 @@ impl StreamReader {
 
     async fn read_limited(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
         let start = page.next;
-        let range = page.next..=page.last;
         let is_direct = !self.route.needs_consumer() && self.read_replica(ReplicaRead::Direct, page).await?;
         if is_direct || self.read_replica(ReplicaRead::Consumer(self.content), page).await? {
             // If the replicas return nothing, the stream ends here or the client cannot parse the next message.
             return if page.next == start { self.read_leader_next(page).await } else { Ok(()) };
         }
         // No safe method is available. The remaining ones work unless a message is close to `max_payload`.
-        let timeout_error = || {
-            let what = format!("reads from sequence {start} time out");
-            self.too_large_error(&format!(
-                "{what}, possibly because a message is too large for the leaf node connection"
-            ))
-        };
-        if self.history().is_suspended(&range, Instant::now()) {
-            return Err(timeout_error());
-        }
-        let result = match self.read_replica(ReplicaRead::Direct, page).await {
-            Ok(_) if page.next == start => self.read_leader(page).await,
-            result => result.map(drop),
-        };
-        if let Err(RequestError::Timeout { .. }) = result {
-            self.history().on_timeout();
-            self.history().on_range_timeout(range, Instant::now());
-            return Err(timeout_error());
-        }
-        result
+        self.read_replica(ReplicaRead::Direct, page).await?;
+        if page.next == start { self.read_leader(page).await } else { Ok(()) }
     }
 
     /// Tries to advance the page without the leader. Returns `false` if the method is unavailable.
@@ -402,13 +366,14 @@ impl StreamReader {
                 Ok(()) | Err(RequestError::Disconnected { .. }) => break,
                 Err(error) if error.code() == CLUSTER_UNAVAILABLE => return Err(error),
                 // Either the leaf node connection is down or the hub blocks this request. `STREAM.INFO` shows which.
-                Err(RequestError::NoResponders { .. } | RequestError::Timeout { what: consumer::CREATE })
-                    if !unanswered =>
-                {
+                Err(RequestError::NoResponders { .. }) if !unanswered => {
                     self.context.api.stream_info().await?;
                     unanswered = true;
                 }
-                Err(error @ RequestError::Timeout { what }) if what != consumer::CREATE => return Err(error),
+                Err(error @ (RequestError::Timeout { .. } | RequestError::Lost { .. } | RequestError::NoLeader)) => {
+                    return Err(error);
+                }
+                Err(error @ RequestError::Dropped { what }) if what != consumer::CREATE => return Err(error),
                 Err(error) => {
                     self.disable(method, &error);
                     return Ok(false);
@@ -428,26 +393,34 @@ impl StreamReader {
             return None;
         }
         let api = self.second_connection().await?;
-        let concurrency = self.concurrency();
-        let page_bytes = self.history().page_bytes();
+        let size = self.page_size();
         Some(match method {
             ReplicaRead::Direct if self.route.batches && page.remaining() > 1 => {
-                while_open(&api, direct::read_batch(&api, page, page_bytes)).await
+                direct::read_batch(&api, page, size).await
             }
-            ReplicaRead::Direct => {
-                while_open(&api, direct::read_singly(&api, page, concurrency.min(self.page_messages()))).await
-            }
-            ReplicaRead::Consumer(content) => {
-                match TemporaryConsumer::create(&api, page.next, page.filter, content).await {
-                    Ok(consumer) => {
-                        let result = while_open(&api, consumer.pull(&api, page, concurrency * CONSUMER_PAGE)).await;
-                        consumer.delete(&self.context.api).await;
-                        result
-                    }
-                    Err(error) => Err(error),
-                }
-            }
+            ReplicaRead::Direct => direct::read_singly(&api, page, size).await,
+            ReplicaRead::Consumer(content) => self.read_consumer(&api, page, content, size).await,
         })
+    }
+
+    async fn read_consumer(
+        &self,
+        api: &Api,
+        page: &mut PageRead<'_>,
+        content: Content,
+        mut size: PageSize,
+    ) -> Result<(), RequestError> {
+        if content == Content::Headers {
+            size.message = size.message.min(HEADERS_SIZE);
+        }
+        let limit = page.remaining().min(size.messages()).min(CONSUMER_PAGE);
+        // The consumer would expire while it waits for room.
+        let reservation = api.reads.reserve(size.expected(limit), TemporaryConsumer::max_bytes(api)).await;
+        let consumer = TemporaryConsumer::create(api, page.next, page.filter, content).await?;
+        let result = consumer.pull(api, page, limit, reservation.measure()).await;
+        drop(reservation);
+        consumer.delete(&self.context.api).await;
+        result
     }
 
     fn disable(&self, method: ReplicaRead, error: &RequestError) {
@@ -467,15 +440,16 @@ impl StreamReader {
         if !page.is_contiguous() {
             return self.read_leader_next(page).await;
         }
-        let concurrency = self.concurrency();
-        let messages = page.remaining().min(concurrency * LEADER_PAGE).min(self.page_messages());
+        let size = self.page_size();
+        // A page of two windows keeps the link busy for most of its time.
+        let messages = page.remaining().min(2 * size.messages()).min(LEADER_PAGE);
         let end = page.next + messages as u64;
         // The messages may be larger than expected, so no request is added once the page is full.
-        let page_bytes = self.history().page_bytes();
+        let page_bytes = (2 * size.bytes).min(MAX_PAGE_BYTES);
         let received = AtomicUsize::new(0);
         let sequences = (page.next..end).take_while(|_| received.load(Ordering::Relaxed) < page_bytes);
-        let read = |seq: u64| self.context.api.get_message(json!({ "seq": seq }));
-        let mut responses = stream::iter(sequences).map(read).buffered(concurrency);
+        let read = |seq: u64| self.context.api.get_message(json!({ "seq": seq }), size.message);
+        let mut responses = stream::iter(sequences).map(read).buffered(size.messages().min(CONCURRENCY));
         let mut is_empty = true;
         while let Some(response) = responses.try_next().await? {
             page.next += 1;
@@ -490,7 +464,8 @@ impl StreamReader {
     }
 
     async fn read_leader_next(&self, page: &mut PageRead<'_>) -> Result<(), RequestError> {
-        match self.context.api.get_message(json!({ "seq": page.next, "next_by_subj": page.filter })).await? {
+        let request = json!({ "seq": page.next, "next_by_subj": page.filter });
+        match self.context.api.get_message(request, self.page_size().message).await? {
             Some(message) if message.stream_seq < page.next => {
                 let detail = format!("asked for {} or later, got sequence {}", page.next, message.stream_seq);
                 return Err(RequestError::InvalidResponse { what: "STREAM.MSG.GET", detail });

@@ -43,6 +43,27 @@ pub(super) fn stored_headers(headers: &HeaderMap, added: &[&str]) -> InboundHead
     id.into_iter().chain(others).collect()
 }
 
+/// How much one read should request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PageSize {
+    /// What the link carries in time.
+    pub(super) bytes: usize,
+    /// The expected size of one message.
+    pub(super) message: usize,
+}
+
+impl PageSize {
+    /// Returns how many messages are expected to fit, which is at least one.
+    pub(super) fn messages(self) -> usize {
+        (self.bytes / self.message.max(1)).max(1)
+    }
+
+    /// Returns the expected bytes of a read that asks for `count` messages.
+    pub(super) fn expected(self, count: usize) -> usize {
+        count.min(self.messages()).saturating_mul(self.message)
+    }
+}
+
 /// A read in progress.
 pub(super) struct PageRead<'a> {
     /// Every matching message below this sequence has been passed on.

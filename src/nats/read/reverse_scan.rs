@@ -5,13 +5,12 @@
 //! such message takes one request. JetStream cannot read backwards, so older ones are read forwards within ranges of
 //! sequences, which grow while they are nearly empty.
 
-use serde_json::json;
-
 use crate::nats::JetStream;
-use crate::nats::api::RequestError;
+use crate::nats::api::{RequestError, none_if_missing};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::page::{PageRead, StreamEntry};
 use crate::nats::read::{ReadContext, StreamReader};
+use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
 use outboxd_core::jetstream::stored_event::{StoredEvent, StoredEventPage};
 use outboxd_core::jetstream::subject::matches;
 
@@ -51,7 +50,7 @@ impl JetStream {
     /// # Errors
     /// Fails if there is no connection or the stream cannot be read.
     pub(crate) async fn reverse_scan(&self, filters: Vec<String>) -> Result<ReverseScan, StreamReadError> {
-        let context = self.read_context().await.ok_or_else(|| StreamReadError("the connection was lost".into()))?;
+        let context = self.read_context().await.ok_or_else(StreamReadError::disconnected)?;
         if !filters.is_empty() {
             let reader = StreamReader::open_cached(context.clone()).await?;
             if can_filter(&reader) {
@@ -89,11 +88,17 @@ impl ReverseScan {
         Self { last: reader.info.state.last_seq, reader, page_len: FIRST_PAGE_LEN, filters, stage: Stage::Newest }
     }
 
-    /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist or cannot be read.
-    pub(crate) async fn for_stream(&self, name: &str) -> Option<Self> {
+    /// Starts a scan of another stream in the same domain. Returns `None` if it does not exist.
+    ///
+    /// # Errors
+    /// Fails if that stream cannot be read.
+    pub(crate) async fn for_stream(&self, name: &str) -> Result<Option<Self>, StreamReadError> {
         let ReadContext { api, nats, .. } = &*self.reader.context;
-        let reader = StreamReader::open(ReadContext::new(api.for_stream(name), nats.clone())).await.ok()?;
-        Some(Self::new(reader, self.filters.clone()))
+        if none_if_missing(STREAM_NOT_FOUND, api.check_other_stream(name).await)?.is_none() {
+            return Ok(None);
+        }
+        let reader = StreamReader::open(ReadContext::new(api.for_stream(name), nats.clone())).await?;
+        Ok(Some(Self::new(reader, self.filters.clone())))
     }
 
     /// Returns the name of the stream.
@@ -106,6 +111,11 @@ impl ReverseScan {
     /// # Errors
     /// Fails if the stream cannot be read. The next call retries the same page.
     pub(crate) async fn next_page(&mut self, source: &str) -> Result<StoredEventPage, StreamReadError> {
+        // The last message of a filter could be too large for a leaf node connection.
+        if matches!(self.stage, Stage::Newest) && !self.filters.is_empty() && self.reader.is_limited() {
+            self.stage = Stage::Own { count: 1, is_info_fresh: false };
+            self.last = u64::MAX;
+        }
         let (events, is_last) = match self.stage {
             _ if self.filters.is_empty() => self.unfiltered_page(source).await?,
             Stage::Newest => self.newest_page(source).await?,
@@ -155,18 +165,11 @@ impl ReverseScan {
 
     /// Reads the last message of each filter, and sorts the filters by who published it.
     async fn newest_page(&mut self, source: &str) -> Result<(Vec<StoredEvent>, bool), RequestError> {
-        // The response could be too large for a leaf node connection.
-        if self.reader.is_limited() {
-            self.stage = Stage::Own { count: 1, is_info_fresh: false };
-            self.last = u64::MAX;
-            return Ok((Vec::new(), false));
-        }
         let mut own = Vec::new();
         let mut shared = Vec::new();
         let mut newest = (0, None);
         for (index, filter) in self.filters.iter().enumerate() {
-            let found = self.reader.context.api.get_message(json!({ "last_by_subj": filter })).await?;
-            let Some(message) = found else { continue };
+            let Some(message) = self.reader.last(filter).await? else { continue };
             self.reader.context.recent_ids.record(&message);
             let event = StoredEvent::from_message(&message, source);
             if event.is_none() && index > 0 {

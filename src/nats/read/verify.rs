@@ -12,7 +12,7 @@ use crate::nats::api::{RequestError, StreamInfo};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::id_index::MessageIdIndex;
 use crate::nats::read::lookup;
-use crate::nats::read::{StreamEntry, StreamReader, msg_id};
+use crate::nats::read::{CONCURRENCY, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup;
 use crate::ports::{LookupRequest, LookupResult};
 use outboxd_core::event::Millis;
@@ -127,7 +127,7 @@ impl StreamVerifier {
         sequences.sort_unstable();
         let gap = if self.index.is_some() { MAX_SHARED_GAP } else { MAX_GAP };
         // Across a leaf node connection each range needs a consumer, and the account may allow only a few.
-        let (gap, concurrency) = if reader.is_limited() { (MAX_LEAF_GAP, 1) } else { (gap, reader.concurrency()) };
+        let (gap, concurrency) = if reader.is_limited() { (MAX_LEAF_GAP, 1) } else { (gap, CONCURRENCY) };
         let ranges = sequences.chunk_by(|a, b| b.0 - a.0 <= gap);
         let mut read =
             stream::iter(ranges).map(|range| check_range(reader, range, events)).buffer_unordered(concurrency);
@@ -165,7 +165,7 @@ impl StreamVerifier {
             }
         });
         let requests: Vec<LookupRequest> = requests.collect();
-        let lookups = lookup::search(self.reader.context.clone(), &requests, None).await?;
+        let lookups = lookup::search(self.reader.context.clone(), &requests).await?;
         // The results of the lost events are overwritten below.
         for (index, _) in misplaced {
             results[*index] = Some(VerifyResult::Expired);
@@ -236,7 +236,7 @@ async fn check_range(
     };
     reader.scan(first.0..=last.0, on_entry).await?;
     let fetch = |(index, seq, size)| async move { Ok::<_, RequestError>((index, reader.fetch(seq, size).await?)) };
-    let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(reader.concurrency());
+    let mut fetched = stream::iter(incomplete).map(fetch).buffer_unordered(CONCURRENCY);
     while let Some((index, message)) = fetched.try_next().await? {
         checks.extend(message.map(|message| (index, compare(&events[index], &message))));
     }

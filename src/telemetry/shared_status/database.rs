@@ -103,6 +103,10 @@ pub struct ConsumerStatus {
     /// The messages up to this stream sequence went to an earlier database with the same source, although
     /// `inbox.deliver` is `all`. 0 if there are none.
     pub unread_until_seq: u64,
+    /// Which safety check the inbox has skipped because the server refuses to read the stream. Absent if it has skipped
+    /// none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream_unchecked: String,
 }
 
 impl ConsumerStatus {
@@ -219,6 +223,10 @@ pub struct DatabaseProblems {
     /// Whether the loss is only possible, because somebody may have deleted the messages instead.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stream_lost_is_uncertain: bool,
+    /// Which safety checks the relay has skipped because the server refuses to read the stream. Absent if it has skipped
+    /// none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream_unchecked: String,
     /// Changes to captured tables that have no event.
     pub uncaptured: String,
     /// Captured tables that have changed and that the daemon may not update (`capture.restore = false`).

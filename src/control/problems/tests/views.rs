@@ -76,6 +76,7 @@ impl Scene {
                 process.nats.reason = why();
             }
             StreamLostEvents => database.problems.stream_lost = why(),
+            StreamUnchecked => database.problems.stream_unchecked = why(),
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
             WalKept => database.problems.wal_kept = why(),

@@ -1,10 +1,12 @@
-//! Sizes and schedules pull requests so that they stay within the limits of the consumer. Performs no I/O.
+//! Sizes and schedules pull requests so that they stay within the limits of the consumer and of the link. Performs no
+//! I/O.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use super::window::PullWindow;
 use crate::nats::api::nanos;
 use crate::nats::consume::plan::PullLimits;
 
@@ -14,6 +16,9 @@ const MAX_EXPIRES: Duration = Duration::from_secs(20);
 const MAX_HEARTBEAT: Duration = Duration::from_secs(5);
 /// Shortest interval between requests that the server ends before they are filled.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// No request is added while this many full ones are open, which is far below the server's default `max_waiting`.
+const MAX_OPEN_REQUESTS: usize = 8;
 
 /// One pull request.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,6 +35,7 @@ pub(super) struct PullRequests {
     generation: u64,
     /// The byte limit of a request, unless the consumer's limit is lower.
     own_max_bytes: usize,
+    window: PullWindow,
     /// Messages that were requested and have not arrived.
     credit: usize,
     /// Bytes left of the open request, if there is exactly one and it has a byte limit.
@@ -41,11 +47,12 @@ pub(super) struct PullRequests {
 }
 
 impl PullRequests {
-    pub(super) fn new(limits: PullLimits, own_max_bytes: usize, now: Instant) -> Self {
+    pub(super) fn new(limits: PullLimits, own_max_bytes: usize, window: PullWindow, now: Instant) -> Self {
         Self {
             limits,
             generation: 0,
             own_max_bytes,
+            window,
             credit: 0,
             bytes_left: None,
             oversized: false,
@@ -80,20 +87,23 @@ impl PullRequests {
         if now.duration_since(self.last_sent) > MAX_EXPIRES + MAX_HEARTBEAT {
             // Every request has expired by now, even if its status message was lost.
             self.credit = 0;
+            self.window.on_ended();
         }
-        let size = if self.oversized { 1 } else { self.limits.batch().map_or(batch, |limit| limit.min(batch)) };
-        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its
-        // bytes. Both can be accounted for only if requests do not overlap.
-        let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
-        let low_water = if may_overlap { size / 2 } else { 0 };
-        let capacity = (2 * batch).saturating_sub(collected + self.credit);
+        let (size, low_water) = self.size_and_low_water(batch);
+        let capacity = (2 * batch + self.window.in_transit()).saturating_sub(collected + self.credit);
         if self.credit > low_water || capacity == 0 || now < self.not_before {
             return None;
         }
         let count = capacity.min(size);
         let expires = self.limits.expires().map_or(MAX_EXPIRES, |limit| limit.min(MAX_EXPIRES));
         // An oversized message would block all later ones. It is requested alone, without a byte limit.
-        let max_bytes = (!self.oversized).then(|| self.max_bytes());
+        let max_bytes = match count {
+            _ if self.oversized => None,
+            1 => Some(self.max_bytes()),
+            // The messages may be larger than the recent ones.
+            _ => Some(self.max_bytes().min(self.window.bytes())),
+        };
+        self.window.on_requested(self.credit, count, now);
         self.bytes_left = if self.credit == 0 { max_bytes } else { None };
         self.credit += count;
         self.last_sent = now;
@@ -106,8 +116,33 @@ impl PullRequests {
         Some(PullRequest { tag: format!("{}.{count}", self.generation), body })
     }
 
-    /// Records a delivery. `bytes` counts subject, reply subject, headers and payload, as the server does.
-    pub(super) fn on_delivered(&mut self, bytes: usize) {
+    /// Returns the size of a request, and the most messages that may be outstanding when it is sent.
+    fn size_and_low_water(&self, batch: usize) -> (usize, usize) {
+        if self.oversized {
+            return (1, 0);
+        }
+        let window = self.window.messages();
+        let in_transit = self.window.in_transit();
+        let wanted = batch.max(in_transit / 2).min(self.limits.batch().unwrap_or(usize::MAX));
+        // The server sends no status when it drops a request above `max_waiting`, or when a request uses exactly its
+        // bytes. Both can be accounted for only if requests do not overlap.
+        let may_overlap = self.limits.waiting().is_none() && self.limits.bytes().is_none();
+        if !may_overlap {
+            return (wanted.min(window), 0);
+        }
+        let size = wanted.min(window / 2).max(1);
+        if !self.window.has_backlog() {
+            // Each open request has its own heartbeats, so an idle inbox keeps only one.
+            return (size, size / 2);
+        }
+        let low_water = wanted.min(batch) / 2 + in_transit;
+        (size, low_water.min(window - size).min(MAX_OPEN_REQUESTS * size))
+    }
+
+    /// Records a delivery, after which the server has `pending` more messages. `bytes` counts subject, reply subject,
+    /// headers and payload, as the server does.
+    pub(super) fn on_delivered(&mut self, bytes: usize, pending: u64, now: Instant) {
+        self.window.on_delivered(bytes, pending, now);
         self.oversized = bytes > self.max_bytes();
         self.bytes_left = self.bytes_left.and_then(|left| left.checked_sub(bytes));
         self.credit = if self.bytes_left == Some(0) { 0 } else { self.credit.saturating_sub(1) };
@@ -116,12 +151,14 @@ impl PullRequests {
     /// Records that the server ended a request with `messages` remaining. `None` ends all open requests.
     pub(super) fn on_ended(&mut self, messages: Option<usize>) {
         self.release(messages);
+        self.window.on_ended();
         self.not_before = self.last_sent + RETRY_INTERVAL;
     }
 
     /// Records that the server ended a request because the next message exceeds its remaining `bytes`.
-    pub(super) fn on_out_of_bytes(&mut self, messages: Option<usize>, bytes: Option<usize>) {
+    pub(super) fn on_out_of_bytes(&mut self, messages: Option<usize>, bytes: Option<usize>, now: Instant) {
         self.release(messages);
+        self.window.on_out_of_bytes(bytes.unwrap_or(0), now);
         self.oversized |= bytes.is_none_or(|left| left >= self.max_bytes());
     }
 
@@ -149,6 +186,85 @@ mod tests {
         serde_json::from_value(config).unwrap()
     }
 
+    /// Returns the requests of a session whose link has shown that it carries any request.
+    fn on_fast_link(limits: PullLimits, now: Instant) -> PullRequests {
+        let mut window = PullWindow::new(usize::MAX, 0, Duration::ZERO, 1);
+        window.on_requested(0, 1, now);
+        window.on_delivered(1 << 30, 0, now);
+        (0..200).for_each(|_| window.on_delivered(1, 0, now));
+        PullRequests::new(limits, 8_000, window, now)
+    }
+
+    /// Pulls a backlog for a minute. Returns the share of the link that it has used, and the longest time that the
+    /// server's queue has taken.
+    fn pull_backlog(bytes_per_second: f64, round_trip_ms: u64, size_of: impl Fn(usize) -> usize) -> (f64, Duration) {
+        const TIME: Duration = Duration::from_secs(60);
+        let round_trip = Duration::from_millis(round_trip_ms);
+        let start = Instant::now();
+        let window = PullWindow::new(16 << 20, size_of(0), round_trip, u64::MAX);
+        let mut requests = PullRequests::new(PullLimits::default(), 8 << 20, window, start);
+        // The time of arrival, and either the size of a message or what is left of a request.
+        let mut responses = std::collections::VecDeque::<(Instant, Result<usize, (usize, usize)>)>::new();
+        let mut now = start;
+        let mut last_arrival = start;
+        let mut longest_queue = Duration::ZERO;
+        let mut sent = 0;
+        let mut received_bytes = 0;
+        while now < start + TIME {
+            while let Some(PullRequest { body, .. }) = requests.next(BATCH, 0, now) {
+                let mut bytes_left = body["max_bytes"].as_u64().unwrap() as usize;
+                last_arrival = last_arrival.max(now + round_trip);
+                for messages_left in (1..=body["batch"].as_u64().unwrap() as usize).rev() {
+                    let size = size_of(sent);
+                    if size > bytes_left {
+                        responses.push_back((last_arrival, Err((messages_left, bytes_left))));
+                        break;
+                    }
+                    bytes_left -= size;
+                    sent += 1;
+                    last_arrival += Duration::from_secs_f64(size as f64 / bytes_per_second);
+                    responses.push_back((last_arrival, Ok(size)));
+                }
+                longest_queue = longest_queue.max(last_arrival - now);
+            }
+            let (arrival, response) = responses.pop_front().unwrap();
+            now = arrival;
+            match response {
+                Ok(size) => requests.on_delivered(size, u64::MAX, now),
+                Err((messages, bytes)) => requests.on_out_of_bytes(Some(messages), Some(bytes), now),
+            }
+            received_bytes += response.unwrap_or(0);
+        }
+        (received_bytes as f64 / bytes_per_second / (now - start).as_secs_f64(), longest_queue)
+    }
+
+    #[test]
+    fn backlog_fills_any_link_without_flooding_it() {
+        for (rate, round_trip) in [(2_500_000.0, 80), (125_000.0, 150), (16_000.0, 600), (625_000.0, 700)] {
+            for size in [701, 2_401, 20_401] {
+                let (share, queue) = pull_backlog(rate, round_trip, |_| size);
+                assert!(share > 0.6 && queue < Duration::from_secs(4), "{rate} B/s, {size} B: {share}, {queue:?}");
+                assert!(share > 0.85 || size > 20_000, "{rate} B/s, {size} B: {share}");
+            }
+        }
+    }
+
+    #[test]
+    fn large_messages_after_small_ones_do_not_flood_the_link() {
+        let (share, queue) = pull_backlog(125_000.0, 150, |number| if number < 2_000 { 701 } else { 50_001 });
+        assert!(share > 0.8 && queue < Duration::from_secs(7), "{share}, {queue:?}");
+    }
+
+    #[test]
+    fn idle_time_does_not_shrink_the_requests() {
+        let start = Instant::now();
+        let mut requests = on_fast_link(PullLimits::default(), start);
+        assert_eq!((next(&mut requests, start), next(&mut requests, start)), (Some((256, 8_000)), None));
+        let later = start + Duration::from_secs(19);
+        (0..BATCH).for_each(|_| requests.on_delivered(1, 0, later));
+        assert_eq!(next(&mut requests, later), Some((256, 8_000)));
+    }
+
     /// Returns the message and byte limits of the next request.
     fn next(requests: &mut PullRequests, now: Instant) -> Option<(u64, u64)> {
         let body = requests.next(BATCH, 0, now)?.body;
@@ -158,7 +274,7 @@ mod tests {
     #[test]
     fn request_stays_within_every_limit() {
         let now = Instant::now();
-        let body = |config| PullRequests::new(limits(config), 8_000, now).next(BATCH, 0, now).unwrap().body;
+        let body = |config| on_fast_link(limits(config), now).next(BATCH, 0, now).unwrap().body;
         let expires = nanos(MAX_EXPIRES);
         let heartbeat = nanos(MAX_HEARTBEAT);
         let usual = json!({ "batch": 256, "max_bytes": 8_000, "expires": expires, "idle_heartbeat": heartbeat });
@@ -176,11 +292,11 @@ mod tests {
         for (config, overlap) in
             [(json!({}), true), (json!({ "max_waiting": 1 }), false), (json!({ "max_bytes": 7_000 }), false)]
         {
-            let mut requests = PullRequests::new(limits(config), 8_000, now);
+            let mut requests = on_fast_link(limits(config), now);
             assert!(next(&mut requests, now).is_some());
-            (1..BATCH).for_each(|_| requests.on_delivered(1));
+            (1..BATCH).for_each(|_| requests.on_delivered(1, 0, now));
             assert_eq!(next(&mut requests, now).is_some(), overlap);
-            requests.on_delivered(1);
+            requests.on_delivered(1, 0, now);
             assert_eq!(next(&mut requests, now).is_some(), !overlap);
         }
     }
@@ -188,26 +304,26 @@ mod tests {
     #[test]
     fn request_ends_when_its_bytes_are_used_exactly() {
         let now = Instant::now();
-        let mut requests = PullRequests::new(limits(json!({ "max_bytes": 1_000 })), 8_000, now);
+        let mut requests = on_fast_link(limits(json!({ "max_bytes": 1_000 })), now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
-        requests.on_delivered(500);
+        requests.on_delivered(500, 0, now);
         assert_eq!(next(&mut requests, now), None);
-        requests.on_delivered(500);
+        requests.on_delivered(500, 0, now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
     }
 
     #[test]
     fn oversized_messages_are_requested_one_at_a_time() {
         let now = Instant::now();
-        let mut requests = PullRequests::new(limits(json!({ "max_bytes": 1_000 })), 8_000, now);
+        let mut requests = on_fast_link(limits(json!({ "max_bytes": 1_000 })), now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
-        requests.on_delivered(600);
-        requests.on_out_of_bytes(Some(255), Some(400));
+        requests.on_delivered(600, 0, now);
+        requests.on_out_of_bytes(Some(255), Some(400), now);
         assert_eq!(next(&mut requests, now), Some((256, 1_000)), "it may fit into a new request");
-        requests.on_out_of_bytes(Some(256), Some(1_000));
+        requests.on_out_of_bytes(Some(256), Some(1_000), now);
         for bytes in [5_000, 5_000, 600] {
             assert_eq!((next(&mut requests, now), next(&mut requests, now)), (Some((1, 0)), None));
-            requests.on_delivered(bytes);
+            requests.on_delivered(bytes, 0, now);
         }
         assert_eq!(next(&mut requests, now), Some((256, 1_000)));
     }
@@ -215,7 +331,7 @@ mod tests {
     #[test]
     fn rejected_or_expired_request_is_retried_after_a_delay() {
         let now = Instant::now();
-        let mut requests = PullRequests::new(PullLimits::default(), 8_000, now);
+        let mut requests = on_fast_link(PullLimits::default(), now);
         let first = requests.next(BATCH, 0, now).unwrap();
         assert!(requests.on_rejected(&first.tag));
         assert!(requests.set_limits(limits(json!({ "max_batch": 10 }))));

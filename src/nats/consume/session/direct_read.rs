@@ -5,6 +5,8 @@
 //!
 //! A direct read also fetches the messages that a consumer had passed over before its filter was widened in place.
 
+use std::time::{Duration, Instant};
+
 use tokio::sync::mpsc;
 
 use super::{LOST_BATCH, RecordedStart, SessionSetup};
@@ -16,7 +18,27 @@ use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::{Delivery, DeliveryReceipt};
 use outboxd_core::jetstream::inbound::InboundMessage;
 
+/// A batch is committed after this time even if it is not full, because each of its messages takes a round trip.
+const BATCH_TIME: Duration = Duration::from_secs(1);
+
+/// How far a direct read has got.
+struct DirectRead {
+    position: u64,
+    /// Why it has stopped early.
+    refusal: Option<RequestError>,
+}
+
 impl SessionSetup<'_> {
+    /// Applies batches until one contains no unparsable message. Returns the new position.
+    pub(super) async fn read_past_unparsable(&mut self, start: &RecordedStart) -> Result<u64, SessionEnd> {
+        let read = self.read_directly(start, start.plan.start_after.saturating_add(1)).await?;
+        // This user may be unable to read the stream. Mention that only if the connection breaks again.
+        self.history.direct_read_error = read.refusal.map_or_else(String::new, |fault| {
+            format!(", possibly because of an unparsable message; reading the stream directly failed: {fault}")
+        });
+        Ok(read.position)
+    }
+
     /// Applies the messages that a consumer may have passed over because of its old filter.
     ///
     /// `CONSUMER.INFO` does not show how far the server has looked ahead. It is at most up to the next message that the
@@ -29,33 +51,37 @@ impl SessionSetup<'_> {
         let reader = StreamReader::new(self.read_context.clone(), start.stream.clone());
         let mut until = start.stream.state.last_seq;
         for filter in kept.config.filters() {
-            // `read_directly` deals with a stream that cannot be read.
-            if let Ok(Some(next)) = reader.first(kept.delivered.stream_seq.saturating_add(1), &filter).await {
-                until = until.min(next.message.stream_seq);
+            match reader.first(kept.delivered.stream_seq.saturating_add(1), &filter).await {
+                Ok(Some(next)) => until = until.min(next.message.stream_seq),
+                Err(fault) if !fault.is_refusal() => return Err(fault.into()),
+                // `read_directly` deals with a refusal.
+                Ok(None) | Err(_) => {}
             }
         }
-        self.read_directly(start, until).await.map(drop)
+        if let Some(fault) = self.read_directly(start, until).await?.refusal {
+            let durable = &self.settings.inbox.durable;
+            tracing::warn!(durable, %fault, "inbox: cannot read the messages that the earlier filter has passed over");
+            self.history.passed_over_refusal = Some(fault);
+        }
+        Ok(())
     }
 
     /// Applies batches from `start` on, at least up to the sequence `until`, and until one contains no unparsable
-    /// message. Returns the new position.
-    pub(super) async fn read_directly(&mut self, start: &RecordedStart, mut until: u64) -> Result<u64, SessionEnd> {
+    /// message.
+    async fn read_directly(&mut self, start: &RecordedStart, mut until: u64) -> Result<DirectRead, SessionEnd> {
         let reader = StreamReader::new(self.read_context.clone(), start.stream.clone());
         let mut position = start.plan.start_after;
         while position < until {
-            let batch = match self.read_batch(&reader, position).await {
-                Ok(batch) => batch,
-                Err(fault @ RequestError::Disconnected { .. }) => return Err(fault.into()),
-                Err(fault) => {
-                    // This user may be unable to read the stream. Mention that only if the connection breaks again.
-                    self.history.direct_read_error = format!(
-                        ", possibly because of an unparsable message; reading the stream directly failed: {fault}"
-                    );
-                    return Ok(position);
+            let mut batch = Vec::new();
+            match self.read_batch(&reader, position, &mut batch).await {
+                Err(fault) if batch.is_empty() && fault.is_refusal() => {
+                    return Ok(DirectRead { position, refusal: Some(fault) });
                 }
-            };
-            self.history.direct_read_error.clear();
-            let Some(last) = batch.last().map(|message| message.stream_seq) else { return Ok(position) };
+                Err(fault) if batch.is_empty() => return Err(fault.into()),
+                // What was read is committed. An error that lasts ends the next batch.
+                Ok(()) | Err(_) => {}
+            }
+            let Some(last) = batch.last().map(|message| message.stream_seq) else { break };
             let unparsable = batch.iter().rfind(|message| is_unparsable(message)).map(|message| message.stream_seq);
             self.deliver_batch(&start.stream, position, batch).await?;
             position = last;
@@ -68,16 +94,21 @@ impl SessionSetup<'_> {
                 return Err(SessionEnd::Stopped);
             }
         }
-        Ok(position)
+        Ok(DirectRead { position, refusal: None })
     }
 
     /// Reads up to one batch of messages with sequences above `after`.
-    async fn read_batch(&self, reader: &StreamReader, after: u64) -> Result<Vec<InboundMessage>, RequestError> {
+    async fn read_batch(
+        &self,
+        reader: &StreamReader,
+        after: u64,
+        batch: &mut Vec<InboundMessage>,
+    ) -> Result<(), RequestError> {
         let inbox = &self.settings.inbox;
-        let mut batch = Vec::new();
+        let began = Instant::now();
         let mut next = after.saturating_add(1);
         let mut bytes = 0;
-        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES {
+        while batch.len() < inbox.batch && bytes < limits::INBOX_BATCH_BYTES && began.elapsed() < BATCH_TIME {
             let mut first: Option<InboundMessage> = None;
             for filter in &inbox.filter_subjects {
                 if let Some(found) = reader.first_with_payload(next, filter).await?
@@ -91,7 +122,7 @@ impl SessionSetup<'_> {
             bytes += message.approx_size();
             batch.push(message);
         }
-        Ok(batch)
+        Ok(())
     }
 
     pub(super) async fn deliver_batch(

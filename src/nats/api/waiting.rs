@@ -1,0 +1,221 @@
+//! How every API request waits for its response.
+//!
+//! A timeout cannot tell a slow response from a missing one, and bytes that arrive prove nothing on a busy connection.
+//! But a connection delivers in order. So when a response is late, the client sends a *probe*, which is a `STREAM.INFO`
+//! on the same connection:
+//!
+//! | what happens first | meaning | effect |
+//! |---|---|---|
+//! | the response arrives | the link or the server was slow | the request succeeds |
+//! | the stream's leader answers the probe | the request is lost, or the server is still working on it | it is sent again; the third loss in a row is [`RequestError::Dropped`] |
+//! | the probe fails | the link is silent, or the stream has no leader | the request fails with an error that is no refusal |
+//!
+//! A read of stored messages outlasts failed probes, because their responses queue behind a large message.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use async_nats::client::RequestErrorKind;
+use async_nats::connection::State;
+use async_nats::{Message, Request, StatusCode};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt, Shared, WeakShared};
+use futures_util::stream::{self, FuturesUnordered, Stream, StreamExt};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::error::is_unavailable;
+use super::{Api, INFO, RequestError, StreamInfo, decode};
+use crate::limits;
+
+/// A response that takes longer is late. `STREAM.INFO` is repeated at this interval.
+const LATE: Duration = Duration::from_secs(2);
+
+/// How long `STREAM.INFO` waits for a response.
+pub(in crate::nats) const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a read of stored messages waits while its probes fail.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// This many losses in a row count as a refusal.
+pub(in crate::nats) const MAX_LOSSES: u32 = 3;
+
+/// How often a pending request checks that its connection is still open.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What a request asks of the server and the link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::nats) enum RequestKind {
+    /// The server responds at once, and with few bytes.
+    Small,
+    /// The server may have to search the stream, and responds with stored messages of any size.
+    Read,
+}
+
+type Probe = BoxFuture<'static, Result<(), RequestError>>;
+
+/// The latest probe of a connection, with its start. Requests that are late together share it.
+#[derive(Default)]
+pub(super) struct LatestProbe(Mutex<Option<(Instant, WeakShared<Probe>)>>);
+
+impl Api {
+    /// Sends a request and returns the raw response. The server may receive the request more than once.
+    pub(in crate::nats) async fn send(
+        &self,
+        what: &'static str,
+        kind: RequestKind,
+        subject: String,
+        body: Bytes,
+    ) -> Result<Message, RequestError> {
+        // A response to an earlier attempt is as good as one to the latest.
+        let mut attempts = FuturesUnordered::new();
+        for attempt in 1..=MAX_LOSSES {
+            attempts.push(self.send_once(what, subject.clone(), body.clone()));
+            // A search of a long stream loads its blocks from disk, so each attempt gets more time.
+            let patience = if kind == RequestKind::Read { LATE * attempt } else { LATE };
+            let response = tokio::select! {
+                biased;
+                Some(response) = attempts.next() => response,
+                error = self.missing_response(what, kind, patience) => Err(error),
+            };
+            match response {
+                Err(RequestError::Lost { .. }) => {}
+                // Either JetStream is unreachable, or a leaf node's permissions block this subject.
+                Err(error @ RequestError::NoResponders { .. }) => {
+                    self.probe(Instant::now()).await.map_err(|_| error)?;
+                    sleep(limits::PROBE_INTERVAL).await;
+                }
+                response => return response,
+            }
+        }
+        Err(RequestError::Dropped { what })
+    }
+
+    /// Sends a read that has several responses, once. The caller detects the last response.
+    pub(in crate::nats) async fn send_for_many(
+        &self,
+        what: &'static str,
+        subject: String,
+        body: Bytes,
+    ) -> Result<impl Stream<Item = Result<Message, RequestError>> + Send, RequestError> {
+        let lost = move |error: &dyn std::fmt::Display| RequestError::Disconnected { what, detail: error.to_string() };
+        let inbox = self.client.new_inbox();
+        let responses = self.client.subscribe(inbox.clone()).await.map_err(|error| lost(&error))?;
+        let denied = Box::pin(self.denials.watch(&subject));
+        self.client.publish_with_reply(subject, inbox, body).await.map_err(|error| lost(&error))?;
+        Ok(stream::unfold((responses, denied), move |(mut responses, mut denied)| async move {
+            let response = tokio::select! {
+                biased;
+                response = responses.next() => match response {
+                    Some(response) if is_no_responders(&response) => Err(self.no_responders(what)),
+                    Some(response) => Ok(response),
+                    None => Err(lost(&"the subscription was closed")),
+                },
+                denied = &mut denied => Err(RequestError::Denied { denied }),
+                error = self.closed(what) => Err(error),
+                error = self.missing_response(what, RequestKind::Read, LATE) => Err(error),
+            };
+            Some((response, (responses, denied)))
+        }))
+    }
+
+    /// Sends `STREAM.INFO` until any server responds. A stream without a leader may not respond at all.
+    pub(super) async fn send_info(&self) -> Result<Message, RequestError> {
+        let deadline = Instant::now() + SILENCE_TIMEOUT;
+        let mut attempts = FuturesUnordered::new();
+        while Instant::now() < deadline {
+            attempts.push(self.send_once(INFO, self.subject(INFO), Bytes::new()));
+            if let Ok(Some(response)) = tokio::time::timeout(LATE, attempts.next()).await {
+                return response;
+            }
+        }
+        Err(RequestError::Timeout { what: INFO })
+    }
+
+    /// Returns `true` until the client has noticed that the connection is lost.
+    pub(in crate::nats) fn is_open(&self) -> bool {
+        self.client.connection_state() != State::Disconnected
+    }
+
+    /// Sends a request, and waits for as long as the connection is open.
+    async fn send_once(&self, what: &'static str, subject: String, body: Bytes) -> Result<Message, RequestError> {
+        let request = Request::new().payload(body).timeout(None);
+        let denied = self.denials.watch(&subject);
+        let response = tokio::select! {
+            biased;
+            response = self.client.send_request(subject, request) => response,
+            denied = denied => return Err(RequestError::Denied { denied }),
+            error = self.closed(what) => return Err(error),
+        };
+        response.map_err(|error| match error.kind() {
+            RequestErrorKind::TimedOut => RequestError::Timeout { what },
+            RequestErrorKind::NoResponders => self.no_responders(what),
+            RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded | RequestErrorKind::Other => {
+                RequestError::Disconnected { what, detail: error.to_string() }
+            }
+        })
+    }
+
+    /// Completes when the connection is lost. The client keeps its pending requests in that case.
+    async fn closed(&self, what: &'static str) -> RequestError {
+        while self.is_open() {
+            sleep(CHECK_INTERVAL).await;
+        }
+        RequestError::Disconnected { what, detail: "no response has arrived".into() }
+    }
+
+    /// Completes with the reason why the response to a request that was just sent should no longer be expected.
+    async fn missing_response(&self, what: &'static str, kind: RequestKind, patience: Duration) -> RequestError {
+        let sent = Instant::now();
+        sleep(patience).await;
+        loop {
+            let next_probe = Instant::now() + LATE;
+            match self.probe(sent).await {
+                Ok(()) => return RequestError::Lost { what },
+                Err(_) if kind == RequestKind::Read && sent.elapsed() < READ_TIMEOUT => sleep_until(next_probe).await,
+                Err(RequestError::Timeout { .. }) => return RequestError::Timeout { what },
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Returns a probe that has started after `sent`.
+    fn probe(&self, sent: Instant) -> Shared<Probe> {
+        let mut latest = self.probe.0.lock();
+        let later = latest.as_ref().filter(|(started, _)| *started > sent);
+        let pending = later.and_then(|(_, probe)| probe.upgrade()).filter(|probe| probe.peek().is_none());
+        pending.unwrap_or_else(|| {
+            let probe = self.clone().ask_leader().boxed().shared();
+            *latest = probe.downgrade().map(|weak| (Instant::now(), weak));
+            probe
+        })
+    }
+
+    /// Succeeds if the server that serves the stream has responded, even with a rejection.
+    async fn ask_leader(self) -> Result<(), RequestError> {
+        match self.stream_info().await {
+            Ok(_) | Err(RequestError::Denied { .. }) => Ok(()),
+            Err(RequestError::Rejected { error, .. }) if !is_unavailable(&error) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends `STREAM.INFO` once more, and returns the leader's response if it is among those that arrive in `time`.
+    pub(super) async fn leader_info_within(&self, time: Duration) -> Option<StreamInfo> {
+        let inbox = self.client.new_inbox();
+        let responses = self.client.subscribe(inbox.clone()).await.ok()?;
+        self.client.publish_with_reply(self.subject(INFO), inbox, Bytes::new()).await.ok()?;
+        let from_leader = responses.take_until(sleep(time)).filter_map(|response| {
+            let info = decode::<StreamInfo>(INFO, &response.payload);
+            std::future::ready(info.ok().filter(StreamInfo::is_from_leader))
+        });
+        pin!(from_leader).next().await
+    }
+}
+
+/// Returns whether this is a "no responders" status. A stored message can carry the same status, but it also has a
+/// reply subject (from a consumer) or a sequence header (from a direct get).
+fn is_no_responders(response: &Message) -> bool {
+    let has_sequence = || response.headers.as_ref().is_some_and(|headers| headers.get("Nats-Sequence").is_some());
+    response.status == Some(StatusCode::NO_RESPONDERS) && response.reply.is_none() && !has_sequence()
+}
