@@ -6,6 +6,7 @@ mod limits;
 mod mistakes;
 mod power_failure;
 mod replays;
+mod slow_link;
 mod tables;
 
 use outboxd_lab::application::EventGenerator;

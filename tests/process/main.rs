@@ -53,6 +53,7 @@ mod restore;
 #[cfg(target_os = "linux")]
 mod service_manager;
 mod shared_database;
+mod slow_link;
 mod storage;
 mod stream_loss;
 mod tenants;

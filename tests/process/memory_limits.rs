@@ -97,7 +97,7 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
     node.stop(s(20)).expect("stop");
 
     // At startup the daemon reads the end of the stream to detect a restored database. This mock stream replies only to
-    // `STREAM.INFO`, so the reads time out.
+    // `STREAM.INFO`, so the reads are repeated and then count as refused.
     let stream = r#"{"config":{"name":"EVENTS","subjects":["events.>"],"retention":"limits","storage":"file","num_replicas":1,
         "duplicate_window":120000000000,"max_msgs":-1,"max_bytes":-1,"max_msg_size":-1,"max_msgs_per_subject":-1},
         "created":"2026-01-01T00:00:00Z","state":{"messages":1000,"first_seq":1,"last_seq":1000}}"#;
@@ -112,8 +112,10 @@ fn concurrent_stream_reads_are_limited_by_memory_budget() {
         let request: serde_json::Value = serde_json::from_slice(&body).expect("parse the request");
         sequences.push(request["seq"].as_u64().expect("a sequence"));
     }
-    // The timeout has freed the budget, so the daemon may already be checking its own five events.
+    // The refusal has freed the budget, so the daemon may already be checking its own five events.
     sequences.retain(|&seq| seq > 5);
+    sequences.sort_unstable();
+    sequences.dedup();
     assert_eq!(sequences.len(), 2, "{sequences:?}");
 }
 

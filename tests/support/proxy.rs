@@ -18,6 +18,28 @@ const HOLD_REQUESTS: u8 = 4;
 /// How long to wait for clients, allowing for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Occurs in every request for a stored message, except in the pull of a temporary consumer.
+pub const READ: &str = ".GET.";
+
+/// What the proxy does with data that contains some text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// Closes that connection.
+    Close,
+    /// Changes the request's subject to one that JetStream ignores.
+    Drop,
+    /// Like [`Proxy::hold_requests`], from this data on.
+    HoldRequests,
+}
+
+struct Rule {
+    direction: Direction,
+    text: &'static str,
+    fault: Fault,
+    /// How many more times the rule applies.
+    count: u32,
+}
+
 /// A proxy on an ephemeral port. Dropping it closes all connections.
 pub struct Proxy {
     port: u16,
@@ -33,6 +55,7 @@ struct Shared {
     /// How often data has arrived from a client.
     requests: AtomicU64,
     open: Mutex<Vec<TcpStream>>,
+    rules: Mutex<Vec<Rule>>,
 }
 
 impl Proxy {
@@ -110,6 +133,17 @@ impl Proxy {
         self.shared.mode.store(HOLD_REQUESTS, Ordering::Relaxed);
     }
 
+    /// Injects a fault the next `count` times that a client sends `text`. Earlier rules go first.
+    pub fn on_request(&self, text: &'static str, fault: Fault, count: u32) {
+        self.shared.rules.lock().expect("lock").push(Rule { direction: Direction::Requests, text, fault, count });
+    }
+
+    /// Injects a fault whenever the server sends `text`.
+    pub fn on_response(&self, text: &'static str, fault: Fault) {
+        let rule = Rule { direction: Direction::Responses, text, fault, count: u32::MAX };
+        self.shared.rules.lock().expect("lock").push(rule);
+    }
+
     fn close_all(&self) {
         for socket in self.shared.open.lock().expect("lock").drain(..) {
             let _ = socket.shutdown(Shutdown::Both);
@@ -152,12 +186,31 @@ fn connect(shared: &Arc<Shared>, client: TcpStream, target: u16) {
     pump(shared.clone(), server_clone, client_clone, Direction::Responses);
 }
 
+/// Applies the rules to some data. Returns `false` if its connection must be closed.
+fn apply_rules(shared: &Shared, data: &mut [u8], direction: Direction) -> bool {
+    let find = |data: &[u8], text: &str| data.windows(text.len()).position(|window| window == text.as_bytes());
+    let mut rules = shared.rules.lock().expect("lock");
+    for rule in rules.iter_mut().filter(|rule| rule.direction == direction) {
+        while rule.count > 0
+            && let Some(at) = find(data, rule.text)
+        {
+            rule.count -= 1;
+            match rule.fault {
+                Fault::Close => return false,
+                Fault::Drop => data[at + 1] = b'_',
+                Fault::HoldRequests => shared.mode.store(HOLD_REQUESTS, Ordering::Relaxed),
+            }
+        }
+    }
+    true
+}
+
 /// Spawns a thread that copies data until either side closes.
 fn pump(shared: Arc<Shared>, mut from: TcpStream, mut to: TcpStream, direction: Direction) {
     thread::spawn(move || {
         let mut buffer = [0; 4 * 1024];
         while let Ok(n) = from.read(&mut buffer) {
-            if n == 0 {
+            if n == 0 || !apply_rules(&shared, &mut buffer[..n], direction) {
                 break;
             }
             let mode = || shared.mode.load(Ordering::Relaxed);

@@ -31,8 +31,7 @@ pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
 }
 
 pub(super) fn stream_unchecked(why: &str) -> Description {
-    let fix = "let the NATS user read the stream (docs/security.md lists the permissions), or remove a message that is \
-               too large for the link, and then restart the daemon";
+    let fix = "let the NATS user read the stream, and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
     Description::with_fix("A safety check was skipped", why, fix)
 }
 

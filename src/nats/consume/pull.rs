@@ -226,12 +226,6 @@ impl<'a> PullSession<'a> {
         Ok(())
     }
 
-    /// Returns whether the consumer's state should be read, given that no message has arrived for a few seconds.
-    fn needs_poll(&self, now: Instant) -> bool {
-        let is_quiet = self.flows && now.duration_since(self.last_busy) >= QUIET_POLL_INTERVAL;
-        !is_quiet || now.duration_since(self.last_poll) >= QUIET_POLL_INTERVAL
-    }
-
     /// Returns how many of the consumer's unacknowledged messages this session does not have.
     fn awaiting_redelivery(&self, consumer: &ConsumerInfo) -> u64 {
         // The server may not have counted the latest acks yet.
@@ -521,7 +515,8 @@ impl<'a> PullSession<'a> {
             self.check_consumer(silent).await?;
         } else if now >= self.next_poll {
             self.next_poll = now + POLL_INTERVAL;
-            if self.needs_poll(now) {
+            let idle_for = if self.flows { now.duration_since(self.last_busy) } else { Duration::ZERO };
+            if needs_poll(idle_for, now.duration_since(self.last_poll)) {
                 self.poll(history).await?;
             }
             self.follow_replay_when_idle(history).await?;
@@ -596,6 +591,11 @@ impl<'a> PullSession<'a> {
     }
 }
 
+/// Returns whether to read the consumer's state, given that no message has arrived for [`POLL_INTERVAL`].
+fn needs_poll(idle_for: Duration, since_last_poll: Duration) -> bool {
+    idle_for < QUIET_POLL_INTERVAL || since_last_poll >= QUIET_POLL_INTERVAL
+}
+
 /// Returns the ack payload as specified in NATS ADR-13. `+TERM` accepts a reason since nats-server 2.10.4.
 fn ack_payload(disposition: &AckAction) -> Bytes {
     match disposition {
@@ -615,5 +615,22 @@ async fn send_with_timeout<E: std::fmt::Display>(send: impl Future<Output = Resu
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(lost(format!("cannot send: {error}"))),
         Err(_) => Err(lost(format!("cannot send within {SEND_TIMEOUT:?}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_inbox_polls_once_a_minute_after_its_first_minute() {
+        let mut polls = vec![0];
+        for second in (5..=240).step_by(5) {
+            let since_last_poll = Duration::from_secs(second - polls[polls.len() - 1]);
+            if needs_poll(Duration::from_secs(second), since_last_poll) {
+                polls.push(second);
+            }
+        }
+        assert_eq!(polls[10..], [50, 55, 115, 175, 235]);
     }
 }

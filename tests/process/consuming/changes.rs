@@ -5,10 +5,17 @@ use outboxd_lab::node::Node;
 
 use super::{await_effects, consumer};
 use crate::support::doctor::DoctorReport;
+use crate::support::proxy::{Fault, Proxy};
 use crate::support::{
     World, assert_contains, await_eq, await_i64, await_log, await_published, await_status, emit_event, execute,
     has_problem, problems, query_column, query_i64, run, s,
 };
+
+const NO_DELETE: &str = r#"
+    no_auth_user: app
+    authorization { users = [
+        { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.DELETE.>"] } } }
+    ] }"#;
 
 /// Publishes one event for each id, to the subject `events.asset.{kind}`.
 fn publish(world: &World, kind: &str, ids: &[&str]) {
@@ -65,11 +72,6 @@ fn narrow_inbox(world: &World, retention: RetentionPolicy) -> Node {
 
 #[test]
 fn wider_filter_continues_at_the_stored_position() {
-    const NO_DELETE: &str = r#"
-        no_auth_user: app
-        authorization { users = [
-            { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.DELETE.>"] } } }
-        ] }"#;
     for extra in ["", NO_DELETE] {
         let world = World::with_server_config(extra);
         let mut node = narrow_inbox(&world, RetentionPolicy::Limits);
@@ -87,6 +89,23 @@ fn wider_filter_continues_at_the_stored_position() {
         assert_eq!(query_i64(&node, "SELECT missed FROM outboxd_inbox_position"), 0);
         DoctorReport::run(&node).assert_finding("inbox", "ok", "0 messages behind", "");
     }
+}
+
+#[test]
+fn wider_filter_skips_nothing_if_a_read_stalls() {
+    let world = World::with_server_config(NO_DELETE);
+    let mut node = narrow_inbox(&world, RetentionPolicy::Limits);
+    publish(&world, "b", &["b1", "b2"]);
+    node.stop(s(20)).expect("stop daemon");
+    publish(&world, "a", &["a2"]);
+    let proxy = Proxy::start(world.nats.port());
+    proxy.on_request(r#""next_by_subj":"events.>""#, Fault::HoldRequests, 1);
+    node.set("inbox.filter_subjects", vec!["events.>"]).set("nats.urls", vec![proxy.url()]);
+    node.start().expect("start daemon");
+    // The client gives up the connection after its pings.
+    await_log(&node, "not pulling", s(60));
+    proxy.reset();
+    await_applied(&node, "a1 b1 b2 a2");
 }
 
 #[test]

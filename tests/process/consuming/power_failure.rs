@@ -7,7 +7,7 @@ use outboxd_lab::server::unused_port;
 
 use super::{consumer, publish};
 use crate::support::leaf::{hub_options, start_leaf};
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{Fault, Proxy, READ};
 use crate::support::store::SavedStore;
 use crate::support::{World, await_eq, await_i64, await_in, await_log, await_status, open, query_column, raw, s};
 
@@ -151,4 +151,16 @@ fn assert_late_commit_hides_no_event(mut site: Site) {
     await_in("the new deliveries", 22.., s(60), delivered);
     application.execute_batch("ROLLBACK").expect("release write lock");
     site.assert_applied(30);
+}
+
+#[test]
+fn check_for_a_rollback_waits_for_a_link_that_has_stalled() {
+    let mut site = Site::start(RetentionPolicy::Limits);
+    site.cut_power(SavedStore::put_back);
+    site.publish(15);
+    site.link.on_request(READ, Fault::HoldRequests, 1);
+    site.link.reset();
+    await_status(&site.node, "the check", s(60), |status| status["inbox"].to_string().contains("has lost messages"));
+    site.link.resume();
+    site.assert_applied(35);
 }
