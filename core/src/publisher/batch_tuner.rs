@@ -7,6 +7,7 @@
 //! keeps them only if they are clearly faster. It repeats the comparison periodically.
 
 use crate::event::Millis;
+use crate::publisher::send_window::LinkEstimate;
 
 /// A sample must reach both this duration and [`MIN_SAMPLE_EVENTS`].
 const MIN_SAMPLE_DURATION: Millis = 100;
@@ -20,8 +21,6 @@ const EARLY_DECISION_EVENTS: usize = 256;
 const MIN_SPEEDUP: f64 = 1.5;
 /// The time between trials of the other mode.
 const TRIAL_INTERVAL: Millis = 60_000;
-/// The maximum batch length if there is no recent measurement.
-const INITIAL_BATCH_LEN: usize = 128;
 
 /// The throughput measurements of one publisher.
 #[derive(Clone, Debug, Default)]
@@ -33,31 +32,25 @@ pub(crate) struct BatchTuner {
     sample: Option<(Millis, usize)>,
     next_trial_at: Millis,
     has_measured: bool,
-    /// When the last batch completed, and its rate in events per millisecond.
-    last_batch: Option<(Millis, f64)>,
 }
 
 /// What a publisher has learned about one connection. A tenant's file is rarely open for long enough to measure it.
 #[derive(Clone, Debug)]
 pub struct Tuning {
-    generation: u64,
-    tuner: BatchTuner,
+    pub(super) generation: u64,
+    pub(super) tuner: BatchTuner,
+    pub(super) link: LinkEstimate,
 }
 
 impl BatchTuner {
-    /// Starts measuring a connection, from the conclusions of an earlier publisher if they are about the same one.
-    pub(super) fn for_connection(generation: u64, earlier: Option<Tuning>) -> Self {
-        earlier.filter(|earlier| earlier.generation == generation).map(|earlier| earlier.tuner).unwrap_or_default()
-    }
-
-    /// Returns the conclusions so far, if there are any. An unfinished trial counts as lost, and is not repeated at once.
-    pub(super) fn conclusions(&self, generation: u64, now: Millis) -> Option<Tuning> {
+    /// Returns the conclusions so far. An unfinished trial counts as lost, and is not repeated at once.
+    pub(super) fn conclusions(&self, now: Millis) -> Self {
         let mut tuner = Self { sample: None, ..self.clone() };
         if tuner.baseline_rate.take().is_some() {
             tuner.shares_batches = !tuner.shares_batches;
             tuner.next_trial_at = now + TRIAL_INTERVAL / 10;
         }
-        (tuner.has_measured || tuner.last_batch.is_some()).then_some(Tuning { generation, tuner })
+        tuner
     }
 
     /// Returns whether messages of different aggregates are currently sent in shared batches.
@@ -69,20 +62,6 @@ impl BatchTuner {
     /// slow server would delay the first batch.
     pub(crate) fn is_unmeasured(&self) -> bool {
         !self.has_measured
-    }
-
-    /// Returns the longest batch that is expected to complete within `wait`. A batch is acked only once, when all of it
-    /// is stored.
-    pub(crate) fn max_batch_len(&self, wait: Millis, now: Millis) -> usize {
-        let recent = self.last_batch.filter(|(at, _)| (0..TRIAL_INTERVAL).contains(&(now - at)));
-        recent.map_or(INITIAL_BATCH_LEN, |(_, rate)| (rate * wait as f64) as usize)
-    }
-
-    /// Records that a request with this many messages was acked or timed out.
-    pub(crate) fn record_batch(&mut self, messages: usize, sent_at: Millis, now: Millis) {
-        if messages > 1 {
-            self.last_batch = Some((now, messages as f64 / (now - sent_at).max(1) as f64));
-        }
     }
 
     /// Records acks for `singles` pipelined events and `batched` events in shared batches. Returns `true` if the mode
@@ -122,8 +101,6 @@ impl BatchTuner {
             None if now >= self.next_trial_at && (self.shares_batches || rate < FAST_RATE) => {
                 self.baseline_rate = Some(rate);
                 self.shares_batches = !self.shares_batches;
-                // Size the first batch as if batching were no faster.
-                self.last_batch = Some((now, rate));
             }
             None => {}
         }
@@ -163,7 +140,6 @@ impl PublishMode {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits;
 
     /// Simulates a broker with these rates, in events per millisecond. Returns the milliseconds spent using shared
     /// batches.
@@ -184,15 +160,14 @@ mod tests {
     }
 
     #[test]
-    fn conclusions_apply_to_the_same_connection_only() {
+    fn unfinished_trial_is_no_conclusion() {
         let mut tuner = BatchTuner::default();
-        assert!(tuner.conclusions(1, 0).is_none());
+        assert!(tuner.conclusions(0).is_unmeasured());
         run(&mut tuner, 0, MIN_SAMPLE_DURATION * 3 / 2, 2, 25);
-        let during_trial = BatchTuner::for_connection(1, tuner.conclusions(1, 0));
+        let during_trial = tuner.conclusions(0);
         assert!(tuner.shares_batches() && !during_trial.shares_batches() && !during_trial.is_unmeasured());
         run(&mut tuner, MIN_SAMPLE_DURATION * 3 / 2, 1_000, 2, 25);
-        assert!(BatchTuner::for_connection(1, tuner.conclusions(1, 0)).shares_batches());
-        assert!(BatchTuner::for_connection(2, tuner.conclusions(1, 0)).is_unmeasured());
+        assert!(tuner.conclusions(0).shares_batches());
     }
 
     #[test]
@@ -214,19 +189,6 @@ mod tests {
             "{together}"
         );
         assert!(!tuner.shares_batches());
-    }
-
-    #[test]
-    fn batch_length_follows_the_measured_rate() {
-        let mut tuner = BatchTuner::default();
-        let wait = 1_000;
-        tuner.record_batch(tuner.max_batch_len(wait, 0), 0, 20);
-        assert!(tuner.max_batch_len(wait, 20) > limits::ATOMIC_BATCH);
-        tuner.record_batch(1_000, 1_000, 5_000);
-        assert_eq!(tuner.max_batch_len(wait, 5_000), 250, "the network is slow now");
-        assert_eq!(tuner.max_batch_len(wait, 5_000 + TRIAL_INTERVAL), INITIAL_BATCH_LEN, "the measurement has expired");
-        run(&mut tuner, 5_000, MIN_SAMPLE_DURATION + 2, 2, 0);
-        assert_eq!((tuner.shares_batches(), tuner.max_batch_len(wait, 5_000 + MIN_SAMPLE_DURATION)), (true, 2_000));
     }
 
     #[test]

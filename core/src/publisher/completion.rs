@@ -23,20 +23,14 @@ use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
 
 impl PublisherStateMachine {
     pub(super) fn on_publish_completed(&mut self, completions: Vec<PublishCompletion>, cx: &mut StepContext<'_>) {
-        // Under a rate limit, throughput says nothing about the broker's speed.
-        let busy = self.settings.max_rate.is_unlimited()
-            && self.queues.in_flight() + self.queues.ready_rows() >= MIN_AGGREGATE_BATCH;
+        // Under a rate limit, or while the send window opens, throughput says nothing about the broker's speed.
+        let is_held_back = !self.settings.max_rate.is_unlimited() || self.send_window.is_opening();
+        let busy = !is_held_back && self.queues.publishing() + self.queues.ready_rows() >= MIN_AGGREGATE_BATCH;
         let mut singles = 0;
         let mut batched = 0;
         for completion in completions {
-            let members = self.batches.take_members(completion.request_id);
-            if let Some(request) = self.queues.request(completion.request_id)
-                && matches!(completion.result, PublishResult::Stored { .. } | PublishResult::Unknown { .. })
-            {
-                let batch_len = members.iter().flatten().map(|(_, length)| length).sum();
-                self.batch_tuner.record_batch(request.rows.len().max(batch_len), request.sent_at, cx.now);
-            }
-            match members {
+            self.send_window.on_result(completion.request_id, &completion.result, cx.monotonic);
+            match self.batches.take_members(completion.request_id) {
                 None => {
                     singles += self.on_publish_result(completion.request_id, completion.result, &completion.stream, cx)
                 }
@@ -300,6 +294,7 @@ impl PublisherStateMachine {
                 LookupResult::Stored { stream_seq } => {
                     // Treat this like an ack. The stream accepted this event, so it may accept others.
                     cx.record_ack();
+                    self.send_window.on_found_in_stream();
                     self.buffer_update(&row, RowUpdate::Published { stream_seq, note: None });
                     cx.emit(TelemetryEvent::FoundInStream { event: row.event, stream_seq });
                     stored += 1;
@@ -342,7 +337,8 @@ impl PublisherStateMachine {
     /// Returns how many more parked aggregates may be retried. They get half of the window, because a retry that gets
     /// no reply occupies it for `ack_wait`.
     pub(super) fn room_for_retries(&self) -> usize {
-        self.window().div_ceil(2).saturating_sub(self.queues.retrying())
+        let window = self.window().min(self.send_window.messages());
+        window.div_ceil(2).saturating_sub(self.queues.retrying())
     }
 
     /// Unparks the aggregates that may be retried now. Returns `true` if a stalled publisher may send a probe.

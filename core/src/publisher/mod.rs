@@ -35,6 +35,7 @@
 //! The other modules support this path:
 //!
 //! - `batch_tuner` measures whether atomic batches are faster than pipelined messages.
+//! - `send_window` limits the bytes in flight to what the link carries.
 //! - `stream_position` tracks the last sequence of the stream.
 //! - `jobs` defines the database transactions.
 //! - `settings` holds the validated configuration.
@@ -65,6 +66,7 @@ pub mod next_action;
 pub mod queues;
 mod result_buffer;
 mod send;
+mod send_window;
 pub mod settings;
 pub mod state_machine;
 mod stream_position;

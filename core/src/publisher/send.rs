@@ -10,6 +10,8 @@
 //! Both preserve ordering, because a batch is stored completely and in order or not at all. The members of a shared
 //! batch keep their own request IDs, and each receives its part of the batch's result.
 //!
+//! The window has two limits: a number of events, and the bytes that the [`SendWindow`] allows on the link.
+//!
 //! [`BatchTuner`]: crate::publisher::batch_tuner::BatchTuner
 
 use foldhash::HashMap;
@@ -25,7 +27,7 @@ use crate::outbox::lease::RowUpdate;
 use crate::publisher::broker_health::EVENTS_PER_PARKED;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, RequestOptions};
-use crate::publisher::settings::millis;
+use crate::publisher::send_window::{SendWindow, request_bytes, wire_bytes};
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
 use crate::text::sanitize_reason;
@@ -36,15 +38,24 @@ const MAX_AGGREGATE_BATCHES: usize = 16;
 /// are used only below it, since they add three `Nats-Batch-*` headers to every message.
 const PIPELINING_THRESHOLD: usize = 24;
 /// The minimum length of an aggregate batch. A batch has a high fixed cost: about 18 ms for 50 messages and 19 ms for
-/// 200, against 0.11 ms for an individual message (docs/design.md).
+/// 200, against 0.11 ms for an individual message (docs/design.md). The link can call for shorter batches of either
+/// kind; see [`SendWindow::favors_batch`].
 pub(super) const MIN_AGGREGATE_BATCH: usize = 128;
 /// The minimum length of a shared batch. The server creates files for every batch, so shorter ones do not pay off.
 const MIN_SHARED_BATCH: usize = 32;
 
-/// Returns whether a request has several messages but too few for an aggregate batch. Unless it joins a shared batch,
-/// only its first message is sent.
-fn is_undersized_batch(messages: usize) -> bool {
-    (2..MIN_AGGREGATE_BATCH).contains(&messages)
+/// Returns whether one aggregate's messages are sent as a batch, which may have `max_bytes`. If they are not, and do not
+/// join a shared batch, only the first is sent.
+fn is_aggregate_batch(messages: usize, bytes: usize, max_bytes: usize, window: &SendWindow) -> bool {
+    messages >= MIN_AGGREGATE_BATCH || window.favors_batch(messages, bytes, max_bytes)
+}
+
+/// The requests that are collected for one shared batch.
+#[derive(Default)]
+struct OpenBatch {
+    requests: Vec<PublishRequest>,
+    messages: usize,
+    bytes: usize,
 }
 
 /// The shared batches in flight.
@@ -55,41 +66,46 @@ pub(super) struct SharedBatches {
 }
 
 impl SharedBatches {
-    /// Merges batchable requests into batches of at most `max_len` messages. Other requests are returned unchanged.
+    /// Merges batchable requests into batches of at most `max_len` messages. Other requests are returned unchanged. The
+    /// result is in the order of the request IDs.
     fn merge(
         &mut self,
         requests: Vec<PublishRequest>,
         max_len: usize,
+        window: &SendWindow,
         queues: &mut AggregateQueues,
     ) -> Vec<PublishRequest> {
+        let max_bytes = window.shared_batch_bytes();
         let mut merged = Vec::new();
-        let mut current = Vec::new();
-        let mut length = 0;
+        let mut batch = OpenBatch::default();
         for request in requests {
             if queues.request(request.request_id).is_none_or(|in_flight| in_flight.kind != RequestKind::Batchable) {
                 merged.push(request);
                 continue;
             }
-            if length + request.messages.len() > max_len {
-                merged.extend(self.finish_batch(std::mem::take(&mut current), length, queues));
-                length = 0;
+            let bytes = request_bytes(&request);
+            if batch.messages + request.messages.len() > max_len || batch.bytes + bytes > max_bytes {
+                merged.extend(self.finish_batch(std::mem::take(&mut batch), window, queues));
             }
-            length += request.messages.len();
-            current.push(request);
+            batch.messages += request.messages.len();
+            batch.bytes += bytes;
+            batch.requests.push(request);
         }
-        merged.extend(self.finish_batch(current, length, queues));
+        merged.extend(self.finish_batch(batch, window, queues));
+        merged.sort_unstable_by_key(|request| request.request_id);
         merged
     }
 
-    /// Turns `requests`, with `length` messages in total, into one batch, or into single messages if there are too few.
+    /// Turns the collected requests into one batch, or into single messages if there are too few.
     fn finish_batch(
         &mut self,
-        mut requests: Vec<PublishRequest>,
-        length: usize,
+        batch: OpenBatch,
+        window: &SendWindow,
         queues: &mut AggregateQueues,
     ) -> Vec<PublishRequest> {
-        if length < MIN_SHARED_BATCH {
-            for request in requests.iter_mut().filter(|request| is_undersized_batch(request.messages.len())) {
+        let OpenBatch { mut requests, messages, bytes } = batch;
+        if messages < MIN_SHARED_BATCH && !window.favors_batch(messages, bytes, window.shared_batch_bytes()) {
+            for request in requests.iter_mut().filter(|request| request.messages.len() > 1) {
                 queues.truncate_request(request.request_id, 1);
                 request.messages.truncate(1);
             }
@@ -141,45 +157,64 @@ impl PublisherStateMachine {
         (limits::PUBLISH_WINDOW / self.partitioning.publishers.max(1)).max(1)
     }
 
+    /// Returns the maximum number of events that are being published. Lookups may use the rest of the window.
+    fn max_publishing(&self, few_aggregates: bool) -> usize {
+        if few_aggregates || !self.batch_tuner.is_unmeasured() {
+            return self.window();
+        }
+        // Requests that get no reply must not fill a window that was narrowed for the broker's sake.
+        MIN_AGGREGATE_BATCH + EVENTS_PER_PARKED * self.queues.parked()
+    }
+
+    /// Returns whether a request is one message of an aggregate that was parked.
+    fn is_single_retry(&self, request: &PublishRequest) -> bool {
+        if self.queues.parked() == 0 || request.messages.len() > 1 {
+            return false;
+        }
+        self.queues.request(request.request_id).is_some_and(|in_flight| self.queues.times_parked(&in_flight.key) > 0)
+    }
+
     /// Sends requests and lookups while the window has room.
     pub(super) fn fill_window(&mut self, capabilities: &StreamCapabilities, cx: &mut StepContext<'_>) {
         // A stalled publisher sends only a probe, whose ack ends the stall. Lookups are harmless, so they continue.
         let stalled = self.health.is_stalled();
         let max_requests = self.health.probe_size().unwrap_or(usize::MAX);
-        let window = self.window();
         let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
         let few_aggregates = self.queues.active_queues() < PIPELINING_THRESHOLD;
-        let max_in_flight =
-            if self.batch_tuner.is_unmeasured() && !few_aggregates { window.min(MIN_AGGREGATE_BATCH) } else { window };
         let rate = self.settings.max_rate;
         let (burst_events, burst_bytes) = rate.burst(self.partitioning);
         let share_batches =
             self.batch_tuner.shares_batches() && capabilities.atomic_batches && !stalled && rate.is_unlimited();
-        let max_batch_len =
-            self.batch_tuner.max_batch_len(millis(self.settings.ack_wait) / 2, cx.now).max(MIN_SHARED_BATCH);
-        // Other requests in flight delay a batch's ack, which would make the tuner shorten the next batch further.
-        let max_in_flight =
-            if share_batches || few_aggregates { max_in_flight.min(max_batch_len) } else { max_in_flight };
-        // Requests that get no reply must not fill a window that was narrowed for the broker's sake.
-        let max_in_flight = (max_in_flight + EVENTS_PER_PARKED * self.queues.parked()).min(window);
+        let may_batch_aggregates = few_aggregates && capabilities.atomic_batches && !stalled;
+        let max_publishing = self.max_publishing(few_aggregates);
+        let mut byte_room = self.send_window.room();
+        if share_batches && byte_room > 0 {
+            // Each ack of a single message frees little room, in which no batch would ever form.
+            byte_room = byte_room.max(self.send_window.shared_batch_bytes());
+        }
+        let window = self.window();
         let mut requests = Vec::new();
         let mut aggregate_batches = 0;
         let mut groups = Vec::new();
         let mut lookups = Vec::new();
-        loop {
+        while byte_room > 0 {
+            let max_in_flight = window.min(max_publishing + self.queues.looking_up());
             let room = max_in_flight.saturating_sub(self.queues.in_flight());
-            let batch_aggregate = few_aggregates
-                && capabilities.atomic_batches
+            let max_bytes = if few_aggregates {
+                self.send_window.aggregate_batch_bytes(byte_room)
+            } else {
+                self.send_window.shared_batch_bytes()
+            };
+            let batch_aggregate = may_batch_aggregates
                 && aggregate_batches < MAX_AGGREGATE_BATCHES
-                && room.min(max_batch_len) >= MIN_AGGREGATE_BATCH
-                && !stalled;
+                && is_aggregate_batch(room, self.send_window.usual_bytes(room), max_bytes, &self.send_window);
             let options = RequestOptions {
                 max_messages: if batch_aggregate || share_batches {
-                    max_batch_len.min(capabilities.max_batch).min(burst_events)
+                    capabilities.max_batch.min(burst_events)
                 } else {
                     1
                 },
-                max_bytes: self.settings.batch_bytes.min(burst_bytes),
+                max_bytes: self.settings.batch_bytes.min(burst_bytes).min(max_bytes),
                 lookup_after,
                 generation: self.stream.generation(),
             };
@@ -202,10 +237,16 @@ impl PublisherStateMachine {
                 let crashes = event.crashes;
                 cx.emit(TelemetryEvent::SentAlone { seq, event_id, crashes });
             }
-            if !share_batches && is_undersized_batch(in_flight.rows.len()) {
-                self.queues.truncate_request(request_id, 1);
+            if !share_batches && in_flight.rows.len() > 1 {
+                let bytes = in_flight.rows.iter().map(|row| row.event.approx_size()).sum();
+                if !is_aggregate_batch(in_flight.rows.len(), bytes, max_bytes, &self.send_window) {
+                    self.queues.truncate_request(request_id, 1);
+                }
             }
-            if let Some(request) = self.build_request(request_id, cx) {
+            if let Some(request) = self.build_request(request_id, max_bytes, cx) {
+                if !self.is_single_retry(&request) {
+                    byte_room = byte_room.saturating_sub(request_bytes(&request));
+                }
                 aggregate_batches += usize::from(request.messages.len() > 1);
                 if !rate.is_unlimited() {
                     // The publishers share the rate, so each pays for its messages once per publisher.
@@ -218,7 +259,11 @@ impl PublisherStateMachine {
         }
         self.health.on_probe_sent(requests.len());
         if share_batches {
-            requests = self.batches.merge(requests, capabilities.max_batch.min(max_batch_len), &mut self.queues);
+            requests = self.batches.merge(requests, capabilities.max_batch, &self.send_window, &mut self.queues);
+        }
+        for request in &requests {
+            let is_retry = self.is_single_retry(request);
+            self.send_window.on_sent(request, is_retry, cx.monotonic);
         }
         if !requests.is_empty() {
             cx.push(PublisherEffect::Publish { generation: self.stream.generation(), requests });
@@ -228,30 +273,38 @@ impl PublisherStateMachine {
         }
     }
 
-    /// Encodes the messages of a request.
+    /// Encodes the messages of a request, as far as they fit in `max_bytes`. The first message always fits.
     ///
     /// If the first event can never be sent, it fails here. If a later one cannot, the request ends before it.
-    fn build_request(&mut self, request_id: RequestId, cx: &mut StepContext<'_>) -> Option<PublishRequest> {
+    fn build_request(
+        &mut self,
+        request_id: RequestId,
+        max_bytes: usize,
+        cx: &mut StepContext<'_>,
+    ) -> Option<PublishRequest> {
         let in_flight = self.queues.request(request_id)?;
         let mut messages = Messages::with_capacity(in_flight.rows.len());
+        let mut bytes = 0;
         for row in &in_flight.rows {
-            match message::build_message(
-                &row.event,
-                &self.settings.source,
-                &self.settings.template,
-                self.settings.format,
-            ) {
-                Ok(message) => messages.push(message.with_tenant(self.settings.tenant.as_deref())),
-                Err(error) if messages.is_empty() => {
-                    self.queues.truncate_request(request_id, 1);
-                    self.fail_head(request_id, &error.to_string(), cx);
-                    return None;
-                }
-                Err(_) => {
-                    self.queues.truncate_request(request_id, messages.len());
-                    break;
-                }
+            let settings = &self.settings;
+            let message =
+                match message::build_message(&row.event, &settings.source, &settings.template, settings.format) {
+                    Ok(message) => message.with_tenant(settings.tenant.as_deref()),
+                    Err(error) if messages.is_empty() => {
+                        self.queues.truncate_request(request_id, 1);
+                        self.fail_head(request_id, &error.to_string(), cx);
+                        return None;
+                    }
+                    Err(_) => break,
+                };
+            bytes += wire_bytes(&message);
+            if bytes > max_bytes && !messages.is_empty() {
+                break;
             }
+            messages.push(message);
+        }
+        if messages.len() < in_flight.rows.len() {
+            self.queues.truncate_request(request_id, messages.len());
         }
         Some(PublishRequest { request_id, messages })
     }

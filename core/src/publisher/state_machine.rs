@@ -30,6 +30,7 @@ use crate::publisher::leases::Leases;
 use crate::publisher::queues::AggregateQueues;
 use crate::publisher::result_buffer::ResultBuffer;
 use crate::publisher::send::SharedBatches;
+use crate::publisher::send_window::SendWindow;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::stream_position::{StreamChange, StreamPosition};
 use crate::publisher::telemetry::TelemetryEvent;
@@ -173,6 +174,7 @@ pub struct PublisherStateMachine {
     pub(super) queues: AggregateQueues,
     pub(super) batches: SharedBatches,
     pub(super) batch_tuner: BatchTuner,
+    pub(super) send_window: SendWindow,
     inherited_tuning: Option<Tuning>,
     pub(super) stream: StreamPosition,
     pub(super) health: BrokerHealth,
@@ -188,7 +190,7 @@ pub struct PublisherStateMachine {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Running,
-    /// No new reads or requests start, and those in progress finish.
+    /// No new reads or requests start. Those in progress finish, except lookups.
     Draining,
     /// The leases are being released.
     Releasing,
@@ -199,7 +201,7 @@ enum Phase {
 /// The environment, random source and effect list of one step.
 pub(super) struct StepContext<'a> {
     pub now: Millis,
-    monotonic: Millis,
+    pub monotonic: Millis,
     pub connection: &'a ConnectionState,
     /// The latest ack of any publisher, including acks handled in this step.
     pub last_ack: Millis,
@@ -261,6 +263,7 @@ impl PublisherStateMachine {
             queues: AggregateQueues::new(settings.ordered, settings.block_on_failure),
             batches: SharedBatches::default(),
             batch_tuner: BatchTuner::default(),
+            send_window: SendWindow::new(settings.ack_wait, partitioning.publishers),
             inherited_tuning: None,
             stream: StreamPosition::default(),
             health: BrokerHealth::default(),
@@ -307,7 +310,7 @@ impl PublisherStateMachine {
             PublisherInput::AggregatesModified(keys) => self.on_aggregates_modified(&keys, cx.now),
             PublisherInput::Reconfigure(settings) => self.on_reconfigure(settings, cx.now),
             PublisherInput::SetPaused(paused) => self.is_paused = paused,
-            PublisherInput::Drain if self.phase == Phase::Running => self.phase = Phase::Draining,
+            PublisherInput::Drain if self.phase == Phase::Running => self.start_drain(),
             PublisherInput::Drain | PublisherInput::Tick => {}
         }
         if self.phase != Phase::Stopped {
@@ -322,7 +325,11 @@ impl PublisherStateMachine {
 
     /// Returns what this publisher has learned about its connection, for [`inherit_tuning`](Self::inherit_tuning).
     pub fn tuning(&self, now: Millis) -> Option<Tuning> {
-        self.batch_tuner.conclusions(self.stream.generation(), now)
+        if self.batch_tuner.is_unmeasured() && self.send_window.is_unmeasured() {
+            return None;
+        }
+        let tuner = self.batch_tuner.conclusions(now);
+        Some(Tuning { generation: self.stream.generation(), tuner, link: self.send_window.estimate() })
     }
 
     /// Starts from what another database's publisher has learned. Call this before the first step.
@@ -347,10 +354,11 @@ impl PublisherStateMachine {
 
     /// Returns whether the publisher is waiting only for the broker, so that a reply is due within `ack_wait`.
     ///
-    /// Writes have no such deadline, because another process can hold the write lock indefinitely.
+    /// Writes have no such deadline, because another process can hold the write lock indefinitely. Nor have lookups,
+    /// which can take minutes on a slow link.
     pub fn is_waiting_for_broker(&self) -> bool {
         let at_writer = self.fetcher.is_writing() || self.results.is_writing() || self.leases.is_renewing();
-        self.phase != Phase::Stopped && self.queues.in_flight() > 0 && !at_writer
+        self.phase != Phase::Stopped && self.queues.publishing() > 0 && !at_writer
     }
 
     /// Starts all work that is possible in the current state. Runs after every input.
@@ -414,7 +422,7 @@ impl PublisherStateMachine {
         let ConnectionState::Up { generation, capabilities, .. } = cx.connection else { return None };
         if let StreamChange::Connected { lost_messages } = self.stream.observe(*generation, capabilities) {
             // Earlier rejections and timeouts say nothing about the new connection.
-            self.batch_tuner = BatchTuner::for_connection(*generation, self.inherited_tuning.take());
+            self.reset_tuning(*generation);
             self.health = BrokerHealth::default();
             self.queues.make_parked_due();
             if lost_messages {
@@ -423,6 +431,17 @@ impl PublisherStateMachine {
             }
         }
         Some(capabilities)
+    }
+
+    /// Starts measuring a connection, from the conclusions of an earlier publisher if they are about the same one.
+    fn reset_tuning(&mut self, generation: u64) {
+        self.batch_tuner = BatchTuner::default();
+        self.send_window = SendWindow::new(self.settings.ack_wait, self.partitioning.publishers);
+        let Some(inherited) = self.inherited_tuning.take() else { return };
+        if inherited.generation == generation {
+            self.batch_tuner = inherited.tuner;
+            self.send_window.inherit(inherited.link);
+        }
     }
 
     fn on_aggregates_modified(&mut self, keys: &[AggregateKey], now: Millis) {
@@ -436,6 +455,9 @@ impl PublisherStateMachine {
         self.queues.set_block_on_failure(settings.block_on_failure);
         if settings.max_rate != self.settings.max_rate {
             self.rate_limiter = RateLimiter::default();
+        }
+        if settings.ack_wait != self.settings.ack_wait {
+            self.send_window = SendWindow::new(settings.ack_wait, self.partitioning.publishers);
         }
         self.settings = settings;
         self.fetcher.shorten_linger(self.settings.linger_millis(), now);
@@ -454,6 +476,12 @@ impl PublisherStateMachine {
         }
         self.phase = Phase::Stopped;
         cx.push(PublisherEffect::Fenced);
+    }
+
+    /// Stops sending. A lookup can take minutes and changes nothing in the stream, so the drain does not wait for it.
+    fn start_drain(&mut self) {
+        self.phase = Phase::Draining;
+        self.queues.abandon_lookups();
     }
 
     /// Releases the leases once a draining publisher has no request or database operation in progress.

@@ -350,6 +350,38 @@ fn drain_waits_for_completions_and_records_in_doubt_rows() {
 }
 
 #[test]
+fn drain_abandons_a_lookup_and_leaves_its_event_in_doubt() {
+    let mut harness = Harness::new(1);
+    harness.feed(PublisherInput::Wake);
+    harness.complete_all(no_ack);
+    while harness.take_lookup().is_none() {
+        harness.now += 250;
+        harness.feed(PublisherInput::Tick);
+    }
+    assert!(!harness.machine.is_waiting_for_broker(), "a lookup has no deadline");
+    harness.feed(PublisherInput::Drain);
+    assert!(matches!(harness.unhandled.as_slice(), [PublisherEffect::Drained]), "{:?}", harness.unhandled);
+    assert_eq!((harness.count("outboxd_leases"), harness.count("outboxd_suspects")), (0, 1));
+}
+
+#[test]
+fn send_window_is_inherited_on_the_same_connection_only() {
+    let mut earlier = Harness::new(120);
+    earlier.feed(PublisherInput::Wake);
+    let first_window = earlier.in_flight.len();
+    assert!(first_window < 120, "{first_window}");
+    assert!(earlier.machine.tuning(T).is_none());
+    earlier.complete_all(stored);
+    for (generation, expected) in [(1, 120), (2, first_window)] {
+        let mut harness = Harness::new(120);
+        harness.link = up(generation);
+        harness.machine.inherit_tuning(earlier.machine.tuning(T));
+        harness.feed(PublisherInput::Wake);
+        assert_eq!(harness.in_flight.len(), expected, "connection {generation}");
+    }
+}
+
+#[test]
 fn drain_completes_when_the_publisher_is_fenced() {
     let mut harness = Harness::new(3);
     harness.feed(PublisherInput::Wake);

@@ -256,6 +256,8 @@ pub struct AggregateQueues {
     ready_rows: usize,
     bytes: usize,
     in_flight: usize,
+    /// The part of `in_flight` that is being looked up.
+    looking_up: usize,
     exclusive_in_flight: bool,
     /// When the first quarantined row was read, which is soon after startup.
     quarantine_start: Option<Millis>,
@@ -341,6 +343,16 @@ impl AggregateQueues {
     /// Returns the number of events being published or looked up.
     pub fn in_flight(&self) -> usize {
         self.in_flight
+    }
+
+    /// Returns the number of events being looked up.
+    pub(crate) fn looking_up(&self) -> usize {
+        self.looking_up
+    }
+
+    /// Returns the number of events being published.
+    pub(crate) fn publishing(&self) -> usize {
+        self.in_flight - self.looking_up
     }
 
     /// Returns the total size of the rows in memory.

@@ -106,10 +106,24 @@ impl AggregateQueues {
         queue.has_request_in_flight = true;
         self.ready_rows -= rows.len();
         self.in_flight += rows.len();
+        if is_lookup {
+            self.looking_up += rows.len();
+        }
         self.exclusive_in_flight = kind == RequestKind::Exclusive;
         let request_id =
             self.requests.insert(InFlightRequest { key, rows, sent_at: now, generation: options.generation, kind });
         Some((request_id, self.requests.get(request_id)?))
+    }
+
+    /// Returns the rows of all running lookups to their queues. The rows remain in doubt.
+    pub(crate) fn abandon_lookups(&mut self) {
+        let lookups = self.requests.iter().filter(|(_, request)| request.kind == RequestKind::Lookup);
+        let request_ids: Vec<RequestId> = lookups.map(|(request_id, _)| request_id).collect();
+        for request_id in request_ids {
+            if let Some(InFlightRequest { key, rows, .. }) = self.finish_request(request_id) {
+                self.requeue(&key, rows);
+            }
+        }
     }
 
     /// Discards the results of earlier lookups for the rows that are ready.
@@ -137,7 +151,7 @@ impl AggregateQueues {
         }
     }
 
-    /// Truncates a request to its first `keep` rows, at least one, and returns the others to their queue.
+    /// Truncates a publish request to its first `keep` rows, at least one, and returns the others to their queue.
     pub(crate) fn truncate_request(&mut self, request_id: RequestId, keep: usize) {
         let Some(request) = self.requests.get_mut(request_id) else { return };
         let excess = request.rows.drain(keep.max(1).min(request.rows.len())..);
@@ -160,6 +174,9 @@ impl AggregateQueues {
     pub fn finish_request(&mut self, request_id: RequestId) -> Option<InFlightRequest> {
         let request = self.requests.remove(request_id)?;
         self.in_flight -= request.rows.len();
+        if request.kind == RequestKind::Lookup {
+            self.looking_up -= request.rows.len();
+        }
         self.bytes -= request.rows.iter().map(|row| row.event.approx_size()).sum::<usize>();
         if request.kind == RequestKind::Exclusive {
             self.exclusive_in_flight = false;
