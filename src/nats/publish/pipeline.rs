@@ -543,6 +543,7 @@ mod tests {
                 size,
                 timeout_detail: None,
                 comparisons: 0,
+                is_comparing: false,
             });
         }
         (pipeline, reports)
@@ -567,6 +568,17 @@ mod tests {
     fn permission_error_is_conclusive_only_for_a_single_request() {
         assert_eq!(forbid(&["s", "t"]), [(0, ErrorClass::Subject)]);
         assert_eq!(forbid(&["s", "t", "s"]), [(0, ErrorClass::Forbidden), (2, ErrorClass::Forbidden)]);
+    }
+
+    #[test]
+    fn overtaken_request_waits_for_the_read_that_verifies_its_ack() {
+        let started = Instant::now();
+        let (mut pipeline, _reports) = in_flight(&["a", "b"], started);
+        pipeline.in_flight_mut(1).unwrap().is_comparing = true;
+        pipeline.complete(2, PublishResult::Stored { stream_seq: 1, duplicate: DuplicateStatus::New });
+        let late = started + 2 * WAIT;
+        assert_eq!(pipeline.expire(late, late), 0);
+        assert_eq!(pipeline.expire(late + WAIT, late), 1, "no more acks arrive");
     }
 
     #[test]
