@@ -107,9 +107,21 @@ impl Client {
 
     /// Returns [`StoredMessage::stored_ns`] for the message with this sequence number.
     pub fn stored_ns(&self, stream: &str, sequence: u64) -> Result<i128, LabError> {
+        Ok(self.message(stream, sequence)?.stored_ns)
+    }
+
+    /// Returns the message with this sequence number.
+    pub(crate) fn message(&self, stream: &str, sequence: u64) -> Result<StoredMessage, LabError> {
         let stream = self.stream(stream)?;
         let message = self.runtime.block_on(stream.get_raw_message(sequence));
-        Ok(message.map_err(cannot("read a message of the stream"))?.time.unix_timestamp_nanos())
+        let message = message.map_err(cannot("read a message of the stream"))?;
+        Ok(StoredMessage {
+            sequence,
+            subject: message.subject.to_string(),
+            headers: first_values(&message.headers),
+            payload: message.payload,
+            stored_ns: message.time.unix_timestamp_nanos(),
+        })
     }
 
     /// Creates a stream with file storage for `subjects`. `configure` can adjust the configuration.
@@ -228,10 +240,13 @@ impl Drop for Subscription {
     }
 }
 
+fn first_values(headers: &async_nats::HeaderMap) -> HashMap<String, String> {
+    headers.iter().filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect()
+}
+
 fn to_stored_message(message: &jetstream::Message) -> Result<StoredMessage, LabError> {
     let info = message.info().map_err(|e| LabError::failed(format!("a message has no stream sequence: {e}")))?;
-    let headers = message.headers.iter().flat_map(|h| h.iter());
-    let headers = headers.filter_map(|(name, values)| Some((name.to_string(), values.first()?.to_string()))).collect();
+    let headers = message.headers.as_ref().map(first_values).unwrap_or_default();
     Ok(StoredMessage {
         sequence: info.stream_sequence,
         subject: message.subject.to_string(),

@@ -192,7 +192,7 @@ impl JsonFlag {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct BenchArgs {
-    /// Benchmarks to run [default: all]
+    /// Benchmarks to run [default: all except link]
     pub(super) measures: Vec<Benchmark>,
     /// Durability setting of the NATS servers
     #[arg(long, value_name = "SETTING", default_value = "default")]
@@ -203,7 +203,7 @@ pub(super) struct BenchArgs {
     /// Number of times to repeat each benchmark
     #[arg(long, default_value_t = 3)]
     pub(super) rounds: usize,
-    /// Duration of the latency, trickle, impact, idle, webhook, tenant and capture benchmarks
+    /// Duration of the latency, trickle, impact, idle, webhook, tenant, capture and link benchmarks
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     pub(super) duration: Duration,
     /// Published rows in the history of `flatness` and `erase`, and rows that `retention` removes
@@ -225,6 +225,12 @@ pub(super) struct BenchArgs {
     /// Number of times that `tenants` wakes an idle file
     #[arg(long, default_value_t = 5_000)]
     pub(super) wakes: usize,
+    /// Links that `link` imitates, separated by commas [default: all]
+    #[arg(long, value_name = "LINK", value_delimiter = ',')]
+    pub(super) links: Vec<LinkProfile>,
+    /// Backlogs that `link` measures, separated by commas [default: all]
+    #[arg(long, value_name = "BACKLOG", value_delimiter = ',')]
+    pub(super) backlogs: Vec<Backlog>,
     #[command(flatten)]
     pub(super) json: JsonFlag,
 }
@@ -240,6 +246,29 @@ pub(super) enum ServerProfile {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum LinkProfile {
+    /// 20 Mbit/s, with a round trip of 80 ms
+    Broadband,
+    /// 1 Mbit/s, with a round trip of 150 ms
+    #[value(name = "weak-4g")]
+    Weak4g,
+    /// 128 kbit/s, with a round trip of 600 ms
+    LteM,
+    /// 5 Mbit/s, with a round trip of 700 ms
+    Satellite,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Backlog {
+    /// A sender's events of many aggregates
+    Sender,
+    /// A sender's events of a single aggregate
+    OneAggregate,
+    /// A stream that an inbox has not read yet
+    Inbox,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Benchmark {
     /// Throughput of a backlog with many aggregates
     Drain,
@@ -273,6 +302,8 @@ pub(super) enum Benchmark {
     Tenants,
     /// Cost of capturing tables, compared with a handwritten trigger
     Capture,
+    /// Share of four slow links that the backlog of a sender or an inbox uses
+    Link,
 }
 
 /// Splits the value of `--aggregate` into the type and the id.

@@ -160,6 +160,7 @@ Exits with 0 only if every event arrived exactly once, in order and unmodified.
 ## bench
   outboxd bench drain latency                    Takes about a minute
   outboxd bench drain --server always            Use a server that syncs every message
+  outboxd bench link                             Imitate slow links, for about three minutes
   outboxd bench inbox --events 100000 --json
 
 ## explain

@@ -12,7 +12,7 @@ use outboxd_lab::process::Process;
 use outboxd_lab::{LabError, bench, cannot, demo, server, server_binary};
 use rustix::process::Signal;
 
-use crate::cli::args::{BenchArgs, Benchmark, ServerProfile};
+use crate::cli::args::{Backlog, BenchArgs, Benchmark, LinkProfile, ServerProfile};
 use crate::cli::{CliError, Exit, render};
 
 pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
@@ -20,9 +20,9 @@ pub(super) fn demo(fast: bool, keep: bool) -> Result<Exit, CliError> {
 }
 
 pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
-    let measures = if options.measures.is_empty() { Benchmark::value_variants() } else { &options.measures };
+    let measures = if options.measures.is_empty() { default_benchmarks() } else { options.measures };
     let code = bench::run(bench::BenchOptions {
-        benchmarks: measures.iter().copied().map(measure).collect(),
+        benchmarks: measures.into_iter().map(measure).collect(),
         server: match options.server {
             ServerProfile::Default => bench::ServerProfile::Default,
             ServerProfile::Always => bench::ServerProfile::Always,
@@ -35,9 +35,37 @@ pub(super) fn bench(options: BenchArgs) -> Result<Exit, CliError> {
         pending: options.pending,
         files: options.files,
         wakes: options.wakes,
+        links: chosen_or_all(options.links).into_iter().map(link_profile).collect(),
+        backlogs: chosen_or_all(options.backlogs).into_iter().map(backlog).collect(),
         json: options.json.json,
     });
     Ok(Exit::from(code))
+}
+
+/// Leaves out `link`, whose results depend on the imitated links rather than on this machine.
+fn default_benchmarks() -> Vec<Benchmark> {
+    Benchmark::value_variants().iter().copied().filter(|benchmark| *benchmark != Benchmark::Link).collect()
+}
+
+fn chosen_or_all<T: ValueEnum>(chosen: Vec<T>) -> Vec<T> {
+    if chosen.is_empty() { T::value_variants().to_vec() } else { chosen }
+}
+
+fn link_profile(profile: LinkProfile) -> bench::LinkProfile {
+    match profile {
+        LinkProfile::Broadband => bench::LinkProfile::BROADBAND,
+        LinkProfile::Weak4g => bench::LinkProfile::WEAK_4G,
+        LinkProfile::LteM => bench::LinkProfile::LTE_M,
+        LinkProfile::Satellite => bench::LinkProfile::SATELLITE,
+    }
+}
+
+fn backlog(backlog: Backlog) -> bench::Backlog {
+    match backlog {
+        Backlog::Sender => bench::Backlog::Sender,
+        Backlog::OneAggregate => bench::Backlog::OneAggregate,
+        Backlog::Inbox => bench::Backlog::Inbox,
+    }
 }
 
 fn measure(measure: Benchmark) -> bench::Benchmark {
@@ -58,6 +86,7 @@ fn measure(measure: Benchmark) -> bench::Benchmark {
         Benchmark::Webhook => bench::Benchmark::WEBHOOK,
         Benchmark::Tenants => bench::Benchmark::TENANTS,
         Benchmark::Capture => bench::Benchmark::CAPTURE,
+        Benchmark::Link => bench::Benchmark::LINK,
     }
 }
 

@@ -64,6 +64,11 @@ impl Servers {
         self.0[0].url()
     }
 
+    /// Returns the port of the first server.
+    pub(super) fn port(&self) -> u16 {
+        self.0[0].port()
+    }
+
     fn urls(&self) -> Vec<String> {
         self.0.iter().map(NatsServer::url).collect()
     }
@@ -103,8 +108,13 @@ impl<'a> BenchContext<'a> {
 
     /// Starts servers and initializes a node in a new directory. Does not create the stream or start the daemon.
     pub(super) fn fixture(&self, name: &str) -> Result<BenchFixture, LabError> {
+        self.fixture_with_profile(name, self.options.server)
+    }
+
+    /// Like [`Self::fixture`], for a benchmark that chooses its own servers.
+    pub(super) fn fixture_with_profile(&self, name: &str, profile: ServerProfile) -> Result<BenchFixture, LabError> {
         let dir = self.dir.subdir(name)?;
-        let nats = self.options.server.start(&dir.path().join("nats"))?;
+        let nats = profile.start(&dir.path().join("nats"))?;
         let mut node = Node::new(&self.executable, dir.path(), "plant-a", &nats.url())?;
         node.set("log.format", "text").set("nats.urls", nats.urls());
         node.set("stream.replicas", nats.0.len() as i64);

@@ -14,6 +14,7 @@ mod impact;
 mod inbox;
 mod ingest;
 mod latency;
+mod link;
 mod memory;
 mod report;
 mod resync;
@@ -33,6 +34,7 @@ use crate::{LabError, server_binary, wait};
 pub use crate::history::History;
 pub use context::ServerProfile;
 use context::{BenchContext, BenchFixture};
+pub use link::{Backlog, LinkProfile};
 
 /// Runs a benchmark, prints its results and returns them as JSON.
 type BenchmarkFn = fn(&BenchContext<'_>) -> Result<Value, LabError>;
@@ -75,6 +77,8 @@ impl Benchmark {
     pub const TENANTS: Self = Self("tenants", tenants::tenants);
     /// Cost of capturing tables, compared with a handwritten trigger, a plain drain and a `SELECT *`.
     pub const CAPTURE: Self = Self("capture", capture::capture);
+    /// The share of four slow links that the backlog of a sender or an inbox uses.
+    pub const LINK: Self = Self("link", link::link);
 
     fn needs_server(&self) -> bool {
         self.0 != Self::WEBHOOK.0
@@ -104,6 +108,10 @@ pub struct BenchOptions {
     pub files: usize,
     /// How many times `tenants` wakes an idle file.
     pub wakes: usize,
+    /// The links that `link` imitates.
+    pub links: Vec<LinkProfile>,
+    /// The backlogs that `link` measures on each link.
+    pub backlogs: Vec<Backlog>,
     /// Whether to print only a single JSON object.
     pub json: bool,
 }
