@@ -6,8 +6,8 @@
 //! Between the faults, an inbox's owner makes mistakes and changes, and replays the stream.
 //!
 //! Each daemon has its own link to the server, which lets a run choose the order of reconnects. The seed also decides
-//! whether the second inbox has a filter, and whether it is behind a leaf node. The faults commit the events, so a slow
-//! machine gets fewer faults instead of a growing backlog.
+//! which links are slow, whether the second inbox has a filter, and whether it is behind a leaf node. The faults commit
+//! the events, so a slow machine gets fewer faults instead of a growing backlog.
 
 mod faults;
 mod oracle;
@@ -18,10 +18,11 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use outboxd_lab::application::EventGenerator;
+use outboxd_lab::link::{Line, Link};
 use outboxd_lab::node::Node;
 use outboxd_lab::server::{NatsServer, unused_port};
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
 use super::{env_number, random_sleep, restart_if_killed, seed, selected_actions};
@@ -31,6 +32,18 @@ use crate::support::store::SavedStore;
 use crate::support::{World, await_i64, await_in, await_status, eventually, execute, problems, query_i64, s};
 
 const TIMEOUT: Duration = s(60);
+
+/// A burst of events queues on these lines. Their round trips are short, because each reconnect takes dozens of them,
+/// and a run should still have time for many faults.
+const SLOW_LINES: [Line; 3] = [
+    Line { bytes_per_second: 60_000, round_trip: Duration::from_millis(10) },
+    Line { bytes_per_second: 125_000, round_trip: Duration::from_millis(30) },
+    Line { bytes_per_second: 1_000_000, round_trip: Duration::from_millis(60) },
+];
+
+/// The lowest rate of a slow line, for each committed event. A refill or a replay carries all events of the run, and
+/// takes about two seconds at this rate, however long the run is.
+const BYTES_PER_SECOND_PER_EVENT: u64 = 300;
 
 const EFFECTS: &str = "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT NOT NULL)";
 const HANDLER: &str = "INSERT INTO effects (event_id) VALUES (:event_id)";
@@ -51,6 +64,14 @@ struct Site {
     node: Node,
     leaf: Option<NatsServer>,
     link: Proxy,
+    /// Lies between `link` and the server, if the site has a slow line.
+    slow_link: Option<SlowLink>,
+}
+
+struct SlowLink {
+    link: Link,
+    /// The line at the start of the run.
+    line: Line,
 }
 
 /// The field order is the drop order.
@@ -81,14 +102,37 @@ fn every_event_takes_effect_once_and_in_order_through_power_failures() {
         let (name, fault) = remaining.pop().expect("a fault is selected");
         pipeline.log(name);
         fault(&mut pipeline);
+        pipeline.scale_slow_links();
         random_sleep(&mut pipeline.rng, 300);
     }
     pipeline.verify();
 }
 
+impl SlowLink {
+    /// Starts a link for one call in three.
+    fn draw(server_port: u16, rng: &mut StdRng) -> Option<Self> {
+        if !rng.random_ratio(1, 3) {
+            return None;
+        }
+        let line = *SLOW_LINES.choose(rng).expect("choose line");
+        let link = Link::start(server_port, line).expect("start slow link");
+        Some(Self { link, line })
+    }
+
+    fn scale(&self, committed_events: u64) {
+        let needed = committed_events * BYTES_PER_SECOND_PER_EVENT;
+        let bytes_per_second = self.line.bytes_per_second.max(needed);
+        self.link.set(Line { bytes_per_second, ..self.line });
+    }
+}
+
 impl Site {
-    fn new(world: &World, name: &'static str, role: Role, leaf_port: Option<u16>) -> Self {
-        let link = Proxy::start(leaf_port.unwrap_or(world.nats.port()));
+    fn new(world: &World, name: &'static str, role: Role, leaf_port: Option<u16>, rng: &mut StdRng) -> Self {
+        let server_port = leaf_port.unwrap_or(world.nats.port());
+        let slow_link = SlowLink::draw(server_port, rng);
+        println!("the slow line of {name}: {:?}", slow_link.as_ref().map(|slow| slow.line));
+        let next_port = slow_link.as_ref().map_or(server_port, |slow| slow.link.port());
+        let link = Proxy::start(next_port);
         let leaf = leaf_port.map(|_| start_leaf(world.path(), name, &link));
         let mut node = world.node(name);
         node.set("nats.urls", vec![leaf.as_ref().map_or(link.url(), NatsServer::url)]);
@@ -106,7 +150,7 @@ impl Site {
                 node.set("relay.enabled", name == "office");
             }
         }
-        Self { name, role, durable: name.into(), filters: vec!["events.>".into()], node, leaf, link }
+        Self { name, role, durable: name.into(), filters: vec!["events.>".into()], node, leaf, link, slow_link }
     }
 
     fn set_filters(&mut self, filters: Vec<String>) {
@@ -139,14 +183,14 @@ impl Pipeline {
         let is_behind_leaf = rng.random_ratio(1, 4);
         let has_filter = rng.random_bool(0.5);
         println!("the second inbox is behind a leaf node: {is_behind_leaf}, has a filter: {has_filter}");
-        let mut shop = Site::new(&world, "shop", Role::Inbox, is_behind_leaf.then_some(leaf_port));
+        let mut shop = Site::new(&world, "shop", Role::Inbox, is_behind_leaf.then_some(leaf_port), &mut rng);
         if has_filter {
             shop.set_filters(vec!["events.asset.>".into()]);
         }
         let mut sites = vec![
-            Site::new(&world, "north", Role::Sender, None),
-            Site::new(&world, "south", Role::Sender, None),
-            Site::new(&world, "office", Role::Inbox, None),
+            Site::new(&world, "north", Role::Sender, None, &mut rng),
+            Site::new(&world, "south", Role::Sender, None, &mut rng),
+            Site::new(&world, "office", Role::Inbox, None, &mut rng),
             shop,
         ];
         for site in &mut sites {
@@ -191,6 +235,13 @@ impl Pipeline {
         let effects = format!("SELECT count(*) FROM effects WHERE event_id = '{event_id}'");
         for inbox in self.sites(Role::Inbox) {
             await_i64(&inbox.node, &effects, 1.., TIMEOUT);
+        }
+    }
+
+    fn scale_slow_links(&self) {
+        let committed_events = self.world.expected.count() as u64;
+        for slow_link in self.sites.iter().filter_map(|site| site.slow_link.as_ref()) {
+            slow_link.scale(committed_events);
         }
     }
 
