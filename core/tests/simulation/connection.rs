@@ -26,6 +26,7 @@ use outboxd_core::publisher::state_machine::PublisherInput;
 use super::daemon::Daemon;
 use super::database::SOURCE;
 use super::injected_bugs;
+use super::link::{self, API_RESPONSE_BYTES, Direction, SMALL_MESSAGE_BYTES};
 use super::plan::SeedPlan;
 use super::simulator::{AckFault, START_TIME, SimEvent, Simulator, StreamProbe};
 use super::stream_model::{StreamModel, StreamState};
@@ -64,6 +65,9 @@ pub(crate) struct SimConnection {
     /// When the last request reaches the server and when the last reply returns. Both directions preserve order.
     last_arrival: Millis,
     last_reply: Millis,
+    uplink: Direction,
+    /// Carries only the acks. Responses of the API take their time too, but do not delay the acks.
+    downlink: Direction,
 }
 
 /// A publish request that is waiting for its ack.
@@ -92,6 +96,8 @@ impl SimConnection {
             unconfirmed_acks: Vec::new(),
             last_arrival: 0,
             last_reply: 0,
+            uplink: Direction::default(),
+            downlink: Direction::default(),
         }
     }
 }
@@ -105,6 +111,23 @@ impl Simulator {
     fn open_connection(&mut self, daemon: usize, connection: u64) -> Option<&mut SimConnection> {
         let Daemon { connection: current, draining, .. } = &mut self.daemons[daemon];
         std::iter::once(current).chain(draining).find(|candidate| candidate.number == connection)
+    }
+
+    /// Sends a request to the JetStream API, and returns how long it takes to arrive behind the publish requests.
+    fn send_api_request(&mut self, daemon: usize, connection: u64) -> Millis {
+        let link = self.link;
+        let now = self.now;
+        self.open_connection(daemon, connection).map_or(0, |open| open.uplink.send(link, SMALL_MESSAGE_BYTES, now))
+    }
+
+    /// Returns how long responses of the JetStream API take to arrive.
+    fn download_time(&self, bytes: usize) -> Millis {
+        self.link.map_or(0, |link| link.transit_time(bytes))
+    }
+
+    /// Returns the time that the link adds to a request to the JetStream API and its response.
+    fn api_round_trip(&mut self, daemon: usize, connection: u64) -> Millis {
+        self.send_api_request(daemon, connection) + self.download_time(API_RESPONSE_BYTES)
     }
 
     /// Returns the stream with this name.
@@ -254,6 +277,7 @@ impl Simulator {
             }
             connection.next_id += 1;
             connection.sent += messages.len() as u64;
+            let delay = delay + connection.uplink.send(self.link, link::request_bytes(&messages), self.now);
             connection.last_arrival = (connection.last_arrival + service_time).max(self.now + delay);
             let id = connection.next_id;
             let number = connection.number;
@@ -304,6 +328,7 @@ impl Simulator {
         for (message, seq) in messages.iter().zip(&reply.stored) {
             let stream = if self.stream.name == stream { &self.stream } else { &self.other_stream };
             self.oracle.on_store(message.head.msg_id(), *seq, stream);
+            self.traffic.stored.push((self.now, link::message_bytes(message)));
         }
         if let [message] = messages
             && reply.counts_as_attempt
@@ -316,7 +341,9 @@ impl Simulator {
         }
         let now = self.now;
         let delay = self.rng.between(1, 20);
+        let link = self.link;
         let Some(open) = self.open_connection(daemon, connection) else { return };
+        let delay = delay + open.downlink.send(link, SMALL_MESSAGE_BYTES, now);
         open.last_reply = open.last_reply.max(now + delay);
         // A delayed ack, such as one that waits for replicas, is overtaken by later ones.
         let delay = open.last_reply - now + if let Some(AckFault::Delayed(by)) = ack_fault { by } else { 0 };
@@ -339,7 +366,7 @@ impl Simulator {
         match ack.classify(open.stream, count, &open.validator, open.sent, now) {
             Meaning::Stored => self.complete_as_stored(daemon, connection, id, ack.seq, DuplicateStatus::New),
             Meaning::NeedsVerification(claimed) => {
-                let delay = self.rng.between(1, 20);
+                let delay = self.rng.between(1, 20) + self.api_round_trip(daemon, connection);
                 self.schedule(delay, SimEvent::ReadBack { daemon, connection, id, seq: ack.seq, duplicate: claimed });
             }
             Meaning::Rejected(_, result) => {
@@ -403,6 +430,7 @@ impl Simulator {
         }
         let is_silent = now - open.last_ack >= ack_wait && open.state.capabilities().is_some();
         let is_silent = is_silent && self.current_connection(daemon, connection).is_some();
+        self.traffic.timeouts += 1;
         self.complete_request(
             daemon,
             connection,
@@ -433,7 +461,11 @@ impl Simulator {
     pub(crate) fn probe(&mut self, daemon: usize, connection: u64) {
         let Some(stream) = self.current_connection(daemon, connection).map(|current| current.stream) else { return };
         let state = (!self.faults.silent).then(|| self.stream_by_name(stream).state());
-        let delay = if state.is_some() { self.rng.between(1, 20) } else { API_TIMEOUT };
+        let delay = if state.is_some() {
+            self.rng.between(1, 20) + self.api_round_trip(daemon, connection)
+        } else {
+            API_TIMEOUT
+        };
         let Some(current) = self.current_connection(daemon, connection) else { return };
         current.probes += 1;
         let probe = StreamProbe {
@@ -567,6 +599,7 @@ impl Simulator {
     ) {
         let connection = self.daemons[daemon].connection.number;
         let delay = if self.faults.silent { API_TIMEOUT } else { self.rng.between(1, 50) };
+        let delay = delay + self.send_api_request(daemon, connection);
         self.schedule(delay, SimEvent::Search { daemon, connection, incarnation, requests, lookups });
     }
 
@@ -587,14 +620,16 @@ impl Simulator {
         let stream = self.stream_by_name(name);
         let StreamState { created, last_seq, .. } = stream.state();
         let mut search = StreamSearch::new(&created, last_seq, lookups);
+        let mut bytes = API_RESPONSE_BYTES;
         while let Some((seq, message)) = search.next().and_then(|from| stream.next_by_subject(">", from)) {
             search.compare(seq, &message.msg_id, &message.body);
             search.advance(seq + 1);
+            bytes += message.body.len();
         }
         let mut results = search.into_results();
         let bug = self.bug;
         injected_bugs::compare_current_subject(bug, self.stream_by_name(name), lookups, &mut results);
-        let delay = self.rng.between(1, 50);
+        let delay = self.rng.between(1, 50) + self.download_time(bytes);
         self.send_input(
             daemon,
             incarnation,

@@ -96,6 +96,7 @@ pub(crate) struct Configuration {
     pub(crate) hold: bool,
     pub(crate) rate_settings: RateSettings,
     publishers: usize,
+    batch: usize,
     lease: Millis,
     ack_wait: Millis,
 }
@@ -105,15 +106,15 @@ const SUBJECTS: [&str; 3] = ["events.{aggregate_id}", "events.v2.{aggregate_id}"
 
 impl Configuration {
     pub(crate) fn new(plan: &SeedPlan) -> Self {
-        let SeedPlan { publishers, lease, ack_wait, hold, rate_settings, .. } = *plan;
-        Self { subject: 0, format: BodyFormat::Envelope, hold, rate_settings, publishers, lease, ack_wait }
+        let SeedPlan { publishers, batch, lease, ack_wait, hold, rate_settings, .. } = *plan;
+        Self { subject: 0, format: BodyFormat::Envelope, hold, rate_settings, publishers, batch, lease, ack_wait }
     }
 
     /// Returns a configuration for the simulation of webhooks, in which only the leader election reads it.
     pub(crate) fn with_lease(lease: Millis) -> Self {
         let format = BodyFormat::Envelope;
         let rate_settings = RateSettings::ALL[0];
-        Self { subject: 0, format, hold: true, rate_settings, publishers: 1, lease, ack_wait: 1_000 }
+        Self { subject: 0, format, hold: true, rate_settings, publishers: 1, batch: 64, lease, ack_wait: 1_000 }
     }
 
     pub(crate) fn next_subject(&mut self) {
@@ -134,8 +135,8 @@ impl Configuration {
             format: self.format,
             ordered: true,
             block_on_failure: self.hold,
-            batch: 64,
-            batch_bytes: 1 << 20,
+            batch: self.batch,
+            batch_bytes: 4 << 20,
             linger: millis(self.rate_settings.linger),
             max_rate: self.rate_settings.max_rate,
             lease: millis(self.lease),

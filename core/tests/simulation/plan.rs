@@ -8,6 +8,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::rate_limiter::MaxRate;
 
 use super::faults::Fault;
+use super::link::Link;
 use super::refusals::PlannedRefusals;
 use super::rng::Rng;
 
@@ -120,11 +121,17 @@ impl RateSettings {
 pub(crate) struct SeedPlan {
     pub(crate) seed: u64,
     pub(crate) publishers: usize,
+    /// The maximum number of rows per lease.
+    pub(crate) batch: usize,
     pub(crate) lease: Millis,
     pub(crate) ack_wait: Millis,
     pub(crate) duplicate_window: Millis,
     /// The server's processing time per publish request, regardless of its number of messages.
     pub(crate) service_time: Millis,
+    /// The link to the server, or `None` if only a few milliseconds of jitter separate the two.
+    pub(crate) link: Option<Link>,
+    /// The length of the filler in each event's payload.
+    pub(crate) payload_bytes: usize,
     pub(crate) hold: bool,
     pub(crate) rate_settings: RateSettings,
     pub(crate) commits: Vec<PlannedCommit>,
@@ -195,20 +202,34 @@ impl SeedPlan {
                     .push(PlannedFault { trigger: Trigger::SoonAfter(rng.between(0, longest)), fault: rng.pick(acts) });
             }
         }
-        Self {
+        let plan = Self {
             seed,
             publishers: rng.pick(&[1, 1, 2]),
+            batch: 64,
             lease: rng.pick(&[4_000, 10_000, 30_000]),
             ack_wait: rng.pick(&[1_000, 2_000, 3_000]),
             duplicate_window: rng.pick(&[10_000, 30_000, 120_000]),
             service_time: if burst == Some(Burst::ManyAggregates) { 1 } else { 0 },
+            link: None,
+            payload_bytes: 0,
             hold: !rng.one_in(4),
             rate_settings: if rng.one_in(4) { rng.pick(&RateSettings::ALL) } else { RateSettings::ALL[0] },
             commits,
             faults,
             refusals: PlannedRefusals::random(&mut rng),
             only: None,
-        }
+        };
+        // The quarantine tells events apart by short differences in their delays, which a slow lookup exceeds. Behind a
+        // link, an event that crashes the daemon can therefore keep the other quarantined events from being sent.
+        let has_crash_event = plan.faults.iter().any(|planned| planned.fault == Fault::WriteCrashEvent);
+        if rng.one_in(5) && !has_crash_event { plan.with_random_link(&mut rng) } else { plan }
+    }
+
+    /// Puts the server behind a link. The time limits get their defaults, because the shorter ones assume a fast link.
+    fn with_random_link(self, rng: &mut Rng) -> Self {
+        let link = Some(rng.pick(&Link::ALL));
+        let payload_bytes = rng.pick(&[0, 300, 2_000]);
+        Self { link, payload_bytes, lease: 30_000, ack_wait: 5_000, duplicate_window: 120_000, ..self }
     }
 
     pub(crate) fn step_count(&self) -> usize {

@@ -86,6 +86,8 @@ impl Simulator {
         let Some(refusals) = self.plan.refusals else { return };
         match step {
             RefusalStep::Prepare => {
+                // The time limits leave no time for the refused events to cross a slow link.
+                self.link = None;
                 self.faults.next_ack = None;
                 self.faults.next_read_delay = 0;
                 self.stream.unknown_errors = 0;

@@ -21,6 +21,7 @@ use super::daemon::{Configuration, Daemon, ReaderJob, WriterJob};
 use super::database::Database;
 use super::faults::{ActiveFault, Fault};
 use super::injected_bugs::InjectedBug;
+use super::link::{Link, Traffic};
 use super::oracle::{ExpectedEvent, Oracle, Snapshot};
 use super::plan::{self, EffectKind, Phase, PlannedCommit, PlannedEvent, Poison, SeedPlan, Trigger};
 use super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX, RefusalStep};
@@ -203,6 +204,9 @@ pub(crate) struct Simulator {
     /// The configured stream. [`Fault::ChangeStream`] swaps it with `other_stream`.
     pub(crate) stream: StreamModel,
     pub(crate) other_stream: StreamModel,
+    /// The current link of all connections.
+    pub(crate) link: Option<Link>,
+    pub(crate) traffic: Traffic,
     pub(crate) oracle: Oracle,
     pub(crate) daemons: Vec<Daemon>,
     pub(crate) configuration: Configuration,
@@ -278,6 +282,8 @@ impl Simulator {
             on_disk: Snapshot::new(),
             stream: StreamModel::new("EVENTS", 0, plan.duplicate_window),
             other_stream: StreamModel::new("OTHERS", 30, plan.duplicate_window),
+            link: plan.link,
+            traffic: Traffic::default(),
             oracle: Oracle::default(),
             daemons: Vec::new(),
             configuration: Configuration::new(plan),
@@ -344,23 +350,31 @@ impl Simulator {
                 self.oracle.check_all(self.database.conn());
                 return;
             }
-            let Some(((at, _), event)) = self.queue.pop_first() else { break };
-            self.now = self.now.max(at);
-            Database::set_clock(self.system_time());
+            if !self.step() {
+                break;
+            }
             if self.fault_free_since.is_some_and(|since| self.now - since > DELIVERY_TIMEOUT) || self.steps > MAX_STEPS
             {
                 let waited = self.now - self.fault_free_since.unwrap_or(self.now);
                 return self.oracle.on_timeout(self.database.conn(), waited);
             }
-            match event.daemon().map(|daemon| &self.daemons[daemon]) {
-                Some(daemon) if !daemon.is_alive => {}
-                Some(daemon) if daemon.frozen_until.is_some_and(|until| until > self.now) => {
-                    let delay = daemon.frozen_until.unwrap_or(self.now) - self.now;
-                    self.schedule(delay, event);
-                }
-                _ => self.dispatch(event),
-            }
         }
+    }
+
+    /// Advances the clock to the next event and runs it. Returns `false` if there is none.
+    pub(crate) fn step(&mut self) -> bool {
+        let Some(((at, _), event)) = self.queue.pop_first() else { return false };
+        self.now = self.now.max(at);
+        Database::set_clock(self.system_time());
+        match event.daemon().map(|daemon| &self.daemons[daemon]) {
+            Some(daemon) if !daemon.is_alive => {}
+            Some(daemon) if daemon.frozen_until.is_some_and(|until| until > self.now) => {
+                let delay = daemon.frozen_until.unwrap_or(self.now) - self.now;
+                self.schedule(delay, event);
+            }
+            _ => self.dispatch(event),
+        }
+        true
     }
 
     /// Returns whether all commits have run, all faults have been injected and healed, and all events are delivered.
@@ -508,12 +522,13 @@ impl Simulator {
     /// Runs an application transaction that inserts events.
     pub(crate) fn write_events(&mut self, commit: &PlannedCommit) {
         let now = self.system_time();
+        let payload_bytes = self.plan.payload_bytes;
         let first = self.next_event;
         self.next_event += commit.events.len();
         let result = self.database.write(|tx| {
             let mut rows = Vec::new();
             for (number, planned) in commit.events.iter().enumerate() {
-                rows.push(write_event(tx, planned, &format!("e{}", first + number), now)?);
+                rows.push(write_event(tx, planned, &format!("e{}", first + number), payload_bytes, now)?);
             }
             // Returning an error rolls the transaction back.
             if commit.rolls_back { Err(StoreError::Refused(String::new())) } else { Ok(rows) }
@@ -623,6 +638,7 @@ fn write_event(
     tx: &rusqlite::Transaction<'_>,
     planned: &PlannedEvent,
     id: &str,
+    payload_bytes: usize,
     now: Millis,
 ) -> outboxd_core::sqlite::error::Result<WrittenEvent> {
     const SQL: &str =
@@ -635,7 +651,7 @@ fn write_event(
         None if planned.aggregate >= FIRST_REFUSED => format!("a{}{REFUSED_SUFFIX}", planned.aggregate),
         Some(Poison::TooLarge) | None => format!("a{}", planned.aggregate),
     };
-    let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { 0 };
+    let padding = if planned.poison == Some(Poison::TooLarge) { 5_000 } else { payload_bytes };
     let payload = format!(r#"{{"id":"{id}","filler":"{}"}}"#, "x".repeat(padding));
     let version = versions::next(tx, "order", &aggregate)?;
     let due = planned.delay.map(|delay| time::format_stored(now + delay));
