@@ -1,5 +1,8 @@
 //! A network link with a finite rate and a delay.
 
+#[cfg(test)]
+mod tests;
+
 use outboxd_core::event::Millis;
 use outboxd_core::jetstream::message::WireMessage;
 

@@ -12,8 +12,7 @@
 //! | `refusals` | a last stage, in which acceptable events have a time limit while the stream refuses others |
 //! | `daemon` | simulated daemons, which perform the state machines' effects |
 //! | `connection` | a daemon's connection to the server |
-//! | `link` | the rate and the delay of that connection |
-//! | `link_tests` | scripted runs that measure how well the publisher uses a link |
+//! | `link` | the rate and the delay of that connection, and scripted runs that measure its use |
 //! | `stream_model` | the model of the stream |
 //! | `database`, `rng` | deterministic SQLite and random numbers |
 //! | `oracle` | the expected state and the invariant checks |
@@ -41,8 +40,6 @@ mod database;
 mod faults;
 mod injected_bugs;
 mod link;
-#[cfg(test)]
-mod link_tests;
 mod oracle;
 mod pipeline;
 mod plan;

@@ -2,10 +2,10 @@
 
 use outboxd_core::event::Millis;
 
-use super::link::Link;
-use super::plan::{PlannedCommit, PlannedEvent, RateSettings, SeedPlan};
-use super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX};
-use super::simulator::{SimEvent, Simulator};
+use super::super::plan::{PlannedCommit, PlannedEvent, RateSettings, SeedPlan};
+use super::super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX};
+use super::super::simulator::{SimEvent, Simulator};
+use super::Link;
 
 const ACK_WAIT: Millis = 5_000;
 
