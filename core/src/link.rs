@@ -127,8 +127,8 @@ mod tests {
     fn window_settles_at_the_target_delay() {
         for (rate, round_trip) in [(2_500_000.0, 80), (125_000.0, 150), (16_000.0, 600), (625_000.0, 700)] {
             let mut window = LinkWindow::default();
-            let elapsed = fill(&mut window, rate, round_trip, 10);
-            assert!(elapsed.abs_diff(TARGET_DELAY) < Duration::from_millis(100), "{rate}: {elapsed:?}");
+            let last_round = fill(&mut window, rate, round_trip, 10);
+            assert!(last_round.abs_diff(TARGET_DELAY) < Duration::from_millis(100), "{rate}: {last_round:?}");
             assert!(window.is_saturated());
         }
     }

@@ -74,7 +74,7 @@ pub struct Traffic {
 #[derive(Debug)]
 pub struct Link {
     port: u16,
-    shared: Arc<Shared>,
+    shared: Arc<LinkShared>,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -89,8 +89,8 @@ impl Link {
             listen().map_err(cannot("listen on a port for a slow link"))?
         };
         let address = listener.local_addr().map_err(cannot("read the port of a slow link"))?;
-        let state = State::new(line, Instant::now());
-        let shared = Arc::new(Shared { state: Mutex::new(state), cuts: watch::Sender::new(()) });
+        let state = LinkState::new(line, Instant::now());
+        let shared = Arc::new(LinkShared { state: Mutex::new(state), cuts: watch::Sender::new(()) });
         let (stop, stopped) = oneshot::channel();
         runtime.spawn(accept(listener, target_port, shared.clone()));
         let thread = std::thread::spawn(move || {
@@ -147,14 +147,14 @@ impl Drop for Link {
 }
 
 #[derive(Debug)]
-struct Shared {
-    state: Mutex<State>,
+struct LinkShared {
+    state: Mutex<LinkState>,
     /// Notifies the open connections of a cut.
     cuts: watch::Sender<()>,
 }
 
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl LinkShared {
+    fn state(&self) -> MutexGuard<'_, LinkState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -172,7 +172,7 @@ struct Queue {
 }
 
 #[derive(Debug)]
-struct State {
+struct LinkState {
     line: Line,
     up: Queue,
     down: Queue,
@@ -189,7 +189,7 @@ struct Schedule {
     next_read_at: Instant,
 }
 
-impl State {
+impl LinkState {
     fn new(line: Line, now: Instant) -> Self {
         let queue = Queue { empty_at: now, total_bytes: 0 };
         Self { line, up: queue, down: queue, stalled_until: now, cut_until: now, connections: 0 }
@@ -239,7 +239,7 @@ fn listen() -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-async fn accept(listener: TcpListener, target_port: u16, shared: Arc<Shared>) {
+async fn accept(listener: TcpListener, target_port: u16, shared: Arc<LinkShared>) {
     loop {
         match listener.accept().await {
             Ok((client, _)) => drop(tokio::spawn(serve(client, target_port, shared.clone()))),
@@ -249,7 +249,7 @@ async fn accept(listener: TcpListener, target_port: u16, shared: Arc<Shared>) {
     }
 }
 
-async fn serve(mut client: TcpStream, target_port: u16, shared: Arc<Shared>) {
+async fn serve(mut client: TcpStream, target_port: u16, shared: Arc<LinkShared>) {
     let mut cuts = shared.cuts.subscribe();
     let Ok(mut server) = connect(target_port, &shared).await else {
         return reset(client);
@@ -268,7 +268,7 @@ async fn serve(mut client: TcpStream, target_port: u16, shared: Arc<Shared>) {
     }
 }
 
-async fn connect(target_port: u16, shared: &Shared) -> io::Result<TcpStream> {
+async fn connect(target_port: u16, shared: &LinkShared) -> io::Result<TcpStream> {
     let round_trip = shared.state().line.round_trip;
     wait_until(Instant::now() + round_trip).await;
     let is_cut = Instant::now() < shared.state().cut_until;
@@ -285,7 +285,7 @@ fn reset(stream: TcpStream) {
 }
 
 /// Carries one direction of a connection, until the source has ended and its data has arrived, or the sink has failed.
-async fn forward(source: ReadHalf<'_>, sink: WriteHalf<'_>, direction: Direction, shared: &Shared) {
+async fn forward(source: ReadHalf<'_>, sink: WriteHalf<'_>, direction: Direction, shared: &LinkShared) {
     let (sender, receiver) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
     let reading = read_packets(source, sender, direction, shared);
     let writing = write_packets(receiver, sink, shared);
@@ -297,7 +297,7 @@ async fn read_packets(
     mut source: ReadHalf<'_>,
     packets: mpsc::Sender<Packet>,
     direction: Direction,
-    shared: &Shared,
+    shared: &LinkShared,
 ) -> io::Result<()> {
     let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
@@ -316,7 +316,7 @@ async fn read_packets(
 async fn write_packets(
     mut packets: mpsc::Receiver<Packet>,
     mut sink: WriteHalf<'_>,
-    shared: &Shared,
+    shared: &LinkShared,
 ) -> io::Result<()> {
     while let Some(packet) = packets.recv().await {
         wait_until(packet.arrives_at).await;
@@ -370,7 +370,7 @@ mod tests {
     fn packets_wait_for_their_own_direction_and_a_full_queue_delays_the_next_read() {
         let now = Instant::now();
         let after = |millis| now + Duration::from_millis(millis);
-        let mut state = State::new(LINE, now);
+        let mut state = LinkState::new(LINE, now);
         let first = state.enqueue(Direction::Up, 25_000, now);
         assert_eq!((first.arrives_at, first.next_read_at), (after(270), now));
         let second = state.enqueue(Direction::Up, 50_000, now);

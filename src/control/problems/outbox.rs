@@ -31,7 +31,8 @@ pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
 }
 
 pub(super) fn stream_unchecked(why: &str) -> Description {
-    let fix = "let the NATS user read the stream, and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
+    let fix =
+        "let the NATS user read the stream, and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
     Description::with_fix("A safety check was skipped", why, fix)
 }
 

@@ -64,6 +64,11 @@ pub(in crate::nats) struct CurrentLimits {
     pub(in crate::nats) probed: Vec<(SizeProbe, ProbeResult)>,
 }
 
+/// Returns how long [`current_limits`] takes on the link of this connection. Each of two probes takes five handshakes.
+pub(in crate::nats) fn expected_time(events: &ClientEvents) -> Duration {
+    10 * events.handshake
+}
+
 /// Reads `max_payload` and runs each probe on its own connection. Returns partial results after `time_limit`.
 pub(in crate::nats) async fn current_limits(nats: Nats, probes: Vec<SizeProbe>, time_limit: Duration) -> CurrentLimits {
     let mut current = CurrentLimits::default();

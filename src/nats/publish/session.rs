@@ -70,9 +70,6 @@ const MAX_COMPARISONS: usize = 64;
 /// A connection whose reply inbox is denied is replaced after this many stream checks, at four per second.
 const MAX_CHECKS_WITHOUT_INBOX: u64 = 40;
 
-/// How long the server's size limits may take to check. Each of two probes needs about ten round trips.
-const LIMITS_TIMEOUT: Duration = Duration::from_secs(20);
-
 /// The result of one of the session's background tasks.
 pub(super) enum TaskResult {
     StreamChecked(Box<StreamCheck>),
@@ -278,7 +275,7 @@ impl PublishSession {
             }
         };
         self.check_stream_if_due(now);
-        self.recheck_limits(now);
+        self.recheck_limits(now, &inputs.events);
         self.pipeline.flush();
         self.report_stream_end();
         let deadline = self.drain_deadline?;
@@ -372,7 +369,7 @@ impl PublishSession {
 
     /// Confirms the known size limits on a new connection before failing oversized events, since the limits may have
     /// been raised. Events that arrive close together share one check.
-    fn recheck_limits(&mut self, now: Instant) {
+    fn recheck_limits(&mut self, now: Instant, events: &ClientEvents) {
         if self.checked_max_payload.is_some() || !self.pipeline.has_oversized() {
             return;
         }
@@ -381,7 +378,8 @@ impl PublishSession {
         };
         self.checked_max_payload = Some(self.client.max_payload());
         // The time limit ensures that the requests complete even if no server responds.
-        let current = probe::current_limits(self.settings.nats.clone(), probes, LIMITS_TIMEOUT);
+        let time_limit = self.settings.ack_wait + probe::expected_time(events);
+        let current = probe::current_limits(self.settings.nats.clone(), probes, time_limit);
         self.tasks.push(Box::pin(async move {
             sleep(limits::PROBE_INTERVAL).await;
             TaskResult::Limits(current.await)
