@@ -3,7 +3,7 @@
 //! This mirrors the real publishing session in `src/nats`. Both leave the interpretation of acks, errors and stored
 //! messages to the core crate. A *probe* is a `STREAM.INFO` request.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -68,6 +68,8 @@ pub(crate) struct SimConnection {
     uplink: Direction,
     /// Carries only the acks. Responses of the API take their time too, but do not delay the acks.
     downlink: Direction,
+    /// The sequences that lookups have read. A real connection keeps an index of them, and reads each only once.
+    indexed: BTreeSet<u64>,
 }
 
 /// A publish request that is waiting for its ack.
@@ -98,6 +100,7 @@ impl SimConnection {
             last_reply: 0,
             uplink: Direction::default(),
             downlink: Direction::default(),
+            indexed: BTreeSet::new(),
         }
     }
 }
@@ -621,12 +624,23 @@ impl Simulator {
         let StreamState { created, last_seq, .. } = stream.state();
         let mut search = StreamSearch::new(&created, last_seq, lookups);
         let mut bytes = API_RESPONSE_BYTES;
+        let mut scanned = Vec::new();
         while let Some((seq, message)) = search.next().and_then(|from| stream.next_by_subject(">", from)) {
             search.compare(seq, &message.msg_id, &message.body);
             search.advance(seq + 1);
-            bytes += message.body.len();
+            scanned.push((seq, link::header_bytes(&message.head)));
+            // A scan downloads only headers. A message with a requested ID is then fetched with its payload.
+            if lookups.iter().any(|lookup| lookup.msg_id == message.msg_id) {
+                bytes += link::header_bytes(&message.head) + message.body.len();
+            }
         }
         let mut results = search.into_results();
+        let open = self.open_connection(daemon, connection).expect("an open connection");
+        for (seq, header_bytes) in scanned {
+            if open.indexed.insert(seq) {
+                bytes += header_bytes;
+            }
+        }
         let bug = self.bug;
         injected_bugs::compare_current_subject(bug, self.stream_by_name(name), lookups, &mut results);
         let delay = self.rng.between(1, 50) + self.download_time(bytes);

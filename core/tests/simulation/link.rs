@@ -4,6 +4,7 @@
 mod tests;
 
 use outboxd_core::event::Millis;
+use outboxd_core::jetstream::head::MessageHead;
 use outboxd_core::jetstream::message::WireMessage;
 
 /// What the protocol adds to a published message: the command, the reply subject and the fixed headers.
@@ -64,7 +65,12 @@ pub(crate) fn request_bytes(messages: &[WireMessage]) -> usize {
 
 /// Returns the size of a message that is published on its own.
 pub(crate) fn message_bytes(message: &WireMessage) -> usize {
-    message.head.byte_len() + message.payload.len() + FRAMING_BYTES
+    header_bytes(&message.head) + message.payload.len()
+}
+
+/// Returns the size of a message without its payload.
+pub(crate) fn header_bytes(head: &MessageHead) -> usize {
+    head.byte_len() + FRAMING_BYTES
 }
 
 /// What has happened on the link of all connections.

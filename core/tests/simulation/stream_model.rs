@@ -27,7 +27,7 @@ pub(crate) struct StoredMessage {
     pub(crate) subject: String,
     pub(crate) msg_id: String,
     pub(crate) body: Bytes,
-    head: MessageHead,
+    pub(crate) head: MessageHead,
     stored_at: Millis,
 }
 
