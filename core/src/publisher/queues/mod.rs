@@ -149,6 +149,8 @@ struct AggregateQueue {
     block: BlockState,
     /// Rows up to this `seq` are sent individually, because a batch of them was rejected.
     unbatched_until: Seq,
+    /// Whether a row had [`UNBATCHED_CRASHES`]. All in-doubt rows are then sent individually.
+    has_repeated_crashes: bool,
     in_send_order: bool,
 }
 
@@ -263,6 +265,9 @@ pub struct AggregateQueues {
     quarantine_start: Option<Millis>,
 }
 
+/// The number of crashes with an event in flight after which the in-doubt events of its aggregate are not batched. A
+/// crash counts against the first event of a batch, so only single messages lead to the event that causes it.
+const UNBATCHED_CRASHES: u32 = 2;
 /// The number of crashes with an event in flight after which the event is quarantined: delayed and sent alone.
 pub(crate) const QUARANTINE_CRASHES: u32 = 3;
 const MIN_QUARANTINE_MS: f64 = 1_000.0;

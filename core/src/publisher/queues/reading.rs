@@ -5,8 +5,8 @@ use std::ops::Bound;
 use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
 use crate::limits;
 use crate::publisher::queues::{
-    Admission, AggregateQueue, AggregateQueues, BlockState, Freshness, LeasedEvent, RequestedRow, pop_due,
-    quarantine_delay,
+    Admission, AggregateQueue, AggregateQueues, BlockState, Freshness, LeasedEvent, RequestedRow, UNBATCHED_CRASHES,
+    pop_due, quarantine_delay,
 };
 
 /// The delay before rereading a row whose queue is waiting for an update to commit.
@@ -295,6 +295,7 @@ impl AggregateQueues {
         let key = self.queue_key(&row.event);
         let Some(queue) = self.queues.get_mut(&key) else { return Some(row) };
         queue.leasing = queue.leasing.saturating_sub(1);
+        queue.has_repeated_crashes |= row.event.crashes >= UNBATCHED_CRASHES;
         let seq = row.event.seq;
         // While this lease was being written, the head may have been rejected and already finished its delay.
         let is_behind = queue.deferred.first().is_some_and(|first| *first < seq);

@@ -9,10 +9,13 @@ use crate::publisher::queues::{
 };
 
 impl AggregateQueue {
-    /// Returns whether a row may be part of an atomic batch. In-doubt events are excluded, so that another crash can be
-    /// attributed to a specific event.
+    /// Returns whether a row that needs no lookup may be part of an atomic batch.
+    ///
+    /// A batch is as safe for an in-doubt event as a single message: if an earlier attempt arrives after the lookup,
+    /// the duplicate ID rejects the batch. But a batch hides which of its events crashes the daemon.
     fn may_batch(&self, row: &LeasedEvent) -> bool {
-        row.event.in_doubt.is_none() && row.event.seq > self.unbatched_until
+        let may_cause_crash = self.has_repeated_crashes && row.event.in_doubt.is_some();
+        !may_cause_crash && row.event.seq > self.unbatched_until
     }
 }
 

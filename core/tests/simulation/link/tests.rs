@@ -1,7 +1,8 @@
-//! Scripted runs without faults, which measure how well the publisher uses its link.
+//! Scripted runs, which measure how well the publisher uses its link.
 
 use outboxd_core::event::Millis;
 
+use super::super::faults::ActiveFault;
 use super::super::plan::{PlannedCommit, PlannedEvent, RateSettings, SeedPlan};
 use super::super::refusals::{FIRST_REFUSED, REFUSED_SUFFIX};
 use super::super::simulator::{SimEvent, Simulator};
@@ -199,4 +200,43 @@ fn burst_after_an_idle_hour_is_as_fast_as_the_one_before() {
         let after_idle = publish(&mut world, aggregates, 500);
         assert!(after_idle < warm + link.round_trip / 2, "{aggregates:?}: {warm} ms, then {after_idle} ms");
     }
+}
+
+#[test]
+fn backlog_of_one_aggregate_uses_the_link_after_a_crash() {
+    let mut world = start(Link::LTE_M, 2_000);
+    write(&mut world, Aggregates::One, 400);
+    run_until(&mut world, |world| world.traffic.stored.len() >= 20);
+    world.crash(0);
+    run_until(&mut world, |world| world.traffic.stored.len() >= 400);
+    let share = share_since(&world, 100);
+    assert!(share >= 50, "{share} %");
+}
+
+#[test]
+fn request_that_arrives_after_the_lookup_is_not_stored_twice() {
+    let mut world = start(Link::LTE_M, 300);
+    world.trace = Some(Vec::new());
+    write(&mut world, Aggregates::One, 100);
+    run_until(&mut world, |world| !world.traffic.stored.is_empty());
+    // After this time the first ack has returned, and the next batch is on the link.
+    wait(&mut world, 500);
+    let connection = world.daemons[0].connection.number;
+    world.late_arrivals.insert(connection, Some(world.now + 4_000));
+    world.crash(0);
+    world.disconnect(0);
+    wait(&mut world, 120_000);
+    assert_eq!(world.traffic.stored.len(), 100);
+    let has_rejected_batch = world.trace.iter().flatten().any(|line| line.contains("BatchRejected"));
+    assert!(has_rejected_batch, "the request did not arrive between the lookup and the next batch");
+}
+
+#[test]
+fn event_that_crashes_the_daemon_is_singled_out_of_a_backlog() {
+    let mut world = start(Link::SATELLITE, 300);
+    world.faults.persistent.push(ActiveFault::CrashEvent { id: "e100".into(), aggregate: "a0".into() });
+    write(&mut world, Aggregates::One, 200);
+    run_until(&mut world, |world| world.traffic.stored.len() >= 99);
+    let crashes = world.daemons.iter().filter(|daemon| !daemon.is_alive).count();
+    assert!(crashes <= 4, "{crashes} crashes");
 }
