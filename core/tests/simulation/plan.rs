@@ -225,11 +225,12 @@ impl SeedPlan {
         if rng.one_in(5) && !has_crash_event { plan.with_random_link(&mut rng) } else { plan }
     }
 
-    /// Puts the server behind a link. The time limits get their defaults, because the shorter ones assume a fast link.
+    /// Puts the server behind a link. The lease and `ack_wait` get their defaults, because shorter ones assume a fast
+    /// link.
     fn with_random_link(self, rng: &mut Rng) -> Self {
         let link = Some(rng.pick(&Link::ALL));
         let payload_bytes = rng.pick(&[0, 300, 2_000]);
-        Self { link, payload_bytes, lease: 30_000, ack_wait: 5_000, duplicate_window: 120_000, ..self }
+        Self { link, payload_bytes, lease: 30_000, ack_wait: 5_000, ..self }
     }
 
     pub(crate) fn step_count(&self) -> usize {
