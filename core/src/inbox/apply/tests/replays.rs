@@ -123,7 +123,9 @@ impl Fixture {
     fn prune(&mut self, before: Millis) -> usize {
         let ids = retention::find_expired(&self.conn, RetentionClass::Processed, before, 0, 100).unwrap().ids;
         let tx = self.conn.transaction().unwrap();
-        let deleted = retention::delete(&tx, RetentionClass::Processed, &ids).unwrap().deleted;
+        // One call may stop at its time budget after the first row.
+        let delete = |id: &[i64]| retention::delete(&tx, RetentionClass::Processed, id).unwrap().deleted;
+        let deleted = ids.chunks(1).map(delete).sum();
         tx.commit().unwrap();
         deleted
     }
