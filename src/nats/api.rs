@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use async_nats::Client;
+use async_nats::{Client, ServerInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -272,6 +272,13 @@ pub(super) struct StreamInfo {
 }
 
 impl StreamInfo {
+    /// Returns whether the stream is on the connected server or in its cluster, and so not behind a leaf node.
+    pub(super) fn is_local(&self, server: &ServerInfo) -> bool {
+        let same_domain = self.domain == server.domain.as_deref().unwrap_or_default();
+        let same_cluster = !self.cluster.name.is_empty() && server.cluster.as_ref() == Some(&self.cluster.name);
+        same_domain && (same_cluster || self.cluster.leader == server.server_name)
+    }
+
     /// Returns whether the stream's leader has responded. A response lists the replicas other than its sender, so a
     /// follower's response either lists the leader or names none.
     pub(super) fn is_from_leader(&self) -> bool {

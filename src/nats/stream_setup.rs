@@ -76,6 +76,8 @@ pub(crate) struct StreamView {
     pub(super) domain: Option<String>,
     /// This check created the stream.
     pub(super) newly_created: bool,
+    /// The stream is behind a leaf node connection.
+    pub(super) is_remote: bool,
 }
 
 /// The size and the limits of a stream.
@@ -282,6 +284,7 @@ pub(super) fn evaluate(
         domain: (!just_created).then(|| info.domain.clone()),
         capabilities,
         newly_created: just_created,
+        is_remote: !just_created && !info.is_local(server),
     }
 }
 

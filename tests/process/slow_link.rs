@@ -3,8 +3,10 @@
 use outboxd_lab::application::EventGenerator;
 use outboxd_lab::link::{Line, Link};
 use outboxd_lab::node::Node;
+use outboxd_lab::server::unused_port;
 use serde_json::Value;
 
+use super::support::leaf::{hub_options, start_leaf};
 use super::support::proxy::{Fault, Proxy, READ};
 use super::support::store::SavedStore;
 use super::support::{
@@ -134,6 +136,38 @@ fn check_for_lost_events_waits_for_a_link_that_has_stalled() {
     proxy.resume();
     await_stored(&world.client(), 12.., s(120));
     assert_delivered(&world);
+}
+
+#[test]
+fn events_that_a_hub_has_lost_are_refilled_although_others_have_reused_their_sequences() {
+    let leaf_port = unused_port().expect("a port");
+    let mut world = World::with_options(hub_options(leaf_port));
+    let link = Proxy::start(leaf_port);
+    let leaf = start_leaf(world.path(), "site", &link);
+    let mut node = world.node("shop");
+    node.set("nats.urls", vec![leaf.url()]).set("stream.domain", "hub");
+    node.start().expect("start daemon");
+    let change = |number: usize| emit_event(&node, &format!("change-{number}"), "1", "order.changed", "{}");
+    change(1);
+    await_published(&node, 1, s(60));
+    let synced = SavedStore::take(&mut world, "synced");
+    change(2);
+    await_published(&node, 2, s(60));
+
+    link.cut();
+    world.nats.kill().expect("kill hub");
+    synced.put_back(&world);
+    world.nats.restart().expect("start hub");
+    for _ in 0..3 {
+        world.client().publish("events.other", &[], b"{}").expect("publish");
+    }
+    change(3);
+    await_blocked(&node, "does not respond");
+    link.reset();
+    await_stored(&world.client(), 6..=6, s(120));
+    let messages = world.client().messages("EVENTS").expect("read messages");
+    let ids = Vec::from_iter(messages[4..].iter().map(|message| message.header("ce-id")));
+    assert_eq!(ids, ["change-2", "change-3"]);
 }
 
 #[test]

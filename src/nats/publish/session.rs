@@ -7,7 +7,8 @@
 //!
 //! - Nothing is published before `STREAM.INFO` has been read on this connection.
 //! - An ack is accepted only if its stream, domain and sequence are plausible.
-//! - A session ends when its stream is replaced or truncated, so sequences never restart within a generation.
+//! - A session ends when its stream is replaced or truncated, so sequences never restart within a generation. It
+//!   also ends when a stream behind a leaf node returns from an outage, in which it may have lost messages.
 //! - However a session ends, it completes every open request.
 
 use std::future::poll_fn;
@@ -107,6 +108,9 @@ pub(super) struct PublishSession {
     awaited_check: Option<u64>,
     has_created_stream: bool,
     has_seen_advisory: bool,
+    /// Whether publishing has worked on this connection, and whether the stream has been unreachable since.
+    was_up: bool,
+    was_interrupted: bool,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
     /// Maps requests that got a "no responders" status to the latest check at that time. A later check determines the
@@ -187,6 +191,8 @@ impl PublishSession {
             awaited_check: None,
             has_created_stream: false,
             has_seen_advisory: false,
+            was_up: false,
+            was_interrupted: false,
             max_message: 0,
             no_responders: HashMap::default(),
             unconfirmed_acks: Vec::new(),
@@ -446,6 +452,11 @@ impl PublishSession {
                 self.start_draining(&format!("stream {} was created again; reconnecting", view.capabilities.stream));
                 self.on_stream_view(view, number, completed);
             }
+            // Its server may have restarted, which has not ended our connection to the leaf node.
+            Ok(view) if view.is_remote && self.was_interrupted => {
+                self.start_draining(&format!("stream {} is reachable again; reconnecting", view.capabilities.stream));
+                self.on_stream_view(view, number, completed);
+            }
             Ok(view) => self.on_stream_view(view, number, completed),
             // Acks are still arriving, so the API may just be slow.
             Err(_) if self.state == SessionState::Up && self.health.has_reply_since_check(&self.checks) => {
@@ -457,6 +468,7 @@ impl PublishSession {
                     None => reason,
                 };
                 self.set_unusable(reason);
+                self.was_interrupted = self.was_up;
                 // The server does not restore a denied subscription when the permission is granted, so only a new
                 // connection can recover.
                 if number >= MAX_CHECKS_WITHOUT_INBOX && self.read_context.api.denials.inbox_denied.get().is_some() {
@@ -487,6 +499,7 @@ impl PublishSession {
         } else if self.health.try_resume(now, self.settings.ack_wait) {
             self.last_error = None;
             self.state = SessionState::Up;
+            self.was_up = true;
             self.reporter.report_up(view, self.health.is_on_probation());
         }
     }

@@ -35,14 +35,11 @@ pub(super) struct ReadRoute {
 
 impl ReadRoute {
     pub(super) fn new(info: &StreamInfo, server: &ServerInfo) -> Self {
-        let StreamInfo { config, cluster, domain, .. } = info;
-        let same_domain = domain == server.domain.as_deref().unwrap_or_default();
-        let same_cluster = !cluster.name.is_empty() && server.cluster.as_ref() == Some(&cluster.name);
-        let is_local = same_domain && (same_cluster || cluster.leader == server.server_name);
+        let config = &info.config;
         let max_msg_size = usize::try_from(config.max_msg_size).ok().filter(|size| *size > 0);
         let version = stream_setup::stream_server_version(config, &server.version);
         Self {
-            limit: (!is_local).then_some(server.max_payload),
+            limit: (!info.is_local(server)).then_some(server.max_payload),
             largest: max_msg_size.map_or(usize::MAX, |size| size.saturating_add(MAX_SUBJECT_LEN)),
             direct: config.allow_direct,
             batches: config.allow_direct && stream_setup::version_at_least(version, [2, 11, 0]),
