@@ -160,6 +160,9 @@ pub(crate) struct RelayStatus {
     /// A description of the rate limit alone, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<String>,
+    /// Whether the relay is searching the stream for events whose acks were lost. Absent if it is not.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_looking_up: bool,
     /// The host of another relay that publishes under the same source, which indicates a copied database. Empty if none
     /// was detected.
     #[serde(default)]
@@ -307,6 +310,7 @@ impl Status {
             leased: stats.counts.leased,
             path: path.into_iter().flatten().collect::<Vec<_>>().join(", "),
             rate_limit: database.rate_limit.clone(),
+            is_looking_up: database.lookups > 0,
             twin: database.duplicate_source_host.clone().unwrap_or_default(),
         };
         status.database = DatabaseStatus {

@@ -31,6 +31,7 @@ use crate::nats::read::reverse_scan::ReverseScan;
 use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
+use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::capture;
 use outboxd_core::capture::external::restore::restored;
 use outboxd_core::jetstream::stored_event::StoredEventPage;
@@ -72,6 +73,7 @@ pub(super) struct TenantLink {
 pub(super) struct RestoreGate {
     broker: Arc<JetStream>,
     connection: ReportedConnection,
+    status: SharedDatabaseStatus,
     subjects: Option<TenantSubjects>,
     link: TenantLink,
     /// The first epoch needs no comparison.
@@ -95,7 +97,15 @@ impl RestoreGate {
         let connection = ReportedConnection::new(context.clock.clone());
         let subjects = TenantSubjects::new(config);
         let stream_of_repeats = config.capture.database.is_some().then(|| config.stream.name.clone());
-        Self { broker, connection, subjects, link, is_trusted, stream_of_repeats }
+        Self {
+            broker,
+            connection,
+            status: context.shared_status.clone(),
+            subjects,
+            link,
+            is_trusted,
+            stream_of_repeats,
+        }
     }
 
     /// Forwards the connection state and runs the comparison after every takeover. Returns when the broker is closed.
@@ -256,6 +266,23 @@ impl RestoreGate {
     }
 }
 
+/// Counts a lookup in the status until it is dropped.
+struct ShownLookup(SharedDatabaseStatus);
+
+impl ShownLookup {
+    fn new(status: SharedDatabaseStatus) -> Self {
+        status.update(|status| status.lookups += 1);
+        Self(status)
+    }
+}
+
+impl Drop for ShownLookup {
+    fn drop(&mut self) {
+        // The status may have been reset since.
+        self.0.update(|status| status.lookups = status.lookups.saturating_sub(1));
+    }
+}
+
 impl Broker for RestoreGate {
     fn connection_state(&self) -> watch::Receiver<ConnectionState> {
         self.connection.states()
@@ -266,7 +293,12 @@ impl Broker for RestoreGate {
     }
 
     fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
-        self.broker.look_up(requests)
+        let shown = ShownLookup::new(self.status.clone());
+        let lookup = self.broker.look_up(requests);
+        Box::pin(async move {
+            let _shown = shown;
+            lookup.await
+        })
     }
 
     fn check_stream(&self) {

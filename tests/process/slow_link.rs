@@ -10,7 +10,7 @@ use super::support::leaf::{hub_options, start_leaf};
 use super::support::proxy::{Fault, Proxy, READ};
 use super::support::store::SavedStore;
 use super::support::{
-    World, assert_contains, assert_delivered, assert_no_problems, await_log, await_published, await_status,
+    World, assert_contains, assert_delivered, assert_no_problems, await_i64, await_log, await_published, await_status,
     await_stored, emit_event, execute, has_problem, problems, query_i64, s,
 };
 
@@ -227,4 +227,26 @@ fn scan_of_a_shared_stream_stops_early_and_says_so() {
     await_published(&site.node, 6, s(120));
     assert!(link.traffic().down < 1_600_000, "{:?}", link.traffic());
     assert!(!has_problem(&site.node.status().expect("status"), "stream_unchecked"));
+}
+
+#[test]
+fn lookup_on_a_slow_link_reads_few_payloads_and_is_shown_in_the_status() {
+    let mut site = Site::new(World::new());
+    site.node.start().expect("start daemon");
+    site.change_order(6);
+    await_published(&site.node, 6, s(60));
+    site.proxy.blackhole();
+    site.change_order(7);
+    await_i64(&site.node, "SELECT count(*) FROM outbox_events WHERE lease_owner IS NOT NULL", 1..=1, s(60));
+    site.node.kill().expect("kill daemon");
+    let client = site.world.client();
+    for size in [[20_000; 200].as_slice(), &[10; 32]].concat() {
+        client.publish("events.other", &[], &vec![b'x'; size]).expect("publish");
+    }
+    let link = Link::start(site.world.nats.port(), Line::WEAK_4G).expect("start link");
+    site.node.set("nats.urls", vec![link.url()]);
+    site.node.start().expect("start daemon");
+    await_status(&site.node, "the lookup", s(120), |status| status["relay"]["is_looking_up"] == true);
+    await_published(&site.node, 7, s(120));
+    assert!(link.traffic().down < 3_000_000, "{:?} for a stream of 4 MB", link.traffic());
 }

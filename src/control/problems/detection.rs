@@ -263,10 +263,9 @@ fn find_delay<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
         return;
     }
     let is_unhindered = nats.can_publish() && facts.can_write() && facts.parked.aggregates == 0;
-    let rate_limit = relay.rate_limit.as_deref();
     match relay.role {
         RelayRole::Off => found.add(RelayDisabled, move || outbox::relay_disabled(seconds)),
-        RelayRole::Active if is_unhindered => found.add(Late, move || outbox::late(counts, rate_limit)),
+        RelayRole::Active if is_unhindered => found.add(Late, move || outbox::late(counts, relay)),
         _ => found.add(Overdue, move || outbox::overdue(counts.pending, seconds)),
     }
 }

@@ -3,6 +3,7 @@
 use super::description::Description;
 use super::facts::ParkedFacts;
 use crate::control::status::PauseEnd;
+use crate::control::status::RelayStatus;
 use crate::telemetry::humanize::{count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
 use outboxd_core::event::Millis;
@@ -31,8 +32,7 @@ pub(super) fn stream_lost_events(why: &str, kind: LossKind) -> Description {
 }
 
 pub(super) fn stream_unchecked(why: &str) -> Description {
-    let fix =
-        "let the NATS user read the stream, and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
+    let fix = "remove that cause and restart the daemon; see stream_unchecked in docs/troubleshooting.md";
     Description::with_fix("A safety check was skipped", why, fix)
 }
 
@@ -60,10 +60,13 @@ pub(super) fn relay_disabled(seconds: f64) -> Description {
     Description::new(headline, "Set relay.enabled = true in its configuration, and restart the daemon.")
 }
 
-pub(super) fn late(outbox: OutboxCounts, rate_limit: Option<&str>) -> Description {
+pub(super) fn late(outbox: OutboxCounts, relay: &RelayStatus) -> Description {
     let seconds = outbox.oldest_pending_age_seconds;
     let headline = format!("Publishing is behind: the oldest event has been due for {}", duration(seconds));
-    let detail = match rate_limit {
+    let detail = match &relay.rate_limit {
+        _ if relay.is_looking_up => {
+            "The relay is searching the stream for events whose acks were lost. The log shows its progress.".into()
+        }
         Some(limit) => format!("relay.max_rate allows {limit}."),
         None => "Events are arriving faster than they are published.".into(),
     };

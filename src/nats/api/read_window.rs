@@ -57,6 +57,11 @@ impl ReadWindow {
         self.state.lock().link.bytes()
     }
 
+    /// Returns whether the link has limited the last read.
+    pub(in crate::nats) fn is_saturated(&self) -> bool {
+        self.state.lock().link.is_saturated()
+    }
+
     /// Waits for room for a read whose responses have about `expected` bytes, and at most `largest` bytes.
     pub(in crate::nats) async fn reserve(&self, expected: usize, largest: usize) -> Reservation<'_> {
         let _turn = self.turn.lock().await;

@@ -116,8 +116,8 @@ impl StreamReader {
         }
     }
 
-    /// Tries to get past a large message by reading only headers. Returns whether the page has advanced.
-    async fn read_without_payloads(&self, page: &mut PageRead<'_>) -> bool {
+    /// Tries to read only the headers, which gets past a large message. Returns whether the page has advanced.
+    pub(super) async fn read_without_payloads(&self, page: &mut PageRead<'_>) -> bool {
         // Across a leaf node connection, this is the first method anyway.
         if self.content != Content::Headers || self.is_limited() {
             return false;

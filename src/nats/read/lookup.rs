@@ -145,7 +145,7 @@ async fn run(
                         compare(search, &message);
                     }
                 };
-                let next = reader.page(gap.clone(), on_entry).await?;
+                let next = reader.page_of_headers(gap.clone(), on_entry).await?;
                 index.lock().cover(*gap.start()..next);
                 if logged_at.elapsed() >= PROGRESS_INTERVAL {
                     logged_at = Instant::now();

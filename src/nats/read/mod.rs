@@ -231,6 +231,24 @@ impl StreamReader {
         Ok(page.next)
     }
 
+    /// Like [`Self::page`], for a caller that needs few of the payloads. They are left out if that spares a slow link.
+    pub(super) async fn page_of_headers(
+        &self,
+        range: RangeInclusive<u64>,
+        mut each: impl FnMut(StreamEntry) + Send,
+    ) -> Result<u64, RequestError> {
+        let size = self.page_size();
+        let next = (*range.start()).max(self.info.state.first_seq).max(1);
+        let last = *range.end();
+        let mut page = PageRead { next, last, filter: ALL_SUBJECTS, limit: usize::MAX, on_entry: &mut each };
+        // A consumer costs two more round trips per page.
+        let pays_off = size.message > 3 * HEADERS_SIZE && page.remaining() > 2 * size.messages();
+        if pays_off && self.context.api.reads.is_saturated() && self.read_without_payloads(&mut page).await {
+            return Ok(page.next);
+        }
+        self.page(range, each).await
+    }
+
     /// Returns the first message from sequence `from` on whose subject matches `filter`, up to the last one in `info`.
     pub(super) async fn first(&self, from: u64, filter: &str) -> Result<Option<StreamEntry>, RequestError> {
         let mut found = None;

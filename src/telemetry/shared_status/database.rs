@@ -349,6 +349,8 @@ pub struct LiveDatabaseStatus {
     pub rate_limit: Option<String>,
     /// The host of another relay that publishes under the same source.
     pub duplicate_source_host: Option<String>,
+    /// The number of lookups in progress.
+    pub lookups: u32,
     /// Up to 100 parked aggregates per publisher.
     pub parked: Vec<Vec<ParkedAggregate>>,
     /// The total number of parked aggregates per publisher.
