@@ -30,7 +30,7 @@ mod reconnect;
 pub(crate) mod stream_setup;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -188,9 +188,14 @@ impl Broker for JetStream {
     fn look_up(&self, requests: Vec<LookupRequest>) -> BoxFuture<'static, Result<LookupResponse, LookupError>> {
         let (reply, response) = oneshot::channel();
         let sent = self.shared.send(SessionCommand::LookUp(requests, reply));
+        let failed_reads = self.worker.lock().failed_reads.clone();
+        let disconnected = move |_| {
+            let cause = failed_reads.cause_of_disconnect(Instant::now());
+            LookupError(cause.unwrap_or_else(|| "the connection was lost".into()))
+        };
         Box::pin(async move {
             sent.ok_or_else(|| LookupError("not connected".into()))?;
-            response.await.unwrap_or_else(|_| Err(LookupError("the connection was lost".into())))
+            response.await.map_err(disconnected)?
         })
     }
 

@@ -434,7 +434,7 @@ impl SessionSetup<'_> {
         if let Ok(result) = tokio::time::timeout(link::TARGET_DELAY, &mut read).await {
             return result;
         }
-        self.context.report_progress("checking whether the stream has lost messages");
+        self.context.report_progress("the server is slow to respond to the check whether the stream has lost messages");
         read.await
     }
 

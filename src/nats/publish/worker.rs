@@ -285,6 +285,7 @@ impl StateReporter {
 
 /// A handle to a publishing thread. Dropping it aborts the thread unless it is draining.
 pub(in crate::nats) struct PublishWorker {
+    pub(in crate::nats) failed_reads: FailedReads,
     pub(in crate::nats) settings: Arc<PublishSettings>,
     abort: Shutdown,
 }
@@ -306,7 +307,8 @@ impl PublishWorker {
             slot.session = None;
         }
         let stop = Shutdown::new();
-        let thread = Self { settings: settings.clone(), abort: stop.clone() };
+        let failed_reads = FailedReads::default();
+        let thread = Self { settings: settings.clone(), failed_reads: failed_reads.clone(), abort: stop.clone() };
         let (session, _) = mpsc::unbounded_channel();
         let takeover = Arc::new(Mutex::new(takeover));
         let may_refill = settings.stream.refill;
@@ -317,7 +319,7 @@ impl PublishWorker {
             settings,
             drain: stop.drain.clone(),
             limits: ProtocolLimits::default(),
-            failed_reads: FailedReads::default(),
+            failed_reads,
         };
         std::thread::Builder::new().name("outboxd-nats".into()).spawn(move || {
             reconnect::run(&mut handler, &stop, None);

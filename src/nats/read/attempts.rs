@@ -7,7 +7,7 @@ use super::consumer::Content;
 use super::failed_reads::{Failure, ReadTarget};
 use super::page::{PageRead, StreamEntry};
 use super::{ReadContext, ReplicaRead, StreamReader};
-use crate::nats::api::{MAX_LOSSES, RequestError};
+use crate::nats::api::RequestError;
 use outboxd_core::link;
 
 /// One attempt at a read. Records a failure also if the caller notices the end of the connection first, and drops it.
@@ -144,16 +144,15 @@ impl StreamReader {
     fn check_not_refused(&self, target: &ReadTarget) -> Result<(), RequestError> {
         let why = match self.context.failed_reads.refusal(target, Instant::now()) {
             None => return Ok(()),
-            Some(Failure::Disconnected) => format!(
-                "{target} have ended the connection {MAX_LOSSES} times, possibly because a message is too large for \
-                 the link"
-            ),
-            Some(Failure::Lost | Failure::Dropped) if self.is_limited() => {
-                let cause = "possibly because a message is too large for the leaf node connection";
-                return Err(self.too_large_error(&format!("{target} time out, {cause}")));
-            }
+            Some(Failure::Disconnected) => target.describe_disconnects(),
             Some(Failure::Lost | Failure::Dropped) => {
-                format!("JetStream does not respond to {target}, although it responds to other requests")
+                let what = format!("JetStream does not respond to {target}, although it responds to other requests");
+                if self.is_limited() && !self.may_create_consumer() {
+                    let causes =
+                        "the hub's permissions block them, or a message is too large for the leaf node connection";
+                    return Err(self.too_large_error(&format!("{what}: either {causes}")));
+                }
+                format!("{what}: check the permissions of any leaf node or account on the way")
             }
         };
         Err(RequestError::Incomplete { why })

@@ -29,6 +29,15 @@ pub(super) enum ReadTarget {
     Message(u64),
 }
 
+impl ReadTarget {
+    pub(super) fn describe_disconnects(&self) -> String {
+        format!(
+            "{self} have ended the connection {MAX_LOSSES} times, possibly because a message is too large for the \
+             link: allow temporary consumers, or see \"A remote server\" in docs/operations.md"
+        )
+    }
+}
+
 impl fmt::Display for ReadTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -107,6 +116,12 @@ impl FailedReads {
         (read.count >= MAX_LOSSES && now < read.at + RETRY_INTERVAL).then_some(read.last)
     }
 
+    /// Describes the read that has just ended a connection, if it counts as refused.
+    pub(in crate::nats) fn cause_of_disconnect(&self, now: Instant) -> Option<String> {
+        let target = self.0.lock().back()?.target.clone();
+        (self.refusal(&target, now)? == Failure::Disconnected).then(|| target.describe_disconnects())
+    }
+
     /// Returns the first sequence in the range from which a read has failed, and how.
     pub(super) fn first_in(&self, range: &RangeInclusive<u64>, filter: &str) -> Option<(u64, Failure)> {
         let reads = self.0.lock();
@@ -139,13 +154,14 @@ mod tests {
         let reads = FailedReads::default();
         let mut now = Instant::now();
         for _ in 0..MAX_LOSSES {
-            assert_eq!(reads.refusal(&from(10), now), None);
+            assert_eq!((reads.refusal(&from(10), now), reads.cause_of_disconnect(now)), (None, None));
             let began = now;
             now += Duration::from_secs(1);
             reads.record(from(10), Failure::Disconnected, began, now);
             reads.forget_range(&(100..=200), ">");
         }
         assert_eq!(reads.refusal(&from(10), now), Some(Failure::Disconnected));
+        assert_eq!(reads.cause_of_disconnect(now), Some(from(10).describe_disconnects()));
         assert_eq!(reads.refusal(&from(11), now), None);
         assert_eq!(reads.refusal(&from(10), now + RETRY_INTERVAL), None);
         assert_eq!(reads.first_in(&(1..=40), ">"), Some((10, Failure::Disconnected)));

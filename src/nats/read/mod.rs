@@ -405,7 +405,7 @@ impl StreamReader {
     async fn attempt(&self, method: ReplicaRead, page: &mut PageRead<'_>) -> Option<Result<(), RequestError>> {
         let is_available = match method {
             ReplicaRead::Direct => self.route.direct && !self.direct_failed.load(Ordering::Relaxed),
-            ReplicaRead::Consumer(_) => self.route.consumers && self.history().refusal(Instant::now()).is_none(),
+            ReplicaRead::Consumer(_) => self.may_create_consumer(),
         };
         if !is_available {
             return None;
@@ -419,6 +419,10 @@ impl StreamReader {
             ReplicaRead::Direct => direct::read_singly(&api, page, size).await,
             ReplicaRead::Consumer(content) => self.read_consumer(&api, page, content, size).await,
         })
+    }
+
+    fn may_create_consumer(&self) -> bool {
+        self.route.consumers && self.history().refusal(Instant::now()).is_none()
     }
 
     async fn read_consumer(
