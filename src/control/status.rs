@@ -161,7 +161,7 @@ pub(crate) struct RelayStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<String>,
     /// Whether the relay is searching the stream for events whose acks were lost. Absent if it is not.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_looking_up: bool,
     /// The host of another relay that publishes under the same source, which indicates a copied database. Empty if none
     /// was detected.

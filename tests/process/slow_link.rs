@@ -10,7 +10,7 @@ use super::support::leaf::{hub_options, start_leaf};
 use super::support::proxy::{Fault, Proxy, READ};
 use super::support::store::SavedStore;
 use super::support::{
-    World, assert_contains, assert_delivered, assert_no_problems, await_i64, await_log, await_published, await_status,
+    World, assert_contains, assert_delivered, assert_no_problems, await_log, await_published, await_status,
     await_stored, emit_event, execute, has_problem, problems, query_i64, s,
 };
 
@@ -237,7 +237,7 @@ fn lookup_on_a_slow_link_reads_few_payloads_and_is_shown_in_the_status() {
     await_published(&site.node, 6, s(60));
     site.proxy.blackhole();
     site.change_order(7);
-    await_i64(&site.node, "SELECT count(*) FROM outbox_events WHERE lease_owner IS NOT NULL", 1..=1, s(60));
+    await_status(&site.node, "the lease", s(60), |status| status["relay"]["leased"] == 1);
     site.node.kill().expect("kill daemon");
     let client = site.world.client();
     for size in [[20_000; 200].as_slice(), &[10; 32]].concat() {
