@@ -244,9 +244,12 @@ fn lookup_on_a_slow_link_reads_few_payloads_and_is_shown_in_the_status() {
         client.publish("events.other", &[], &vec![b'x'; size]).expect("publish");
     }
     let link = Link::start(site.world.nats.port(), Line::WEAK_4G).expect("start link");
-    site.node.set("nats.urls", vec![link.url()]);
+    let proxy = Proxy::start(link.port());
+    proxy.on_request("CONSUMER.CREATE", Fault::HoldRequests, 1);
+    site.node.set("nats.urls", vec![proxy.url()]);
     site.node.start().expect("start daemon");
     await_status(&site.node, "the lookup", s(120), |status| status["relay"]["is_looking_up"] == true);
+    proxy.resume();
     await_published(&site.node, 7, s(120));
     assert!(link.traffic().down < 3_000_000, "{:?} for a stream of 4 MB", link.traffic());
 }
