@@ -15,6 +15,11 @@ use super::support::{
 };
 
 const RESTORED: &str = "possibly restored from a backup";
+const NO_CONSUMERS: &str = r#"
+    no_auth_user: app
+    authorization { users = [
+        { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.CREATE.*.*"] } } }
+    ] }"#;
 
 /// A stopped daemon that has published five changes of one order.
 struct Site {
@@ -89,7 +94,9 @@ fn check_for_a_restore_waits_for_a_link_that_has_stalled() {
     site.restore();
     site.change_order(6);
     site.proxy.on_request(READ, Fault::HoldRequests, 1);
+    site.node.set("nats.ping_interval", "10m");
     site.node.start().expect("start daemon");
+    site.proxy.await_hold();
     await_blocked(&site.node, "with the stream");
     assert_eq!(site.world.client().count("EVENTS").expect("count"), 5);
     site.proxy.resume();
@@ -114,7 +121,7 @@ fn check_for_lost_events_waits_for_a_link_that_has_stalled() {
     let mut world = World::new();
     let proxy = Proxy::start(world.nats.port());
     let mut node = world.node("shop");
-    node.set("nats.urls", vec![proxy.url()]);
+    node.set("nats.urls", vec![proxy.url()]).set("nats.ping_interval", "10m");
     node.start().expect("start daemon");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("a", 2);
@@ -131,6 +138,7 @@ fn check_for_lost_events_waits_for_a_link_that_has_stalled() {
     application.commit(&events.take(4)).expect("commit");
     proxy.on_request(READ, Fault::HoldRequests, 1);
     proxy.reset();
+    proxy.await_hold();
     await_blocked(&node, "for lost events");
     assert_eq!(world.client().count("EVENTS").expect("count"), 4);
     proxy.resume();
@@ -199,17 +207,28 @@ fn event_that_is_too_large_for_the_link_is_passed_by_reading_its_headers() {
 
 #[test]
 fn read_that_keeps_ending_the_connection_counts_as_refused() {
-    const NO_CONSUMERS: &str = r#"
-        no_auth_user: app
-        authorization { users = [
-            { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.CREATE.*.*"] } } }
-        ] }"#;
     let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
     site.store_event_that_is_too_large();
     site.change_order(6);
     site.node.start().expect("start daemon");
     await_published(&site.node, 6, s(120));
     assert_contains(&await_skipped_check(&site.node), &["from sequence 6 have ended the connection 3 times"]);
+}
+
+#[test]
+fn lookup_that_keeps_ending_the_connection_names_the_cause() {
+    let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
+    site.node.start().expect("start daemon");
+    site.change_order(6);
+    await_published(&site.node, 6, s(60));
+    site.proxy.blackhole();
+    site.store_event_that_is_too_large();
+    site.change_order(7);
+    await_status(&site.node, "the lease", s(60), |status| status["relay"]["leased"] == 1);
+    site.proxy.reset();
+    await_status(&site.node, "the cause", s(120), |status| {
+        status["troubles"].to_string().contains("have ended the connection 3 times")
+    });
 }
 
 #[test]
@@ -246,8 +265,9 @@ fn lookup_on_a_slow_link_reads_few_payloads_and_is_shown_in_the_status() {
     let link = Link::start(site.world.nats.port(), Line::WEAK_4G).expect("start link");
     let proxy = Proxy::start(link.port());
     proxy.on_request("CONSUMER.CREATE", Fault::HoldRequests, 1);
-    site.node.set("nats.urls", vec![proxy.url()]);
+    site.node.set("nats.urls", vec![proxy.url()]).set("nats.ping_interval", "10m");
     site.node.start().expect("start daemon");
+    proxy.await_hold();
     await_status(&site.node, "the lookup", s(120), |status| status["relay"]["is_looking_up"] == true);
     proxy.resume();
     await_published(&site.node, 7, s(120));

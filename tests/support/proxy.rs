@@ -138,6 +138,12 @@ impl Proxy {
         self.shared.rules.lock().expect("lock").push(Rule { direction: Direction::Requests, text, fault, count });
     }
 
+    /// Waits until a [`Fault::HoldRequests`] has taken effect.
+    pub fn await_hold(&self) {
+        let is_holding = || (self.shared.mode.load(Ordering::Relaxed) == HOLD_REQUESTS).then_some(()).ok_or("none");
+        wait::until("a held request", TIMEOUT, is_holding).unwrap_or_else(|timeout| panic!("{timeout}"));
+    }
+
     /// Injects a fault whenever the server sends `text`.
     pub fn on_response(&self, text: &'static str, fault: Fault) {
         let rule = Rule { direction: Direction::Responses, text, fault, count: u32::MAX };

@@ -102,6 +102,7 @@ fn wider_filter_skips_nothing_if_a_read_stalls() {
     proxy.on_request(r#""next_by_subj":"events.>""#, Fault::HoldRequests, 1);
     node.set("inbox.filter_subjects", vec!["events.>"]).set("nats.urls", vec![proxy.url()]);
     node.start().expect("start daemon");
+    proxy.await_hold();
     // The client gives up the connection after its pings.
     await_log(&node, "not pulling", s(60));
     proxy.reset();

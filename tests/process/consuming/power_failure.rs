@@ -155,11 +155,16 @@ fn assert_late_commit_hides_no_event(mut site: Site) {
 
 #[test]
 fn check_for_a_rollback_waits_for_a_link_that_has_stalled() {
-    let mut site = Site::start(RetentionPolicy::Limits);
+    let world = World::new();
+    let link = Proxy::start(world.nats.port());
+    let mut node = consumer(&world);
+    node.set("nats.urls", vec![link.url()]).set("nats.ping_interval", "10m");
+    let mut site = Site::start_with(world, node, link, RetentionPolicy::Limits);
     site.cut_power(SavedStore::put_back);
     site.publish(15);
     site.link.on_request(READ, Fault::HoldRequests, 1);
     site.link.reset();
+    site.link.await_hold();
     await_status(&site.node, "the check", s(60), |status| status["inbox"].to_string().contains("has lost messages"));
     site.link.resume();
     site.assert_applied(35);

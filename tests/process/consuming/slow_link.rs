@@ -82,6 +82,7 @@ fn inbox_stops_in_order_while_its_check_waits() {
     // Only the shutdown can end the wait.
     node.set("nats.ping_interval", "10m");
     node.start().expect("start daemon");
+    proxy.await_hold();
     await_status(&node, "the check", s(60), |status| status["inbox"].to_string().contains("has lost messages"));
     assert!(node.stop(s(60)).expect("stop daemon").success(), "{}", node.log());
 }
