@@ -6,11 +6,11 @@
 //!
 //! | transfer | effect on the window |
 //! |---|---|
-//! | on time | grows to what the link would have carried in the allowed time, at most eight times the transfer |
+//! | on time | grows to what the link would have carried in the allowed time, at most eight times the transfer or 64 KiB |
 //! | late | shrinks to what the link carried in the allowed time |
 //! | late, although it was small and the window is at its minimum | none; the link has a long delay, so more time is allowed |
 //!
-//! A small transfer that is on time says nothing about the rate, and never shrinks the window. Nor does idle time.
+//! A small transfer that is on time may be limited by the delay alone, so it never shrinks the window. Nor does idle time.
 
 use std::time::Duration;
 
@@ -25,6 +25,10 @@ pub const MIN_BYTES: usize = 8 << 10;
 
 /// A link may let a short burst pass faster than its rate, so one transfer vouches for only this multiple of its size.
 const MAX_GROWTH: usize = 8;
+
+/// A transfer of any size can vouch for this much, so that a burst after a trickle of events rarely waits for a response.
+/// LTE-M carries it within the default `ack_wait`.
+const TRICKLE_BYTES: usize = 2 * INITIAL_BYTES;
 
 /// A request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,7 +88,8 @@ impl LinkWindow {
         let carried = scale(transfer, allowed);
         self.is_saturated = transfer.elapsed >= allowed / 2;
         if transfer.elapsed <= allowed {
-            let proven = carried.min(transfer.bytes.saturating_mul(MAX_GROWTH));
+            let limit = transfer.bytes.saturating_mul(MAX_GROWTH).max(TRICKLE_BYTES);
+            let proven = carried.min(limit);
             self.bytes = self.bytes.max(proven);
         } else {
             self.shrink_to(carried);
@@ -147,6 +152,15 @@ mod tests {
         window.record(Transfer { bytes: 300, elapsed: Duration::from_millis(700) });
         window.record(Transfer { bytes: 300, elapsed: Duration::ZERO });
         assert_eq!(window.bytes(), 1 << 20);
+    }
+
+    #[test]
+    fn trickle_opens_the_window_a_little_and_only_on_a_fast_link() {
+        for (round_trip, expected) in [(1, TRICKLE_BYTES), (600, INITIAL_BYTES)] {
+            let mut window = LinkWindow::default();
+            (0..100).for_each(|_| window.record(Transfer { bytes: 2_000, elapsed: Duration::from_millis(round_trip) }));
+            assert_eq!(window.bytes(), expected);
+        }
     }
 
     #[test]
