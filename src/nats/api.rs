@@ -353,6 +353,13 @@ pub(super) struct StreamState {
     pub(super) consumer_count: usize,
 }
 
+impl StreamState {
+    /// Returns the mean size of the stored messages, or 0 if there are none.
+    pub(super) fn mean_message_size(&self) -> usize {
+        usize::try_from(self.bytes / self.messages.max(1)).unwrap_or(usize::MAX)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

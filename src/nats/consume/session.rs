@@ -46,9 +46,9 @@ const SETUP_GRACE: Duration = Duration::from_secs(3);
 pub(super) struct SessionHistory {
     /// The previous session lost its connection, and possibly some acks.
     pub(super) connection_lost: bool,
-    /// That session had a backlog and processed none of it. An unparsable message ends the client with an error or with
-    /// silence, so this is the only sign of one.
-    suspects_unparsable: bool,
+    /// The previous session lost its connection before it had processed any of its backlog. That is the only sign of an
+    /// unparsable message, which ends the client with an error or with silence.
+    needs_direct_read: bool,
     /// The inbox has processed messages since this flag was last reset.
     pub(super) progressed: bool,
     /// Why the stream could not be read directly. Appended to the error if the connection breaks again.
@@ -82,8 +82,11 @@ pub(super) async fn run(
     mut events: ClientEvents,
 ) -> SessionEnd {
     let durable = DurableConsumer::new(client, events.permission_errors.clone(), &context.settings);
-    let read_context =
-        ReadContext::after(durable.api.clone(), context.settings.nats.clone(), history.failed_reads.clone());
+    let read_context = ReadContext::with_failed_reads(
+        durable.api.clone(),
+        context.settings.nats.clone(),
+        history.failed_reads.clone(),
+    );
     let mut setup = SessionSetup { context, settings: &context.settings, durable, read_context, history };
     let stopped = async {
         context.stop.cancelled().await;
@@ -118,7 +121,7 @@ pub(super) async fn run(
     if history.progressed {
         history.direct_read_error.clear();
     }
-    history.suspects_unparsable = matches!(end, SessionEnd::Lost { .. }) && has_backlog && !history.progressed;
+    history.needs_direct_read = matches!(end, SessionEnd::Lost { .. }) && has_backlog && !history.progressed;
     history.progressed |= progressed_before;
     end
 }
@@ -206,12 +209,12 @@ impl SessionSetup<'_> {
     async fn prepare(&mut self) -> Result<SessionStart, SessionEnd> {
         let mut start = self.record_start().await?;
         let may_need_acks = self.history.connection_lost && start.stream.retains_until_acked();
-        if may_need_acks || self.history.suspects_unparsable {
+        if may_need_acks || self.history.needs_direct_read {
             self.recover(&start).await?;
             start = self.record_start().await?;
         }
         self.history.connection_lost = false;
-        self.history.suspects_unparsable = false;
+        self.history.needs_direct_read = false;
         if self.end_exhausted_replay(&start).await? {
             start = self.record_start().await?;
         }
@@ -245,7 +248,6 @@ impl SessionSetup<'_> {
         let asked = Instant::now();
         let consumer = self.durable.info().await?.unwrap_or_default();
         let round_trip = asked.elapsed();
-        let mean_size = stream.state.bytes / stream.state.messages.max(1);
         let limits = consumer.config.limits().join(", ");
         if !limits.is_empty() {
             tracing::info!(durable = self.settings.inbox.durable, limits, "inbox: the consumer has limits");
@@ -262,7 +264,7 @@ impl SessionSetup<'_> {
             covers_stream,
             deliveries: DeliveryTracker { next, newest: plan.start_after, skipped: false },
             undelivered: consumer.num_pending + consumer.num_ack_pending,
-            message_size: usize::try_from(mean_size).unwrap_or(usize::MAX),
+            message_size: stream.state.mean_message_size(),
             round_trip,
             consumer_created: consumer.created,
             limits: consumer.config.pull_limits,
@@ -333,7 +335,7 @@ impl SessionSetup<'_> {
         // Reading the stream directly would bypass a pause.
         let is_paused = start.consumer.as_ref().is_some_and(|consumer| consumer.paused);
         let mut position = start.plan.start_after;
-        if self.history.suspects_unparsable && !is_paused {
+        if self.history.needs_direct_read && !is_paused {
             position = self.read_past_unparsable(start).await?;
         }
         if start.stream.retains_until_acked() {

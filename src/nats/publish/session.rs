@@ -108,8 +108,9 @@ pub(super) struct PublishSession {
     awaited_check: Option<u64>,
     has_created_stream: bool,
     has_seen_advisory: bool,
-    /// Whether publishing has worked on this connection, and whether the stream has been unreachable since.
+    /// Publishing has worked on this connection.
     was_up: bool,
+    /// A stream check has failed since then.
     was_interrupted: bool,
     /// The stream's message size limit in bytes, including headers, as of the latest check.
     pub(super) max_message: usize,
@@ -152,7 +153,7 @@ impl PublishSession {
         let announced = client.subscribe(format!("{STREAM_CREATED}{}", settings.stream.name)).await;
         let denials = inputs.events.permission_errors.clone();
         let api = Api::new(client.clone(), denials, &settings.stream.domain, &settings.stream.name);
-        let read_context = ReadContext::after(api, settings.nats.clone(), failed_reads);
+        let read_context = ReadContext::with_failed_reads(api, settings.nats.clone(), failed_reads);
         let mut session = Self::new(read_context, owner, settings, inbox, std::mem::take(limits));
         let end = match (subscribed, announced) {
             (Ok(mut acks), Ok(mut creations)) => session.event_loop(&mut inputs, &mut acks, &mut creations).await,

@@ -377,13 +377,13 @@ impl ConnectionHandler for PublishHandler {
         let (session, commands) = mpsc::unbounded_channel();
         self.reporter.session = session;
         self.reporter.generation = self.reporter.shared.generation.fetch_add(1, Ordering::Relaxed) + 1;
-        let inlets = SessionInputs { commands, events, drain: self.drain.clone() };
+        let inputs = SessionInputs { commands, events, drain: self.drain.clone() };
         let failed_reads = self.failed_reads.clone();
         PublishSession::run(
             client,
             self.reporter.clone(),
             self.settings.clone(),
-            inlets,
+            inputs,
             &mut self.limits,
             failed_reads,
         )

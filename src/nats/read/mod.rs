@@ -99,11 +99,11 @@ pub(super) struct ReadContext {
 
 impl ReadContext {
     pub(super) fn new(api: Api, nats: Nats) -> Arc<Self> {
-        Self::after(api, nats, FailedReads::default())
+        Self::with_failed_reads(api, nats, FailedReads::default())
     }
 
     /// Creates the context of a connection that replaces others, on which these reads have failed.
-    pub(super) fn after(api: Api, nats: Nats, failed_reads: FailedReads) -> Arc<Self> {
+    pub(super) fn with_failed_reads(api: Api, nats: Nats, failed_reads: FailedReads) -> Arc<Self> {
         let (lookups, pool, history, info) = Default::default();
         Arc::new(Self { api, nats, lookups, recent_ids: Default::default(), pool, history, failed_reads, info })
     }
@@ -177,8 +177,7 @@ impl StreamReader {
 
     /// Returns how much the next read should request.
     fn page_size(&self) -> PageSize {
-        let mean = self.info.state.bytes / self.info.state.messages.max(1);
-        let stored = usize::try_from(mean).unwrap_or(usize::MAX).max(self.history().largest_message);
+        let stored = self.info.state.mean_message_size().max(self.history().largest_message);
         let bytes = self.context.api.reads.bytes().min(MAX_PAGE_BYTES);
         PageSize { bytes, message: stored.min(MAX_PAGE_BYTES) + RESPONSE_OVERHEAD }
     }

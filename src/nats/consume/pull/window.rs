@@ -74,7 +74,7 @@ impl PullWindow {
 
     /// Records a request for `count` messages, while `earlier` ones are outstanding.
     pub(super) fn on_requested(&mut self, earlier: usize, count: usize, now: Instant) {
-        // Messages that are on their way already would arrive in less than a round trip.
+        // Messages that are already in flight would arrive in less than a round trip.
         if self.measurement.is_none() && self.backlog > earlier {
             let messages_left = (earlier + count).min(self.backlog);
             self.measurement = Some(Measurement { sent: now, messages_left, bytes: 0 });
