@@ -336,7 +336,12 @@ pub(crate) fn text(status: &Status) -> String {
 }
 
 fn headline(status: &Status) -> String {
-    let mut line = format!("outboxd {} {}", status.version, status.state);
+    let state = match (status.state, status.pid) {
+        // The JSON has one value for both, but only a daemon that has replied can have reported corruption.
+        (DaemonState::Halted, None) => "not responding".to_owned(),
+        (state, _) => state.to_string(),
+    };
+    let mut line = format!("outboxd {} {state}", status.version);
     if let (Some(pid), Some(since)) = (status.pid, &status.started_at) {
         let uptime = duration(status.uptime_seconds);
         // "paused for 3h" would be read as the length of the pause.

@@ -250,6 +250,8 @@ fn unresponsive_daemon_exits_with_69_and_writes_nothing() {
     let status = fixture.status();
     assert_eq!(status["state"], "halted");
     assert!(status["paused_until"].is_null());
+    let (_, out, _) = fixture.run(&["status"]);
+    assert!(out.contains(" not responding\n") && !out.contains("halted"), "{out}");
     let (code, out, _) = fixture.run(&["status", "--check"]);
     assert!(code == Some(69) && out.contains("is not responding"), "{out}");
 }
