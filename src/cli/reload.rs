@@ -13,21 +13,40 @@ use outboxd_core::suggest;
 /// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {
     let context = context.inspect_err(|_| signal_main_process())?;
-    context.ask(&Request::Reload)?.ok_or_else(|| {
-        let check = suggest!(ConfigCheck);
-        let fix = format!("the daemon reads the configuration when it starts; validate it with `{check}`");
-        CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
-            .fix(context.advise_other_database().unwrap_or(fix))
-    })
+    context.ask(&Request::Reload)?.ok_or_else(|| no_daemon(&context))
 }
 
-/// Sends SIGHUP to `$MAINPID`, which systemd sets for `ExecReload=`.
+/// Explains why no daemon listens on the socket. The edited file may lead to another socket than the daemon has.
+fn no_daemon(context: &Context) -> CliError {
+    if let Some(pid) = main_pid() {
+        let message = format!(
+            "nothing was reloaded: the service (pid {}) does not listen on the control socket of this configuration",
+            pid.as_raw_nonzero()
+        );
+        return CliError::config(message)
+            .fix("restart the service; a reload cannot change database.path or admin.socket");
+    }
+    let check = suggest!(ConfigCheck);
+    let fix = format!(
+        "the daemon reads the configuration when it starts; validate it with `{check}`, and restart the daemon if you \
+         have changed database.path or admin.socket"
+    );
+    CliError::unavailable("no daemon is running on this database, so there is nothing to reload")
+        .fix(context.advise_other_database().unwrap_or(fix))
+}
+
+/// Returns the service's main process, if systemd runs this command as `ExecReload=`.
+fn main_pid() -> Option<Pid> {
+    let text = std::env::var("MAINPID").ok()?;
+    Pid::from_raw(text.parse().ok()?)
+}
+
+/// Sends SIGHUP to the service's main process.
 ///
 /// The daemon's socket is unknown if the configuration cannot be read. The signal makes the daemon read the same file,
 /// so that the error also appears in its status and log.
 fn signal_main_process() {
-    let main_pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse().ok());
-    if let Some(pid) = main_pid.and_then(Pid::from_raw) {
+    if let Some(pid) = main_pid() {
         // The command fails whether or not the signal is delivered.
         let _ = kill_process(pid, Signal::HUP);
     }

@@ -108,6 +108,22 @@ fn accepted_reload_takes_effect_without_a_restart() {
 }
 
 #[test]
+fn reload_of_a_service_asks_for_a_restart_if_the_socket_has_moved() {
+    let world = World::new();
+    let mut node = world.started_node("plant-a");
+    let pid = node.daemon().expect("started").id().to_string();
+    // Without `admin.socket`, the socket is next to the database.
+    for key in ["admin.socket", "database.path"] {
+        node.set(key, "moved").write_config().expect("written");
+        let rejected = node.command(&["reload"]).env("MAINPID", &pid).output().expect("command runs");
+        let stderr = String::from_utf8_lossy(&rejected.stderr);
+        assert_eq!(rejected.status.code(), Some(78), "{key}: {stderr}");
+        assert!(stderr.contains("restart the service") && stderr.contains(key), "{stderr}");
+        node.unset("admin");
+    }
+}
+
+#[test]
 fn restart_only_key_rejects_the_whole_reload() {
     let world = World::new();
     let mut node = world.node("plant-a");
