@@ -2,6 +2,7 @@
 
 mod application_file;
 mod problems;
+mod service;
 mod streams;
 
 use std::os::unix::fs::PermissionsExt;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::nats;
+use super::service::Service;
 use crate::cli::CliError;
 use crate::cli::broker_use::BrokerUse;
 use crate::cli::context::Context;
@@ -47,16 +48,19 @@ pub(super) fn status(daemon: &StatusResult) -> Option<&Status> {
 pub(super) fn check(
     context: &Context,
     daemon: &StatusResult,
+    service: Option<&Service>,
     loaded: Option<&LoadedConfig>,
     captures: Option<&ExternalCaptures>,
 ) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let config = context.config();
+    let unit = unit_name(service);
     let mut findings = match daemon {
-        Ok(Some(status)) => check_running(status, loaded),
+        Ok(Some(status)) => check_running(status, service, loaded),
         Err(error) => vec![Finding::fail(NAME, error.message.clone(), error.fix.clone().unwrap_or_default())],
         Ok(None) if context.is_daemon_starting() => {
-            vec![Finding::warn(NAME, STARTING, "read the daemon's log, for a service with `journalctl --unit outboxd`")]
+            let fix = format!("read the daemon's log, for a service with `journalctl --unit {unit}`");
+            vec![Finding::warn(NAME, STARTING, fix)]
         }
         Ok(None) => {
             let run = match context.broker_use() {
@@ -74,7 +78,7 @@ pub(super) fn check(
                 Some(captures) if captures.is_read_only && !config.capture.read_only => {
                     format!("run `{}`, or set capture.read_only and start the service", run.args(["--read-only"]))
                 }
-                _ => format!("run `systemctl start outboxd` or `{run}`"),
+                _ => format!("run `systemctl start {unit}` or `{run}`"),
             };
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
@@ -83,14 +87,19 @@ pub(super) fn check(
     findings
 }
 
-pub(super) fn check_running(status: &Status, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
+/// Returns the unit that advice names, which is the default one if no unit is known to serve the database.
+fn unit_name(service: Option<&Service>) -> String {
+    service.map_or_else(|| "outboxd".to_owned(), Service::name)
+}
+
+pub(super) fn check_running(status: &Status, service: Option<&Service>, loaded: Option<&LoadedConfig>) -> Vec<Finding> {
     const NAME: &str = "daemon";
     let pid = status.pid.unwrap_or(0);
     let uptime = duration(status.uptime_seconds);
     let mut findings = vec![Finding::ok(NAME, format!("pid {pid}, up {uptime}, {}", status.doing))];
     if status.version != env!("CARGO_PKG_VERSION") {
         let detail = format!("version {} is running, but {} is installed", status.version, env!("CARGO_PKG_VERSION"));
-        findings.push(Finding::warn(NAME, detail, "systemctl restart outboxd"));
+        findings.push(Finding::warn(NAME, detail, format!("systemctl restart {}", unit_name(service))));
     }
     if status.relay.role == RelayRole::Standby {
         findings.push(Finding::ok("relay", "standby: another daemon publishes from this database"));

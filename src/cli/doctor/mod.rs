@@ -19,6 +19,7 @@ mod database;
 mod nats;
 mod permissions;
 pub(crate) mod processes;
+mod service;
 mod tenants;
 mod waiting;
 mod webhooks;
@@ -42,6 +43,7 @@ use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::guest::Locking;
 use outboxd_core::suggest;
+use service::Service;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.
 pub(crate) fn doctor(options: &LoadOptions, format: Format) -> Result<Exit, CliError> {
@@ -79,7 +81,7 @@ fn exit(worst: Option<Level>) -> Exit {
 fn during_maintenance(context: &Context, maintenance: &StoreError) -> Vec<Finding> {
     let mut found = vec![database::unreadable(context, maintenance)];
     if let Ok(Some(status)) = context.ask::<Status>(&context.status_request()) {
-        found.extend(daemon::check_running(&status, None));
+        found.extend(daemon::check_running(&status, None, None));
         problems::merge(&mut found, Diagnosis::of_status(&status));
     }
     found
@@ -104,7 +106,8 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     let mut found = Vec::new();
     let daemon = daemon::query_status(context);
     let pid = daemon::status(&daemon).and_then(|status| status.pid);
-    let writer = permissions::daemon_credentials(&daemon, loaded.as_ref().map(|l| l.path.as_path()));
+    let service = loaded.as_ref().and_then(Service::find);
+    let writer = permissions::daemon_credentials(&daemon, service.as_ref());
     let neighbours = processes::inspect(context.database(), pid);
     // Check ownership before opening the database. When running as root, SQLite changes the owner of `-wal` and `-shm`
     // to that of the database.
@@ -143,7 +146,7 @@ fn run_checks(context: &Context, configured: &Context, loaded: Option<LoadedConf
     found.extend(application::check(context.config()));
     // `dev` overrides parts of the file, so its running configuration cannot be compared with it.
     let comparable = if context.has_private_broker() { None } else { loaded.as_ref() };
-    found.extend(daemon::check(context, &daemon, comparable, status.capture.external.as_deref()));
+    found.extend(daemon::check(context, &daemon, service.as_ref(), comparable, status.capture.external.as_deref()));
     found.extend(counted.into_iter().flat_map(daemon::describe_events));
     found.extend(diagnostics.iter().flat_map(|diagnostics| waiting::check(context, diagnostics)));
     problems::merge(&mut found, problems);

@@ -8,9 +8,9 @@ mod remedy;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use super::daemon::{self, StatusResult};
+use super::service::Service;
 use crate::config::{EndpointFiles, LoadedConfig};
 use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
@@ -33,41 +33,19 @@ struct FileStat {
     required: u32,
 }
 
-/// Returns the credentials of the running daemon. Falls back to the systemd service if `config` belongs to it, and then
-/// to the current process.
+/// Returns the credentials of the running daemon. Falls back to the unit that serves the database, and then to the
+/// current process.
 ///
 /// A daemon that has not answered may run as anyone. It counts as root, so that no check advises giving the caller access.
-pub(super) fn daemon_credentials(daemon: &StatusResult, config: Option<&Path>) -> Credentials {
+pub(super) fn daemon_credentials(daemon: &StatusResult, service: Option<&Service>) -> Credentials {
     let pid = daemon::status(daemon).and_then(|status| status.pid);
     let own_credentials = || match daemon {
         Ok(_) => platform::process_credentials(std::process::id()),
         Err(_) => Some(Credentials { uid: 0, groups: Vec::new() }),
     };
-    let service_credentials =
-        || config.filter(|path| path.starts_with("/etc/outboxd")).and_then(|_| service_credentials());
+    let service_credentials = || service?.credentials(&SystemAccounts);
     let credentials = pid.and_then(platform::process_credentials).or_else(service_credentials).or_else(own_credentials);
     credentials.unwrap_or_else(|| Credentials { uid: rustix::process::geteuid().as_raw(), groups: Vec::new() })
-}
-
-/// Asks systemd for the user and groups of outboxd.service, including its drop-ins.
-fn service_credentials() -> Option<Credentials> {
-    let args = ["show", "outboxd.service", "--property=LoadState,User,Group,SupplementaryGroups"];
-    let output = Command::new("systemctl").args(args).stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
-    parse_service_credentials(&String::from_utf8(output.stdout).ok()?, &SystemAccounts)
-}
-
-/// Parses the output of `systemctl show`.
-fn parse_service_credentials(text: &str, accounts: &impl Accounts) -> Option<Credentials> {
-    let value = |name: &str| text.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-    if value("LoadState") != "loaded" || value("User").is_empty() {
-        return None;
-    }
-    let uid = accounts.uid(value("User"))?;
-    // Without `Group=`, systemd uses the user's primary group.
-    let primary = if value("Group").is_empty() { accounts.primary_group(uid) } else { accounts.gid(value("Group")) };
-    let mut groups = primary.map_or_else(Vec::new, |primary| accounts.group_list(uid, primary));
-    groups.extend(value("SupplementaryGroups").split_whitespace().filter_map(|group| accounts.gid(group)));
-    Some(Credentials { uid, groups })
 }
 
 fn stat(path: &Path) -> Option<FileStat> {
@@ -364,9 +342,7 @@ mod tests {
 
     #[test]
     fn service_without_group_uses_the_primary_group() {
-        let groups = |shown: &str| {
-            parse_service_credentials(&format!("LoadState=loaded\n{shown}"), &FakeAccounts).map(|who| who.groups)
-        };
+        let groups = |shown: &str| Service(shown.into()).credentials(&FakeAccounts).map(|who| who.groups);
         assert_eq!(groups("User=outboxd\nGroup=\nSupplementaryGroups=shop"), Some(vec![990, 1001]));
         assert_eq!(groups("User=clerk\nGroup=\nSupplementaryGroups="), Some(vec![CLERK, SHOP]));
         assert_eq!(groups("User=outboxd\nGroup=shop\nSupplementaryGroups="), Some(vec![1001]));
