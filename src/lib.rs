@@ -54,6 +54,7 @@
 
 mod library;
 mod platform;
+mod tls;
 
 pub use library::{Builder, Daemon, Error, Inbound, Status, init};
 pub use outboxd_core::{EnqueueError, Event, Receipt, rusqlite};

@@ -5,10 +5,16 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use hyper_util::client::legacy;
-use rustls::{AlertDescription as Alert, CertificateError};
 
 use super::resolver::ResolveError;
-use super::tls::is_ca_as_server;
+use crate::tls::{Advice, causes, refuses_client};
+
+const TLS_ADVICE: Advice = Advice {
+    key_prefix: "",
+    url: "the URL",
+    if_plaintext: "correct the port, or start the URL with http://",
+    if_ca_as_server: "to trust it, set ca_file to a copy of it",
+};
 
 /// A request without a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,7 +66,7 @@ impl Peer {
         // In TLS 1.3, the server refuses a client's certificate only after the client has finished its handshake.
         let tls = find::<rustls::Error>(error).filter(|tls| error.is_connect() || refuses_client(tls));
         if let Some(tls) = tls {
-            return self.not_sent(&tls_problem(tls));
+            return self.not_sent(&TLS_ADVICE.explain(tls));
         }
         if error.is_connect() {
             return self.connect_failure(error, &root);
@@ -103,70 +109,7 @@ impl Peer {
     }
 }
 
-/// Iterates over an error and its causes. [`io::Error::source`] skips the error that it wraps.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
-        Some(error) => error.get_ref().map(|inner| inner as &(dyn Error + 'static)),
-        None => error.source(),
-    })
-}
-
 /// Returns the innermost cause of type `T`.
 pub(super) fn find<T: Error + 'static>(error: &legacy::Error) -> Option<&T> {
     causes(error).filter_map(|cause| cause.downcast_ref()).last()
-}
-
-fn refuses_client(error: &rustls::Error) -> bool {
-    use Alert::*;
-    matches!(
-        error,
-        rustls::Error::AlertReceived(
-            CertificateRequired
-                | BadCertificate
-                | UnsupportedCertificate
-                | CertificateRevoked
-                | CertificateExpired
-                | CertificateUnknown
-                | UnknownCA
-                | DecryptError
-                | AccessDenied
-        )
-    )
-}
-
-fn tls_problem(error: &rustls::Error) -> String {
-    match error {
-        rustls::Error::InvalidCertificate(error) => certificate_problem(error),
-        rustls::Error::InvalidMessage(_) => {
-            "the server does not speak TLS on this port; correct the port, or start the URL with http://".into()
-        }
-        rustls::Error::AlertReceived(Alert::CertificateRequired) => {
-            "the server requires a client certificate; set cert_file and key_file".into()
-        }
-        rustls::Error::AlertReceived(alert) if refuses_client(error) => {
-            format!("the server refused the client certificate ({alert:?}); check cert_file and key_file")
-        }
-        _ => format!(
-            "the TLS handshake failed ({error}); check that the server supports TLS 1.2 or 1.3 for this host name, and \
-             whether it requires cert_file and key_file"
-        ),
-    }
-}
-
-fn certificate_problem(error: &CertificateError) -> String {
-    use CertificateError::*;
-    let problem = match error {
-        Expired | ExpiredContext { .. } => "has expired; renew it, or correct this machine's clock",
-        NotValidYet | NotValidYetContext { .. } => "is not valid yet; check this machine's clock",
-        NotValidForName | NotValidForNameContext { .. } => {
-            "is not valid for this host name; use a name from its subjectAltName in the URL, or reissue it"
-        }
-        UnknownIssuer | BadSignature => {
-            "is from an unknown issuer; set ca_file to the certificate of its CA, and check that the server sends its \
-             intermediate certificates"
-        }
-        _ if is_ca_as_server(error) => "is self-signed or a CA's; to trust it, set ca_file to a copy of it",
-        _ => return format!("the server's TLS certificate is invalid ({error}); reissue it"),
-    };
-    format!("the server's TLS certificate {problem}")
 }

@@ -8,10 +8,11 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use super::ClientError;
 use super::files::{Files, SettingFile};
+use crate::tls::{SystemRoots, is_ca_as_server};
 use outboxd_core::text;
 
 /// Builds the configuration. The system's root certificates are loaded only if `is_used` and there is no `ca_file`.
@@ -41,13 +42,12 @@ pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig
     }
 }
 
-/// Loads the system's root certificates, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name.
 fn system_roots() -> Result<RootCertStore, ClientError> {
-    let found = rustls_native_certs::load_native_certs();
+    let found = SystemRoots::load();
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
+    roots.add_parsable_certificates(found.certificates);
     if roots.is_empty() {
-        let cause = found.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+        let cause = found.skipped.map(|error| format!(" ({error})")).unwrap_or_default();
         return Err(ClientError(format!(
             "this system has no root certificates{cause}; install the ca-certificates package, or set ca_file or \
              SSL_CERT_FILE"
@@ -77,12 +77,6 @@ fn private_key(file: &SettingFile) -> Result<PrivateKeyDer<'static>, ClientError
              decrypt it with `openssl pkey`",
         )
     })
-}
-
-/// Returns whether a server's certificate was refused because it is marked as that of a CA.
-pub(super) fn is_ca_as_server(error: &CertificateError) -> bool {
-    // rustls has no variant for this error of webpki.
-    matches!(error, CertificateError::Other(cause) if format!("{cause:?}").contains("CaUsedAsEndEntity"))
 }
 
 /// Verifies servers against `ca_file`.

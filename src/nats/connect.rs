@@ -11,6 +11,7 @@
 mod client_thread;
 pub(super) mod probe;
 mod secrets;
+mod tls;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -162,6 +163,8 @@ async fn dial_with_options(
     };
     let connect = |addresses: Vec<ServerAddr>| async move {
         let mut candidate = 0;
+        // Loaded only after a failure, because a connection to a nats:// URL may not need any.
+        let mut roots: Option<PrivateCopy> = None;
         loop {
             let (sink, errors) = mpsc::unbounded_channel();
             let permission_errors = PermissionErrors::new();
@@ -170,22 +173,32 @@ async fn dial_with_options(
             let options = customize(base_options(nats, name, sink, permission_errors.clone()));
             let options = without_reconnects(options, connected.clone(), ended.clone());
             let mut copies = Vec::new();
-            let options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
+            let mut options = with_tls(with_auth(options, nats, secrets, candidate)?, nats, secrets, &mut copies)?;
+            if let Some(roots) = &roots {
+                options = options.add_root_certificates(roots.path());
+            }
             let started = Instant::now();
-            match options.connect(addresses.as_slice()).await {
+            let error = match options.connect(addresses.as_slice()).await {
                 Ok(client) => {
                     // Nothing can run between the connect and this store, so the first reconnect attempt sees it.
                     connected.store(true, Ordering::SeqCst);
                     let handshake = started.elapsed();
                     return Ok((client, ClientEvents { receiver: errors, permission_errors, handshake, ended }));
                 }
-                Err(error)
-                    if permissions::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() =>
-                {
-                    candidate += 1
-                }
-                Err(error) => return Err(describe_error(&error, nats)),
+                Err(error) => error,
+            };
+            if permissions::is_auth_failure(error.kind()) && candidate + 1 < secrets.candidate_count() {
+                candidate += 1;
+                continue;
             }
+            let client_loads_roots = secrets.ca.is_none() && roots.is_none();
+            if client_loads_roots && tls::may_lack_roots(&error, addresses.len()) {
+                roots = tls::readable_roots();
+                if roots.is_some() {
+                    continue;
+                }
+            }
+            return Err(describe_error(&error, nats));
         }
     };
     let dns_timeout = || Err(dial_error(format!("{} does not resolve within {DNS_TIMEOUT:?}", nats.urls.join(", "))));
@@ -331,16 +344,18 @@ fn describe_error(error: &async_nats::ConnectError, nats: &Nats) -> DialError {
         }
     }
     let reason = match error.kind() {
+        _ if let Some(explanation) = tls::explain(error) => format!("TLS with {urls} failed: {explanation}"),
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => {
             format!("{urls} refuses the credentials in [nats]{causes}")
         }
         ConnectErrorKind::Dns => format!("{urls} does not resolve{causes}"),
         ConnectErrorKind::TimedOut => format!("{urls} does not respond within {CONNECT_TIMEOUT:?}"),
-        ConnectErrorKind::Tls => format!("TLS with {urls} failed{causes}"),
         ConnectErrorKind::ServerParse | ConnectErrorKind::Configuration => {
             format!("nats.urls {urls} is invalid{causes}")
         }
-        ConnectErrorKind::Io | ConnectErrorKind::MaxReconnects => format!("cannot connect to {urls}{causes}"),
+        ConnectErrorKind::Io | ConnectErrorKind::Tls | ConnectErrorKind::MaxReconnects => {
+            format!("cannot connect to {urls}{causes}")
+        }
     };
     // Back off after certificate errors too, because TLS handshakes are expensive on a metered link.
     let alert = causes.to_lowercase();

@@ -56,6 +56,7 @@ mod shared_database;
 mod slow_link;
 mod storage;
 mod stream_loss;
+mod system_roots;
 mod tenants;
 mod upgrade_rollback;
 mod verify;

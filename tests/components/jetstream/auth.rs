@@ -200,6 +200,34 @@ fn tls_with_a_private_ca() {
 }
 
 #[test]
+fn tls_errors_name_configuration_keys() {
+    let pki = Pki::new();
+    let other = Pki::new();
+    let assert_advises = |site: &TestServer, key: &str, change: &dyn Fn(&mut PublishSettings)| {
+        let mut settings = site.settings();
+        settings.nats.tls.ca_file = Some(pki.path("ca.pem"));
+        change(&mut settings);
+        let fixture = TestBroker::start(settings);
+        fixture.await_down(key);
+        let shown = format!("{:?}", fixture.state());
+        assert!(!shown.contains("()") && !shown.contains("(true)"), "a method is named: {shown}");
+    };
+    let plain = TestServer::with_config("");
+    assert_advises(&plain, "use nats:// in nats.urls and remove [nats.tls]", &|_| ());
+    assert_advises(&plain, "set nats.tls.first = false", &|settings| settings.nats.tls.first = true);
+
+    let secure = TestServer::with_config(&pki.server_config(false));
+    assert_advises(&secure, "set nats.tls.ca_file", &|settings| settings.nats.tls.ca_file = Some(other.path("ca.pem")));
+    assert_advises(&secure, "nats.tls.key_file has the key", &|settings| {
+        settings.nats.tls.cert_file = Some(pki.path("client.pem"));
+        settings.nats.tls.key_file = Some(other.path("client.key"));
+    });
+
+    let misnamed = TestServer::with_config(&pki.server_config(false).replace("/server.", "/misnamed."));
+    assert_advises(&misnamed, "subjectAltName in nats.urls", &|_| ());
+}
+
+#[test]
 fn untrusted_certificate_is_retried_with_backoff() {
     let pki = Pki::new();
     let other = Pki::new();
@@ -400,6 +428,7 @@ impl Pki {
         pki.write("ca.pem", &ca.self_signed(&key).expect("signed").pem());
         let issuer = Issuer::new(ca, key);
         pki.issue(&issuer, "server", &["127.0.0.1", "localhost"], ExtendedKeyUsagePurpose::ServerAuth);
+        pki.issue(&issuer, "misnamed", &["other.invalid"], ExtendedKeyUsagePurpose::ServerAuth);
         pki.issue(&issuer, "client", &[], ExtendedKeyUsagePurpose::ClientAuth);
         pki
     }
