@@ -12,16 +12,16 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use crate::config::Config;
 use crate::control::server;
 use crate::control::socket::PreboundSockets;
+use crate::daemon::ResolvedPath;
 use crate::http;
 use crate::platform::{self, PrivateCopy};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::parent_dir;
-use outboxd_core::tenants::pattern::TenantPattern;
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]
@@ -48,10 +48,8 @@ impl DaemonUser {
             return Ok(Self::default());
         }
         // A missing database is reported when it is opened.
-        let pattern = config.tenant_pattern();
         let database = deciding_path(config);
-        let owned = pattern.as_ref().map_or(database, TenantPattern::root);
-        let owner = std::fs::metadata(owned).ok().map(|file| (file.uid(), file.gid()));
+        let owner = std::fs::metadata(&database).ok().map(|file| (file.uid(), file.gid()));
         let Some((uid, gid)) = owner.filter(|(uid, _)| *uid != 0) else { return Ok(Self::default()) };
         let configured = configured_files(config).into_iter().filter(|(_, path)| path.is_file());
         let opened: Vec<_> = configured.map(|(_, path)| (open_trusted(&path), path)).collect();
@@ -112,17 +110,20 @@ impl DaemonUser {
 }
 
 /// Returns the file or directory whose owner the daemon becomes. A read-only capture has to write only its outbox.
-fn deciding_path(config: &Config) -> &Path {
+pub(crate) fn deciding_path(config: &Config) -> PathBuf {
+    if let Some(pattern) = config.tenant_pattern() {
+        return pattern.root().to_owned();
+    }
     let outbox = &config.database.path;
     match &config.capture.database {
-        Some(_) if config.capture.read_only && !outbox.exists() => parent_dir(outbox),
-        Some(application) if !config.capture.read_only && application.exists() => application,
-        _ => outbox,
+        Some(_) if config.capture.read_only && !outbox.exists() => parent_dir(outbox).to_owned(),
+        Some(application) if !config.capture.read_only && application.exists() => application.clone(),
+        _ => outbox.clone(),
     }
 }
 
 /// Returns the key and path of each file in the configuration.
-fn configured_files(config: &Config) -> Vec<(String, PathBuf)> {
+pub(crate) fn configured_files(config: &Config) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
     config.clone().visit_files(|key, path| {
         found.push((key.to_owned(), path.to_path_buf()));
@@ -137,37 +138,9 @@ fn open_trusted(path: &Path) -> Option<File> {
     let file = File::open(path).ok()?;
     // Compare with the file that was actually opened, because a link may have existed only during the open.
     let opened = platform::path_of(&file).ok()?;
-    (resolve_root_links(path)? == opened).then_some(file)
-}
-
-/// Resolves a path, following only symbolic links that root owns. Returns `None` for any other link.
-fn resolve_root_links(path: &Path) -> Option<PathBuf> {
-    const MAX_LINKS: usize = 40;
-    let mut resolved = PathBuf::new();
-    let mut rest = std::path::absolute(path).ok()?;
-    let mut links = 0;
-    loop {
-        let mut parts = rest.components();
-        let Some(part) = parts.next() else { return Some(resolved) };
-        let remainder = parts.as_path().to_path_buf();
-        if part == Component::ParentDir {
-            resolved.pop();
-        } else {
-            let next = resolved.join(part);
-            let entry = next.symlink_metadata().ok()?;
-            if entry.is_symlink() {
-                links += 1;
-                if entry.uid() != 0 || links > MAX_LINKS {
-                    return None;
-                }
-                let target = std::fs::read_link(&next).ok()?;
-                rest = target.join(remainder);
-                continue;
-            }
-            resolved = next;
-        }
-        rest = remainder;
-    }
+    let resolved = ResolvedPath::of(path).ok()?;
+    let is_trusted = resolved.links.iter().all(|link| link.owner == 0);
+    (is_trusted && resolved.path == opened).then_some(file)
 }
 
 /// Returns whether this user lacks permission to read a file. Other file types, such as `admin.socket`, are not
