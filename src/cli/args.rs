@@ -31,6 +31,9 @@ pub(super) enum Command {
     Run(crate::cli::run::RunArgs),
     /// Deliver to a webhook or a private nats-server for development, and print each event
     Dev(crate::cli::dev::DevArgs),
+    /// Install or remove the systemd service
+    #[command(subcommand)]
+    Service(crate::cli::service::ServiceCommand),
     /// Show the state of the daemon, its destinations, the outbox and the inbox
     Status {
         #[command(flatten)]

@@ -73,6 +73,11 @@ impl Remark {
 }
 
 impl ConfigCheck {
+    /// Writes the warnings, for a command that goes on after the check.
+    pub(super) fn note_warnings(&self, out: &mut Output) {
+        note_warnings(&self.warnings, out);
+    }
+
     /// Adds an error for a query that the daemon would refuse, and a warning for an expensive query.
     fn add_queries(&mut self, loaded: &LoadedConfig) -> Result<(), StoreError> {
         let remark = |query: &str, message| Remark::at(loaded, &format!("capture.query[{query}].sql"), message);
@@ -118,7 +123,7 @@ impl ConfigCheck {
 }
 
 /// Opens the database, unless that could disturb a maintenance or a program with a separate WAL.
-fn open_database(path: &Path) -> Result<Connection, StoreError> {
+pub(super) fn open_database(path: &Path) -> Result<Connection, StoreError> {
     lock::check(path)?;
     separate_wal::diagnose(path)?;
     direct::open(path)

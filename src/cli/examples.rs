@@ -7,6 +7,7 @@ Examples:
   outboxd db init app.db                         Add the outbox to an application's database
   outboxd run --database app.db                  Publish its events to a local NATS server
   outboxd run --database app.db --webhook URL    Post them to a URL instead
+  sudo outboxd service install --database app.db      Run it as a systemd service
   outboxd status                                 Show the daemon's state and the backlog
   outboxd doctor                                 Diagnose problems and suggest fixes
   outboxd events list --status failed            List failed events and their errors
@@ -36,6 +37,25 @@ On SIGTERM or SIGINT, outboxd finishes in-flight work within --grace and exits w
 signal stops it immediately with exit code 1. No events are lost in either case.
 SIGHUP reloads the configuration, like `outboxd reload`.
 Exits with 69 if the database or its tables do not exist yet, and with 78 if an operator must act.
+
+## service install
+  sudo outboxd service install --database /srv/shop/data/app.db
+  sudo outboxd service install                   Use /etc/outboxd/config.toml as it is
+  sudo outboxd service install --config /etc/outboxd/blog.toml      The instance outboxd@blog
+
+The service runs as the owner of the database, and can write only the directories that its
+configuration names. --database writes a minimal configuration if there is none. Repeat the command
+after you have changed a path in the configuration.
+Without the Debian package, it also installs the units and a copy of this executable in
+/usr/local/bin. To upgrade that copy, run the new executable by its path.
+Exits with 1 if the service does not start, and with 3 if another service does not restart.
+
+## service uninstall
+  sudo outboxd service uninstall
+  sudo outboxd service uninstall --config /etc/outboxd/blog.toml
+
+The units and the copy of the executable are removed with the last service. The configuration, the
+databases and the user outboxd stay.
 
 ## dev
   outboxd dev --database shop.db --capture orders --capture customers

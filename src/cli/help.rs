@@ -6,7 +6,7 @@ use clap::builder::Styles;
 use super::args::Command;
 
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Start", &["run", "dev", "config", "db"]),
+    ("Start", &["run", "service", "dev", "config", "db"]),
     ("Monitor", &["status", "doctor", "dashboard", "audit", "explain"]),
     ("Deliver", &["capture", "events", "webhook", "pause", "resume", "verify"]),
     ("Receive and copy", &["inbox", "copy"]),

@@ -38,6 +38,7 @@ mod reload;
 pub(crate) mod render;
 mod report;
 pub mod run;
+mod service;
 mod shell;
 pub(crate) mod status;
 mod tenants;
@@ -115,12 +116,15 @@ fn dispatch(cli: Cli) -> Result<Exit, CliError> {
         Command::Tenants { command: Some(TenantsCommand::Remove(args)), json } => {
             report::print(&tenants::remove::remove(&load, &args)?, json.json || args.change.json.json)
         }
-        Command::Run(_) | Command::Dev(_) | Command::Tenants { .. } if load.tenant.is_some() => Err(CliError::usage(
-            "--tenant cannot be used with this command, which works on every file that the path matches",
-        )
-        .fix("to work on one file alone, pass its path to --database")),
+        Command::Run(_) | Command::Dev(_) | Command::Service(_) | Command::Tenants { .. } if load.tenant.is_some() => {
+            Err(CliError::usage(
+                "--tenant cannot be used with this command, which works on every file that the path matches",
+            )
+            .fix("to work on one file alone, pass its path to --database"))
+        }
         Command::Run(args) => run::run(load, args),
         Command::Dev(args) => dev::run(load, args),
+        Command::Service(command) => service::dispatch(&load, command),
         Command::Status { json, check: true, .. } => status::check(&find()?, json.json),
         Command::Status { json, watch, .. } => status::status(&find()?, json.json, watch),
         Command::Tenants { command: None, json } => tenants::status::list(&find()?, json.json),

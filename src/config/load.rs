@@ -85,7 +85,7 @@ impl LoadOptions {
     }
 
     /// Returns the file that a flag or a variable names, and which of them does.
-    fn named_file(&self) -> Option<(&'static str, PathBuf)> {
+    pub(crate) fn named_file(&self) -> Option<(&'static str, PathBuf)> {
         let flag = self.path.as_ref().map(|path| ("--config", path.clone()));
         flag.or_else(|| self.variable("OUTBOXD_CONFIG").map(|value| ("OUTBOXD_CONFIG", value.into())))
     }
@@ -227,7 +227,8 @@ pub fn load(options: &LoadOptions) -> Result<LoadedConfig, Problems> {
     Ok(loaded)
 }
 
-fn is_same_file(a: &Path, b: &Path) -> bool {
+/// Returns whether two paths lead to the same existing file.
+pub(crate) fn is_same_file(a: &Path, b: &Path) -> bool {
     a.canonicalize().is_ok_and(|a| b.canonicalize().is_ok_and(|b| a == b))
 }
 

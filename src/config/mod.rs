@@ -29,7 +29,7 @@ pub mod value;
 pub(crate) use files::EndpointFiles;
 pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
-pub(crate) use load::EffectiveValue;
+pub(crate) use load::{EffectiveValue, is_same_file};
 pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
 pub use outboxd_core::sqlite::connection::Synchronous;
 pub(crate) use overrides::DEFAULT_WEBHOOK;

@@ -128,6 +128,7 @@ const FILE_ACCESS: &[&str] = &[
 /// The reviewed uses of [`FILE_ACCESS`], with the files that each one accesses.
 const MAY_ACCESS_FILES: &[(&str, &str)] = &[
     ("src/cli/doctor", "file metadata and credentials"),
+    ("src/cli/service", "units, drop-ins, the configuration file and the executable"),
     ("src/cli/shell.rs", "the manual pages that it writes"),
     ("src/config/load.rs", "the configuration file"),
     ("src/control/server.rs", "the metadata of the database"),

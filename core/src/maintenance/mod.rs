@@ -4,7 +4,7 @@
 //! |---|---|
 //! | Creating and removing our tables | [`init()`], [`dropped_tables`], [`uninstall`] |
 //! | Migrations and upgrades | [`migrate`], [`classic`], [`upgrade`] |
-//! | Checking a database | [`check`] |
+//! | Checking a database | [`check`], [`configured`] |
 //! | Backups | [`backup`], [`restore`] |
 //! | Deleting old rows | [`retention`] |
 //! | Opening a database without a daemon, and upgrading it if necessary | [`direct`] |
@@ -15,6 +15,8 @@ pub mod backup;
 pub mod check;
 #[cfg(feature = "daemon")]
 pub mod classic;
+#[cfg(feature = "daemon")]
+pub mod configured;
 pub mod direct;
 pub mod dropped_tables;
 mod init;

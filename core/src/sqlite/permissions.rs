@@ -73,7 +73,7 @@ fn create_private_file(file: &Path) -> io::Result<File> {
 
 /// Checks the database's directory, the database and its sidecar files, and explains the first one that this process
 /// cannot access as SQLite requires. Returns `None` if all are accessible.
-pub(crate) fn diagnose_permissions(database: &Path) -> Option<String> {
+pub fn diagnose_permissions(database: &Path) -> Option<String> {
     // A relative path would hide an inaccessible ancestor directory.
     let database = &std::path::absolute(database).unwrap_or_else(|_| database.into());
     let create_files = Access::WRITE_OK | Access::EXEC_OK;

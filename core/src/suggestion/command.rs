@@ -88,6 +88,8 @@ commands! {
     Reload = "reload", Daemon;
     Resume = "resume", AnyFiles;
     Run = "run", Daemon;
+    ServiceInstall = "service install", Daemon;
+    ServiceUninstall = "service uninstall", Daemon;
     Status = "status", AnyFiles;
     Tenants = "tenants", Daemon;
     TenantsRemove = "tenants remove", Daemon;

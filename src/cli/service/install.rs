@@ -1,0 +1,148 @@
+//! `outboxd service install`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::account::ServiceAccount;
+use super::configuration::ServiceConfig;
+use super::files::{Content, FileChange};
+use super::preflight::{self, Preflight};
+use super::refusal::{self, Refusal};
+use super::report::{Installation, NatsWait, StartResult};
+use super::sandbox::Sandbox;
+use super::shared_files::{self, EXECUTABLE};
+use super::systemd;
+use super::unit::Unit;
+use crate::cli::CliError;
+use crate::cli::context::Context;
+use crate::config::LoadOptions;
+use crate::control::protocol::Request;
+use crate::control::status::Status;
+use outboxd_core::suggestion::Target;
+
+/// How long a started daemon may take for its first connection to NATS before the command says that it has none.
+const CONNECT_TIME: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: bool) -> Result<Installation, CliError> {
+    if starts && !dry_run && !systemd::is_running() {
+        return Err(Refusal::NoSystemd.into());
+    }
+    systemd::ensure_installed()?;
+    let config = ServiceConfig::choose(load, &unit)?;
+    // Until the draft is written, a suggested command can find the database only by its path.
+    let database = Some(config.database().display().to_string());
+    let target =
+        if config.draft().is_some() { Target { database, ..Target::default() } } else { refusal::target(&unit) };
+    Arc::new(target).install_for_thread();
+
+    let account = ServiceAccount::derive(&config.loaded.config, &unit)?;
+    let drop_in = Sandbox::derive(&config.loaded.config, &unit, &account)?.drop_in(&account)?;
+    let started = systemd::started_units()?;
+    // The package's unit may have been enabled for a database that was never created.
+    let is_in_use = config.draft().is_none() && (started.contains(&unit) || Unit::enabled().contains(&unit));
+    account.ensure_unchanged(&unit, is_in_use)?;
+    let context = Context::load_any(&config.options)?;
+    preflight::ensure_no_other_daemon(&context, &unit, systemd::main_pid(&unit))?;
+    let check = Preflight { unit: &unit, config: &config, account: &account }.run()?;
+
+    let plan = InstallPlan {
+        shared: shared_files::provide()?,
+        config: config.draft().map(|text| FileChange::Write(unit.config(), Content::Config(text.to_owned()))),
+        drop_in: FileChange::generate(&unit.drop_in(), &drop_in)?,
+    };
+    let mut start = None;
+    if !dry_run {
+        let outdated = plan.outdated_units(started, &unit);
+        plan.apply(&unit)?;
+        start = starts.then(|| start_units(&unit, outdated, &context));
+    }
+    Arc::new(refusal::target(&unit)).install_for_thread();
+    Ok(Installation {
+        database: config.database().to_owned(),
+        user: account.user,
+        ignored_variables: ignored_variables(load),
+        changes: plan.into_changes(),
+        unit,
+        check,
+        dry_run,
+        start,
+    })
+}
+
+/// The changes to files. A file that is up to date has none.
+struct InstallPlan {
+    shared: Vec<FileChange>,
+    config: Option<FileChange>,
+    drop_in: Option<FileChange>,
+}
+
+impl InstallPlan {
+    /// Returns the other units that run the executable that this plan replaces or removes.
+    fn outdated_units(&self, mut started: BTreeSet<Unit>, unit: &Unit) -> BTreeSet<Unit> {
+        let changes_executable = self.shared.iter().any(|change| change.path() == Path::new(EXECUTABLE));
+        started.retain(|other| changes_executable && other != unit && systemd::runs(other, EXECUTABLE));
+        started
+    }
+
+    fn apply(&self, unit: &Unit) -> Result<(), CliError> {
+        self.shared.iter().try_for_each(FileChange::apply)?;
+        systemd::create_user_and_directories()?;
+        self.config.iter().chain(&self.drop_in).try_for_each(FileChange::apply)?;
+        systemd::reload_unit_files()?;
+        let has_removed_units = self.shared.iter().any(|change| matches!(change, FileChange::Remove(_)));
+        if has_removed_units {
+            // Their links have to lead to the package's files.
+            Unit::enabled().iter().try_for_each(|enabled| systemd::control("reenable", enabled))?;
+        }
+        systemd::control("enable", unit)
+    }
+
+    fn into_changes(self) -> Vec<FileChange> {
+        self.shared.into_iter().chain(self.config).chain(self.drop_in).collect()
+    }
+}
+
+/// Starts `unit`, and restarts the `outdated` units. One that fails does not keep the others on the old executable.
+fn start_units(unit: &Unit, outdated: BTreeSet<Unit>, context: &Context) -> StartResult {
+    let mut result = StartResult::default();
+    match systemd::restart(unit) {
+        Ok(()) => match await_status(context) {
+            Some(status) => {
+                result.is_serving = true;
+                result.nats = NatsWait::of(&status);
+                result.problems = status.troubles.len();
+            }
+            None => result.is_misdirected = true,
+        },
+        Err(failure) => result.failures.push(failure),
+    }
+    for other in outdated {
+        match systemd::restart(&other) {
+            Ok(()) => result.restarted.push(other),
+            Err(failure) => result.failures.push(failure),
+        }
+    }
+    result
+}
+
+/// Returns the status of the database's daemon, once that has tried to connect to NATS.
+fn await_status(context: &Context) -> Option<Status> {
+    let deadline = Instant::now() + CONNECT_TIME;
+    loop {
+        let status = context.ask::<Status>(&Request::Status).ok().flatten();
+        let is_settled = status.as_ref().is_some_and(|status| !status.nats.connecting);
+        if is_settled || Instant::now() >= deadline {
+            return status;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns the variables that configure a daemon in this shell, but do not reach the service.
+fn ignored_variables(load: &LoadOptions) -> Vec<String> {
+    let names = load.environment.iter().map(|(name, _)| name);
+    names.filter(|name| name.starts_with("OUTBOXD_") && *name != "OUTBOXD_CONFIG").cloned().collect()
+}
