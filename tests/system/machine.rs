@@ -106,7 +106,7 @@ impl Machine {
     pub(crate) fn try_run(&self, command: &[&str]) -> Output {
         Command::new("timeout")
             .args(["--kill-after=5", "60", "nsenter", "--target", &self.pid])
-            .args(["--mount", "--uts", "--ipc", "--pid", "--cgroup", "--root", "--wd=/"])
+            .args(["--mount", "--uts", "--ipc", "--pid", "--cgroup", "--root", "--wd"])
             .args(["env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "SYSTEMD_PAGER=cat"])
             .args(command)
             .stdin(Stdio::null())

@@ -34,6 +34,7 @@ mod package;
 mod pasted;
 mod privileges;
 mod rest;
+mod service;
 mod slow_disk;
 mod storage;
 mod system_calls;

@@ -1,5 +1,5 @@
-//! Builds, installs, uses, upgrades and purges the Debian package with the commands in `docs/install.md`. Requires
-//! cargo-deb.
+//! Builds, installs, uses, upgrades and purges the Debian package with the commands in `docs/install.md` and
+//! `docs/install/by-hand.md`. Requires cargo-deb.
 
 mod application;
 
@@ -14,7 +14,8 @@ use super::machine::{DATABASE, Machine};
 use crate::support::{assert_contains, code_block};
 
 const REPOSITORY: &str = env!("CARGO_MANIFEST_DIR");
-const PAGE: &str = include_str!("../../docs/install.md");
+pub(crate) const PAGE: &str =
+    concat!(include_str!("../../docs/install.md"), include_str!("../../docs/install/by-hand.md"));
 const SCRIPT: &str = "packaging/deb/build";
 
 /// Runs the page's command that builds the file `name`, with the executable under test in place of a release build.
@@ -55,7 +56,7 @@ pub(crate) fn assert_covers_linked_crates(notices: &str) {
 }
 
 /// Returns the commands of the block that contains `needle`.
-fn commands(needle: &str) -> Vec<&'static str> {
+pub(crate) fn commands(needle: &str) -> Vec<&'static str> {
     code_block(PAGE, "console", needle).lines().filter_map(|line| line.strip_prefix("$ ")).collect()
 }
 
@@ -63,7 +64,8 @@ fn commands(needle: &str) -> Vec<&'static str> {
 #[track_caller]
 pub(crate) fn run_documented(machine: &Machine, script: &str) -> String {
     let script = script.replace("sudo -u outboxd ", "runuser -u outboxd -- ").replace("sudo ", "");
-    let result = machine.try_run(&["sh", "-ec", &format!("cd /root\n{script}")]);
+    let login = "cd /root; export HOME=/root PATH=/usr/local/bin:$PATH:/root/.cargo/bin";
+    let result = machine.try_run(&["sh", "-ec", &format!("{login}\n{script}")]);
     let output = combined_output(&result);
     // `doctor` may warn about this machine's disk.
     let has_only_warnings = script.ends_with("doctor") && output.contains(", 0 fail");
@@ -73,7 +75,7 @@ pub(crate) fn run_documented(machine: &Machine, script: &str) -> String {
 
 /// Runs the block that contains `needle` at once, as a reader who pastes it does.
 #[track_caller]
-fn paste(machine: &Machine, needle: &str) -> String {
+pub(crate) fn paste(machine: &Machine, needle: &str) -> String {
     run_documented(machine, &commands(needle).join("\n"))
 }
 
@@ -117,7 +119,13 @@ fn documented_commands_install_upgrade_and_purge_the_package() {
     paste(&machine, "systemctl reload");
 
     let pid_before_upgrade = machine.property("MainPID");
-    paste(&machine, "next.deb");
+    // An instance that cannot restart does not fail the upgrade.
+    machine.run(&[
+        "sh",
+        "-ec",
+        "cd /etc/outboxd; cp -p config.toml broken.toml; systemctl start outboxd@broken; rm broken.toml",
+    ]);
+    assert_contains(&paste(&machine, "next.deb"), &["an instance did not restart"]);
     machine.await_property("MainPID", |pid| pid != pid_before_upgrade && pid != "0");
     machine.await_property("ActiveState", |state| state == "active");
     assert!(machine.read("etc/outboxd/config.toml").contains(&nats.url()), "the configuration is kept");
@@ -159,7 +167,8 @@ fn released_package_requires_only_the_glibc_that_it_is_linked_for() {
 
 #[test]
 fn every_block_of_the_install_page_is_run() {
-    let tests = [include_str!("package.rs"), include_str!("package/application.rs")].concat();
+    let tests =
+        [include_str!("package.rs"), include_str!("package/application.rs"), include_str!("service.rs")].concat();
     let calls = tests.split("machine, \"").skip(1).chain(tests.split("commands(\"").skip(1));
     let needles = calls.filter_map(|rest| rest.split('"').next());
     let pasted: Vec<&str> = needles.map(|needle| code_block(PAGE, "console", needle)).collect();

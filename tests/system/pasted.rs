@@ -5,8 +5,8 @@ mod terminal;
 use outboxd_lab::receiver::Receiver;
 
 use super::machine::Machine;
-use super::package::{build_package, run_documented};
-use super::support::s;
+use super::package::run_documented;
+use super::support::{executable, s};
 use terminal::Terminal;
 
 /// Returns the inline code of `text` that begins with `kill`.
@@ -37,14 +37,12 @@ fn readme_leads_from_a_clone_to_a_second_database_and_a_webhook() {
 #[test]
 fn walkthrough_leads_from_a_classic_table_to_the_service() {
     let page = include_str!("../../docs/walkthrough.md");
-    let (by_hand, as_service) = page.split_once("[Build and install").unwrap();
+    let (by_hand, as_service) = page.split_once("One command [installs").unwrap();
     let mut terminal = Terminal::in_clone();
     terminal.follow(by_hand);
 
-    let directory = tempfile::tempdir().unwrap();
     let machine = Machine::boot_bare();
-    machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
-    run_documented(&machine, "apt-get install ./outboxd.deb");
+    machine.copy_file("root/.cargo/bin/outboxd", &executable());
     terminal.run(&format!("mv plant.db* '{}'", machine.path("root").display()));
     run_documented(&machine, as_service.split("```").nth(1).unwrap().trim_start_matches("sh"));
 

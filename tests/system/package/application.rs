@@ -1,4 +1,4 @@
-//! The setups of `docs/install.md` for an application that runs as its own user: an outbox in its file, and a capture.
+//! The setups of the manual for an application that runs as its own user: an outbox in its file, and a capture.
 
 use std::path::Path;
 
@@ -41,16 +41,14 @@ impl Server {
         self.machine.run(&["runuser", "-u", user, "--", "sqlite3", "-cmd", ".timeout 30000", &database, sql]);
     }
 
-    /// Installs the package, the drop-in and the page's configuration. `webhook_keys` are added to its webhook.
-    fn install(&self, webhook_keys: &str) {
+    /// Installs the package, and returns the page's configuration of a capture. `webhook_keys` are added to its webhook.
+    fn install(&self, webhook_keys: &str) -> String {
         let directory = tempfile::tempdir().unwrap();
         self.machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
         paste(&self.machine, "install ./outboxd.deb");
-        paste(&self.machine, "outboxd.service.d/capture.conf");
         let config = code_block(PAGE, "toml", "[capture]").replace("https://example.com/events", &self.receiver.url());
         // Tests run in parallel, so HTTP cannot use its default port.
-        let config = format!("{config}\n{webhook_keys}\n[http]\nlisten = \"127.0.0.1:0\"\n");
-        self.machine.write("etc/outboxd/config.toml", &config);
+        format!("{config}\n{webhook_keys}\n[http]\nlisten = \"127.0.0.1:0\"\n")
     }
 
     /// Starts `outboxd dev` or `outboxd run` as the application's user, and waits until it prints `ready`. A transient
@@ -92,7 +90,7 @@ fn service_publishes_the_outbox_in_an_applications_file() {
     machine.copy_file("root/outboxd.deb", &build_package(directory.path(), "outboxd.deb"));
     paste(machine, "install ./outboxd.deb");
     paste(machine, "outboxd.service.d/database.conf");
-    let config = code_block(PAGE, "toml", "urls = ").replace("nats://127.0.0.1:4222", &nats.url());
+    let config = code_block(PAGE, "toml", "nats://127.0.0.1").replace("nats://127.0.0.1:4222", &nats.url());
     machine.write("etc/outboxd/config.toml", &format!("{config}\n[http]\nlisten = \"127.0.0.1:0\"\n"));
     machine.run(&["outboxd", "db", "init"]);
     paste(machine, "outboxd doctor");
@@ -106,7 +104,8 @@ fn service_publishes_the_outbox_in_an_applications_file() {
 fn service_and_instance_capture_the_applications_of_two_users() {
     let server = Server::boot();
     let machine = &server.machine;
-    server.install("");
+    machine.write("etc/outboxd/config.toml", &server.install(""));
+    paste(machine, "outboxd.service.d/capture.conf");
     paste(machine, "outboxd doctor");
     server.sql("shop", "INSERT INTO orders VALUES ('s1', 1)");
     server.await_accepted(1);
@@ -142,7 +141,7 @@ fn events_continue_from_dev_through_run_to_the_service() {
     machine.run(&["systemctl", "stop", "dev"]);
 
     server.start_by_hand("run", "--webhook-secret-file webhook.secret", "outboxd started");
-    server.install("secret_file = \"/etc/outboxd/webhook.secret\"");
+    machine.write("root/shop.toml", &server.install("secret_file = \"/etc/outboxd/webhook.secret\""));
     machine.run(&["cp", "-p", "/srv/shop/webhook.secret", "/etc/outboxd/"]);
     // At the move, one event is delivered, one is pending in the outbox, and one is still in the change log.
     receiver.always(Response::status(503));
@@ -152,7 +151,7 @@ fn events_continue_from_dev_through_run_to_the_service() {
     server.sql("shop", "UPDATE orders SET total = 3");
     receiver.always(Response::ok());
     paste(machine, "mv /srv/shop/outboxd.db");
-    paste(machine, "outboxd doctor");
+    paste(machine, "shop.toml");
     server.sql("shop", "UPDATE orders SET total = 4");
 
     server.await_accepted(4);

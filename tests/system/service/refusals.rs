@@ -1,0 +1,75 @@
+//! The setups that `service install` refuses, without changing anything.
+
+use super::{BLOG, CARGO_BIN, COPY, Host, SHOP};
+use crate::support::{assert_contains, await_containing, s};
+
+impl Host {
+    #[track_caller]
+    fn assert_refuses(&self, code: i32, options: &str, reasons: &[&str]) {
+        let state = || self.installed_files() + &self.sh("cat /etc/outboxd/*.toml /etc/group 2>&1 || true");
+        let before = state();
+        assert_contains(&self.fail(code, &format!("service install {options}")), reasons);
+        assert_eq!(state(), before, "{options}");
+    }
+}
+
+#[test]
+fn unsuitable_database_is_refused() {
+    let host = Host::boot();
+    let database = format!("--database {SHOP}");
+    host.assert_refuses(78, "", &["/etc/outboxd/config.toml does not exist"]);
+    host.assert_refuses(2, "--config /srv/shop.toml", &["no service reads /srv/shop.toml"]);
+    host.assert_refuses(69, "--database /srv/shop/data/typo.db", &["typo.db does not exist"]);
+    host.assert_refuses(69, &database, &[&format!("outboxd db init {database}")]);
+    host.sh(&format!("outboxd db init {SHOP}; outboxd db init /srv/root.db; install -o shop {SHOP} /tmp/app.db"));
+    host.assert_refuses(78, "--database /srv/root.db", &["would run as root", "docs/install/by-hand.md"]);
+    host.assert_refuses(78, "--database /tmp/app.db", &["cannot see /tmp/app.db"]);
+    host.sh(&format!("runuser -u blog -- ln -s {SHOP} /home/blog/app.db"));
+    host.assert_refuses(78, "--database /home/blog/app.db", &["/home/blog/app.db belongs to blog"]);
+    host.sh("chown root /srv/shop/data; chmod 0755 /srv/shop/data");
+    host.assert_refuses(78, &database, &["user shop cannot use"]);
+    host.sh(&format!("chown shop /srv/shop/data; cp {CARGO_BIN} /opt/outboxd"));
+
+    let flags = format!("{database} --capture orders --webhook http://127.0.0.1:9/");
+    host.sh(&format!("systemd-run --unit by-hand --uid shop --property Type=notify /opt/outboxd run {flags}"));
+    host.assert_refuses(69, &database, &["a daemon other than outboxd.service"]);
+    await_containing("orders", s(60), || host.sh(&format!("outboxd capture list {database}")));
+    let webhooks = "SELECT name FROM outboxd_webhooks";
+    await_containing("default", s(60), || host.sql("shop", SHOP, webhooks));
+    host.sh("systemctl stop by-hand");
+    host.assert_refuses(78, &database, &["with captures and webhooks"]);
+
+    // A capture that is not declared needs no configuration.
+    host.sh(&format!("outboxd db init {BLOG}; outboxd capture add orders --database {BLOG}"));
+    host.sh(&format!("outboxd service install --database {BLOG}"));
+}
+
+#[test]
+fn files_and_services_of_others_are_left_alone() {
+    let host = Host::boot();
+    let database = format!("--database {SHOP}");
+    host.sh(&format!("outboxd db init {SHOP}; outboxd db init {BLOG}; echo other > {COPY}"));
+    host.assert_refuses(78, &database, &["/usr/local/bin/outboxd was not installed by this command"]);
+    // This is where `sudo pip install` puts the executable.
+    host.sh(&format!("install {CARGO_BIN} {COPY}; echo '[Unit]' > /etc/systemd/system/outboxd.service"));
+    host.assert_refuses(78, &database, &["/etc/systemd/system/outboxd.service was not written by this command"]);
+    host.sh("rm /etc/systemd/system/outboxd.service; install -D -o blog /dev/null /var/lib/outboxd/blog.db");
+    host.assert_refuses(78, &database, &["/var/lib/outboxd/blog.db belongs to blog"]);
+    host.sh(&format!("rm /var/lib/outboxd/blog.db; outboxd service install {database}"));
+
+    host.assert_refuses(78, &format!("--database {BLOG}"), &["names another database"]);
+    host.fail(78, &format!("service uninstall --database {BLOG}"));
+    host.sh("sed -i s/shop/blog/ /etc/outboxd/config.toml");
+    host.assert_refuses(78, "", &["is set up to run as shop"]);
+    host.sh("sed -i 's/blog/shop/; s/^#credentials_file/token_file/' /etc/outboxd/config.toml");
+    host.sh("umask 077; echo secret > /etc/outboxd/outboxd.creds");
+    let refusal = host.fail(78, "service install");
+    host.sh(refusal.split('`').nth(1).expect("a command"));
+    host.sh("outboxd service install");
+
+    let drop_in = "/etc/systemd/system/outboxd.service.d/10-install.conf";
+    host.sh(&format!("echo Nice=5 >> {drop_in}"));
+    host.assert_refuses(78, "", &["10-install.conf was not written by this command, or has been edited"]);
+    host.sh("outboxd service uninstall");
+    assert_eq!(host.installed_files(), format!("/etc/systemd/system/outboxd.service.d\n{drop_in}\n{COPY}\n"));
+}
