@@ -27,6 +27,7 @@ use crate::telemetry::shared_status::{CaptureLog, RelayRole};
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::external::admin::report;
+use outboxd_core::capture::external::application;
 use outboxd_core::capture::external::reader::{
     self, LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind,
 };
@@ -97,6 +98,14 @@ pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), Str
     // The daemon creates an outbox that is missing, and reports one that it cannot open.
     let outbox = direct::open(&config.database.path).ok();
     report::require_only_emit_table(application, outbox.as_ref()).map_err(|error| chain(&error))
+}
+
+/// Refuses to start a capture with triggers that cannot write the application's file.
+pub(super) fn refuse_unwritable_application(config: &Config) -> Result<(), StartError> {
+    match &config.capture.database {
+        Some(path) if !config.capture.read_only => application::check_write_access(path).map_err(store_failure),
+        _ => Ok(()),
+    }
 }
 
 /// Refuses to start a copy of another capture under the same source, before it has published or consumed anything.

@@ -28,6 +28,7 @@ use outboxd_core::maintenance::session::{Maintenance, Observer};
 use outboxd_core::maintenance::{self};
 use outboxd_core::sqlite::connection::ConnectionSettings;
 use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_core::sqlite::permissions;
 use outboxd_core::tenants;
 
 /// Interval between two checks for a maintenance request.
@@ -86,6 +87,14 @@ pub(super) async fn open(
         tracing::info!(tenant = config.tenant.as_deref(), "finished an interrupted maintenance");
     }
     let store = Store::open_with(&options, existing).await?;
+    // While the application keeps the WAL open, SQLite can write in a read-only directory. The leader cannot create its
+    // lock file there, and would publish nothing.
+    if lock.is_err()
+        && let Some(why) = permissions::diagnose_permissions(store.path())
+    {
+        store.close().await;
+        return Err(StoreError::NoAccess { why });
+    }
     let tenant = config.tenant.as_deref();
     for note in store.notes() {
         match tenant {

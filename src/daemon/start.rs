@@ -180,6 +180,7 @@ impl Daemon {
             &mut startup;
         let Environment { signals, notifier, work, user, .. } = environment;
         log_capture::check_flags(&options.load, config).map_err(|why| fail(Exit::Config, "cannot start", &why))?;
+        log_capture::refuse_unwritable_application(config)?;
         let socket = StartupSocket::hold(bind_control_socket(config, &config.database.path, &user.sockets));
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;

@@ -155,11 +155,12 @@ impl Store {
         };
         // A file that is refused keeps its journal mode.
         let outdated = upgrade::outdated(&opened.conn, &path)?;
+        connection::ensure_not_read_only(&opened.conn, &path)?;
         opened.convert_to_wal(&path)?;
         if outdated.is_some() {
             opened.notes.extend(upgrade::upgrade(&mut opened.conn, &path)?);
         }
-        ensure_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
+        ensure_wal_writable(&opened.conn).map_err(|e| e.with_path(&path))?;
         let database_identity =
             FileIdentity::from_path(&path).ok_or_else(|| StoreError::missing_or_inaccessible(&path))?;
         let holders = LockInspector::new(&connection::sidecar(&path, "-shm"));
@@ -487,11 +488,11 @@ impl Store {
     }
 }
 
-/// Checks that the database can be written.
+/// Checks that the `-wal` and `-shm` files can be written.
 ///
 /// With a read-only `-shm` file the database opens normally, but writes fail for as long as any connection of this
 /// process has that file open. This detects the problem up front.
-fn ensure_writable(conn: &Connection) -> Result<()> {
+fn ensure_wal_writable(conn: &Connection) -> Result<()> {
     connection::set_busy_timeout(Duration::ZERO);
     match conn.execute_batch("BEGIN IMMEDIATE; ROLLBACK").step("write the database") {
         // If another process can take the write lock, so can we once it is released.

@@ -58,6 +58,7 @@ mod storage;
 mod stream_loss;
 mod system_roots;
 mod tenants;
+mod unwritable;
 mod upgrade_rollback;
 mod verify;
 mod waiting;

@@ -354,6 +354,21 @@ pub fn open_for_checkpoints(path: &Path, settings: &ConnectionSettings) -> Resul
     configure_without_schema(&conn, Access::Write, &settings).map(|()| conn).map_err(|e| e.with_path(path))
 }
 
+/// Checks that a connection that was opened for writing can write.
+///
+/// SQLite silently opens a file read-only if it cannot open it for writing. Even `BEGIN IMMEDIATE` then succeeds.
+///
+/// # Errors
+/// Returns [`StoreError::NoAccess`] if the permissions or the mount explain it, and otherwise [`StoreError::ReadOnly`].
+pub fn ensure_not_read_only(conn: &Connection, path: &Path) -> Result<()> {
+    const STEP: &str = "write the database";
+    if !conn.is_readonly("main").step(STEP)? {
+        return Ok(());
+    }
+    let why = format!("{} could only be opened for reading", path.display());
+    Err(StoreError::with_code(STEP, rusqlite::ffi::SQLITE_READONLY, &why).with_path(path))
+}
+
 /// Begins an IMMEDIATE transaction, which takes the write lock.
 ///
 /// # Errors
@@ -513,7 +528,8 @@ pub(super) fn check_suitable(path: &Path) -> Result<()> {
     if platform::is_mounted_file(path) {
         return unsuitable(
             "it is mounted without its directory, so programs on the other side of the mount use a different WAL; \
-             mount the directory (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`)"
+             mount the directory (`-v /srv/data:/data`, not `-v /srv/data/app.db:/data/app.db`), or under systemd name \
+             the directory in `ReadWritePaths=`"
                 .into(),
         );
     }

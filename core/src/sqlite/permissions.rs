@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
-use rustix::fs::Access;
+use rustix::fs::{Access, StatVfsMountFlags};
 use rustix::io::Errno;
 
 use crate::platform;
@@ -124,14 +124,25 @@ pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
     ))
 }
 
+/// Returns whether `path` exists on a file system that is mounted read-only for this process.
+pub(crate) fn is_mounted_read_only(path: &Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
+}
+
+/// The sandbox of the systemd unit mounts everything read-only that `ReadWritePaths=` does not list.
+pub(crate) fn explain_read_only_mount(path: &Path) -> String {
+    format!(
+        "{} is on a read-only file system; under systemd, add the directory to `ReadWritePaths=` in a drop-in, and \
+         otherwise move the database to a writable location (in a container, a volume)",
+        path.display()
+    )
+}
+
 fn explain_denial(path: &Path, required: Access, action: &str, reference: Option<&Path>) -> Option<String> {
     let errno = rustix::fs::access(path, required).err()?;
     let shown = path.display();
     match errno {
-        Errno::ROFS => Some(format!(
-            "{shown} is on a read-only file system; move the database to a writable location (in a container, a \
-             volume)"
-        )),
+        Errno::ROFS => Some(explain_read_only_mount(path)),
         Errno::ACCESS | Errno::PERM => {
             // If stat fails too, an ancestor directory is inaccessible.
             let Ok(metadata) = std::fs::metadata(path) else {

@@ -17,7 +17,8 @@ pub mod types;
 use std::path::Path;
 
 use crate::maintenance::lock;
-use crate::sqlite::error::Result;
+use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
 
 /// Checks that no maintenance covers all tenants of a configured path. A path that is no pattern has none.
 ///
@@ -26,4 +27,20 @@ use crate::sqlite::error::Result;
 pub fn check_maintenance(configured: &Path) -> Result<()> {
     let pattern = pattern::TenantPattern::parse(configured).ok().flatten();
     pattern.map_or(Ok(()), |pattern| lock::check_directory(pattern.root()))
+}
+
+/// Checks that the tenants' directory is not mounted read-only, unless some tenant's file is on a writable mount.
+///
+/// # Errors
+/// Returns [`StoreError::NoAccess`]. No tenant could be served, including those that are created later.
+pub fn check_mount(pattern: &pattern::TenantPattern) -> Result<()> {
+    if !is_mounted_read_only(pattern.root()) {
+        return Ok(());
+    }
+    // A directory that cannot be listed is reported by its watcher.
+    let Ok(names) = pattern.list() else { return Ok(()) };
+    if names.iter().all(|name| is_mounted_read_only(&pattern.path(name))) {
+        return Err(StoreError::NoAccess { why: explain_read_only_mount(pattern.root()) });
+    }
+    Ok(())
 }

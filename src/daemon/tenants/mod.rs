@@ -31,7 +31,7 @@ use crate::control::{ControlMsg, Services};
 use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::describe_rate_limit;
 use crate::daemon::reload::Reconfigurable;
-use crate::daemon::start::Startup;
+use crate::daemon::start::{Startup, store_failure};
 use crate::daemon::{Daemon, Environment, RunOptions, StartError, fail};
 use crate::database::directory_watcher::{self, DirectoryWatcher};
 use crate::exit::Exit;
@@ -86,6 +86,7 @@ impl Daemon<Tenants> {
         options: RunOptions,
         environment: Environment,
     ) -> Result<Self, StartError> {
+        outboxd_core::tenants::check_mount(&pattern).map_err(store_failure)?;
         let startup = Startup::new(loaded, options, environment)?;
         let Startup { config, shared_status, clock, .. } = &startup;
         let table = TenantTable::default();

@@ -18,6 +18,19 @@ pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
 }
 
+/// Checks that this user may write the application's file, as a capture with triggers must.
+///
+/// Any other fault passes, such as a file that the application has yet to create. The reader reports it and waits.
+///
+/// # Errors
+/// Returns [`StoreError::NoAccess`].
+pub fn check_write_access(path: &Path) -> Result<()> {
+    match gate::check_access(path) {
+        Err(denial @ StoreError::NoAccess { .. }) => Err(denial),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Runs `job` on a snapshot of the application's file. The job is repeated if the file changes meanwhile, so the job
 /// must have no effect other than its result.
 pub fn read<T>(path: &Path, locking: Locking, job: impl FnMut(&Snapshot<'_>) -> Result<T>) -> Result<T> {
