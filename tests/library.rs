@@ -94,6 +94,34 @@ fn embedded_daemon_delivers_to_a_webhook_without_a_broker() {
 }
 
 #[test]
+fn embedded_daemon_finishes_the_old_file_and_ends_when_a_link_is_moved() {
+    let dir = Workdir::new("library").expect("create work directory");
+    let receiver = Receiver::start().expect("listen");
+    let [old, new, link] = ["old.db", "new.db", "app.db"].map(|name| dir.path().join(name));
+    outboxd::init(&old).expect("initialize database");
+    outboxd::init(&new).expect("initialize database");
+    std::os::unix::fs::symlink(&old, &link).expect("create link");
+    let url = receiver.url();
+    let config = format!(
+        "database.path = {link:?}\nnats.enabled = false\nhttp.listen = ''\n[[webhook]]\nname = 'crm'\nurl = {url:?}"
+    );
+    let daemon = Daemon::builder().config(&config).start().expect("start daemon");
+    orders::run(link.to_str().expect("UTF-8 path")).expect("run the example");
+    std::fs::remove_file(&link).expect("remove link");
+    std::os::unix::fs::symlink(&new, &link).expect("create link");
+    wait::until("the daemon to end", TIMEOUT, || match daemon.status() {
+        Err(Error::Ended(_)) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .unwrap();
+    assert_eq!(receiver.accepted().len(), 2);
+
+    let _daemon = Daemon::builder().config(config).start().expect("start daemon");
+    orders::run(link.to_str().expect("UTF-8 path")).expect("run the example");
+    receiver.wait_for_accepted(4, TIMEOUT).expect("the new file's events");
+}
+
+#[test]
 fn failing_or_panicking_handler_affects_only_its_event() {
     let dir = Workdir::new("library").expect("create work directory");
     let nats = NatsServer::start(&dir.path().join("nats")).expect("start nats-server");

@@ -13,7 +13,8 @@
 //!
 //! With a file per tenant, [`tenants`] opens the files and starts their actors as they have work.
 //!
-//! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, or an unrecoverable failure.
+//! The daemon exits after a graceful shutdown ([`shutdown`]), a forced stop, an unrecoverable failure, or a
+//! deploy that has moved a symbolic link ([`moved_link`]).
 
 mod broker;
 mod capture_monitor;
@@ -26,6 +27,7 @@ mod inboxes;
 mod log_capture;
 mod maintenance;
 mod monitors;
+mod moved_link;
 mod pause;
 mod privileges;
 mod reload;
@@ -293,6 +295,8 @@ impl Daemon {
                     if let Err(StoreError::Maintenance { pid }) = lock::check(self.database.store.path()) {
                         let stopped = self.database.stop_capture();
                         capture_stopped.set(stopped.map(move |()| pid).fuse());
+                    } else if let Some(new) = self.check_configured_path() {
+                        return self.leave_old_file(&new).await;
                     }
                 }
                 pid = &mut capture_stopped => {

@@ -39,8 +39,15 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(1_500);
 impl Daemon {
     /// Shuts down gracefully and returns the exit code.
     pub(super) async fn stop(mut self) -> Exit {
-        self.begin_shutdown();
         let began = Instant::now();
+        let code = self.stop_work().await;
+        let code = self.close_if_needed(code, began).await;
+        self.finish_shutdown(code)
+    }
+
+    /// Drains and stops the actors and the listeners, and returns the exit code. The store stays open.
+    pub(super) async fn stop_work(&mut self) -> Exit {
+        self.begin_shutdown();
         let capture_stopped = self.database.stop_capture();
         let ingest = self.services.database.ingest.clone();
         let store = self.database.store.clone();
@@ -58,24 +65,30 @@ impl Daemon {
             }
             Exit::Failure
         };
-        let mut code = self.wait_for_drain(drain).await;
+        let code = self.wait_for_drain(drain).await;
         self.stop_serving(code).await;
         if code == Exit::Ok {
             // After a checkpoint the main file holds the whole database, so it can be copied while nothing is running.
             let _ = tokio::time::timeout(CHECKPOINT_TIMEOUT, store.truncate_wal()).await;
         }
         self.database.actors.stop(code != Exit::Ok).await;
+        code
+    }
+
+    /// Closes the database if the end of the process is not enough, and returns the final exit code. The grace period
+    /// counts from `began`.
+    pub(super) async fn close_if_needed(&mut self, code: Exit, began: Instant) -> Exit {
         // The end of a process closes its files, but an embedding program goes on.
         let is_embedded = !self.signals.is_from_process();
         // Our WAL must not be left beside a database that has a separate WAL.
-        if code == Exit::Ok && is_embedded || store.has_separate_wal().await {
+        if code == Exit::Ok && is_embedded || self.database.store.has_separate_wal().await {
             let remaining = self.options.grace.saturating_sub(began.elapsed());
             if tokio::time::timeout(remaining, self.database.close(false)).await.is_err() {
                 tracing::warn!("the grace period ended before the database was closed");
-                code = Exit::Failure;
+                return Exit::Failure;
             }
         }
-        self.finish_shutdown(code)
+        code
     }
 }
 

@@ -314,9 +314,7 @@ impl ActorTree {
         let relay = self.relay.clone();
         let writer = self.writer.clone();
         async move {
-            let _ = root.cast(RootMsg::Quiesce);
-            // Supervision events overtake messages, so a child that exited first would count as a crash.
-            let _ = root.call(RootMsg::Flush, None).await;
+            end_restarts(&root).await;
             let consumers: Vec<_> = consumers.iter().filter_map(ActorSlot::get).collect();
             let consumers = consumers.iter().map(|consumer| consumer.call(ConsumerMsg::Quiesce, None));
             // The relay replies when every publisher has released its leases.
@@ -326,6 +324,21 @@ impl ActorTree {
             if let Some(writer) = writer.get() {
                 let _ = writer.drain_and_wait(None).await;
             }
+        }
+    }
+
+    /// Drains and stops only the consumers, ahead of [`drain`](Self::drain). No actor is restarted afterwards.
+    pub(crate) fn stop_consumers(&self) -> impl Future<Output = ()> + use<> {
+        let root = self.root.clone();
+        let consumers = self.consumers.clone();
+        async move {
+            end_restarts(&root).await;
+            let stop = async |consumer: ActorRef<ConsumerMsg>| {
+                let _ = consumer.call(ConsumerMsg::Quiesce, None).await;
+                // A consumer that is not connected would otherwise start to pull later.
+                consumer.stop(None);
+            };
+            join_all(consumers.iter().filter_map(ActorSlot::get).map(stop)).await;
         }
     }
 
@@ -339,4 +352,11 @@ impl ActorTree {
         }
         self.root.stop(None);
     }
+}
+
+/// Returns once the supervisor no longer restarts a child that exits.
+async fn end_restarts(root: &ActorRef<RootMsg>) {
+    let _ = root.cast(RootMsg::Quiesce);
+    // Supervision events overtake messages, so a child that exited first would count as a crash.
+    let _ = root.call(RootMsg::Flush, None).await;
 }

@@ -26,6 +26,9 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(20);
 /// events list` work with it, and a second daemon on the same database becomes a standby. It logs to your program's
 /// `tracing` subscriber and does not install signal handlers.
 ///
+/// If a symbolic link in `database.path` is pointed at another file, the daemon delivers the old file's events and
+/// stops. [`status`](Self::status) then returns [`Error::Ended`], and your program has to start a new daemon.
+///
 /// Dropping a `Daemon` stops it like [`stop`](Self::stop), blocking until it has shut down.
 ///
 /// # Examples
@@ -80,7 +83,7 @@ pub enum Error {
     /// The database cannot be used. The message explains how to fix it.
     #[error("{0}")]
     Database(String),
-    /// The daemon failed to start, or has stopped because of a fatal error.
+    /// The daemon failed to start, or has stopped because of a fatal error or a moved symbolic link.
     #[error("{0}")]
     Ended(String),
     /// The daemon stopped, but the grace period expired with work still in flight. Nothing is lost: the work is resumed

@@ -57,6 +57,7 @@ mod slow_link;
 mod storage;
 mod stream_loss;
 mod system_roots;
+mod symbolic_links;
 mod tenants;
 mod unwritable;
 mod upgrade_rollback;

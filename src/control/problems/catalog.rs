@@ -99,6 +99,8 @@ catalog! {
     StreamUnchecked: "stream_unchecked", Nats, WARN, Check::new("stream checks", Warn), Some(Warning);
     DiskLow: "disk_low", Disk, FAIL, Check::new("disk", Warn), None;
     DiskFilling: "disk_filling", Disk, WARN, Check::new("disk", Warn), None;
+    // A symbolic link in `database.path` is gone or dangles.
+    PathMissing: "path_missing", Disk, WARN, Check::new("database path", Warn), None;
     WalKept: "wal_kept", Wal, WARN, Check::probed("write-ahead log", Warn), Some(Warning);
     // A database was moved, replaced or deleted without its WAL.
     WalOrphaned: "wal_orphaned", Wal, WARN, Check::new("orphaned WAL", Warn), None;

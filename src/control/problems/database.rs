@@ -44,6 +44,11 @@ pub(super) fn locked(by: &str, seconds: f64, path: &str) -> Description {
         .in_doctor(format!("another process {held}"), format!("find the process with `fuser -v {path}`"))
 }
 
+pub(super) fn path_missing(why: &str) -> Description {
+    let fix = "restore the symbolic link, or correct database.path; the daemon could not start again without the file";
+    Description::with_fix("The configured database is missing", why, fix)
+}
+
 pub(super) fn wal_kept(why: &str) -> Description {
     Description::with_report("The write-ahead log cannot be truncated", why, "end the long-running transaction")
 }

@@ -184,6 +184,7 @@ fn find_in_daemon<'a>(status: &'a Status, found: &mut Found<'a>) {
         let check = if disk.sizes().is_disk_full() { Check { level: Level::Fail, ..usual } } else { usual };
         found.add_with_check(DiskLow, check, move || disks::low(disk, free));
     }
+    found.add_if(PathMissing, present(&database.problems.path_missing), database::path_missing);
     found.add_if(WalOrphaned, any(&database.orphaned_wals), database::wal_orphaned);
     let Some(tenants @ TenantsStatus { counts, .. }) = &status.tenants else { return };
     if counts.failed > 0 {

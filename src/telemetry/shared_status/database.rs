@@ -214,6 +214,9 @@ pub struct DatabaseProblems {
     pub dropped: String,
     /// Why the WAL is large and cannot be truncated.
     pub wal_kept: String,
+    /// Which file the daemon stays on, because `database.path` names none. Absent if the path names a file.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub path_missing: String,
     /// The evidence that the stream has lost events that it acknowledged. Absent if there is no sign of that.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stream_lost: String,

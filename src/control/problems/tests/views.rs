@@ -79,6 +79,7 @@ impl Scene {
             StreamUnchecked => database.problems.stream_unchecked = why(),
             DiskLow => stats.sizes.disk_free_bytes = Some(1),
             DiskFilling => database.disk_full_at = Some(NOW + 180_000),
+            PathMissing => database.problems.path_missing = why(),
             WalKept => database.problems.wal_kept = why(),
             WalOrphaned => stats.orphaned_wals = ["a.db.replaced-1-wal".into()].into(),
             Maintenance => database.phase = DatabasePhase::Maintenance,
