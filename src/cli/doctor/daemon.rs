@@ -26,9 +26,6 @@ const STARTUP_TIME: Duration = Duration::from_secs(8);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// `doctor` runs outside the sandbox of the service, so its checks can pass although the service cannot start.
-const WHY_NOT_STARTED: &str = "if the service does not start, `journalctl --unit 'outboxd*'` shows why";
-
 /// Waits for a daemon that is starting, because the other checks would report what that daemon is about to set up.
 pub(super) fn query_status(context: &Context) -> StatusResult {
     let began = Instant::now();
@@ -81,7 +78,11 @@ pub(super) fn check(
                 Some(captures) if captures.is_read_only && !config.capture.read_only => {
                     format!("run `{}`, or set capture.read_only and start the service", run.args(["--read-only"]))
                 }
-                _ => format!("run `systemctl start {unit}` or `{run}`; {WHY_NOT_STARTED}"),
+                // `doctor` runs outside the service's sandbox, so its checks can pass although the service cannot start.
+                _ => format!(
+                    "run `systemctl start {unit}` or `{run}`; if the service does not start, `journalctl --unit {unit}` \
+                     shows why"
+                ),
             };
             vec![Finding::warn(NAME, "no daemon is running on this database, so nothing is published", fix)]
         }
