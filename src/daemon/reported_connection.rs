@@ -115,6 +115,7 @@ mod tests {
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
+            round_trip: Duration::ZERO,
         };
         ConnectionState::Up { generation: 1, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
     }

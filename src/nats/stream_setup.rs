@@ -90,6 +90,11 @@ pub(crate) struct StreamSize {
 }
 
 impl StreamView {
+    fn with_round_trip(mut self, round_trip: Duration) -> Self {
+        self.capabilities.round_trip = round_trip;
+        self
+    }
+
     /// Combines the fatal findings and a full stream into one message. Returns `None` if publishing is possible.
     pub(super) fn blocking_reason(&self) -> Option<String> {
         let fatal = self.findings.iter().filter(|f| f.severity == Severity::Fatal).map(StreamFinding::to_string);
@@ -111,9 +116,11 @@ pub(super) async fn check_stream(
 ) -> Result<StreamView, String> {
     let name = &settings.stream.name;
     let server = api.client.server_info();
+    let asked_at = tokio::time::Instant::now();
     let found = none_if_missing(STREAM_NOT_FOUND, api.any_stream_info().await);
+    let round_trip = asked_at.elapsed();
     if let Some(info) = found.map_err(|fault| describe_error(&fault, settings))? {
-        let view = evaluate(&info, settings, &server, false);
+        let view = evaluate(&info, settings, &server, false).with_round_trip(round_trip);
         if info.is_from_leader() {
             return Ok(view);
         }
@@ -134,7 +141,7 @@ pub(super) async fn check_stream(
         RequestError::Denied { denied } => format!("stream {name} does not exist and cannot be created: {denied}"),
         other => describe_error(&other, settings),
     })?;
-    Ok(evaluate(&info, settings, &server, true))
+    Ok(evaluate(&info, settings, &server, true).with_round_trip(round_trip))
 }
 
 /// Waits briefly for a daemon that is starting to read its pause.
@@ -256,6 +263,7 @@ pub(super) fn evaluate(
         duplicate_window: duration_from_nanos(config.duplicate_window),
         server_version: version.to_owned(),
         replicas: config.num_replicas,
+        round_trip: Duration::ZERO,
     };
     let mut findings = Vec::new();
     // A newly created stream is still electing its leader.

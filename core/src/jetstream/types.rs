@@ -51,6 +51,8 @@ pub struct StreamCapabilities {
     pub duplicate_window: Duration,
     pub server_version: String,
     pub replicas: usize,
+    /// How long the request took. Unlike a publish, the first request of a connection waits behind no other message.
+    pub round_trip: Duration,
 }
 
 /// The current state of the broker connection. Observers may miss intermediate states.

@@ -43,7 +43,7 @@ pub(super) fn request_bytes(request: &PublishRequest) -> usize {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkEstimate {
     window: LinkWindow,
-    /// The shortest time in which a single message was answered.
+    /// The shortest time in which a single message or a request for the stream's state was answered.
     round_trip: Option<Duration>,
 }
 
@@ -119,6 +119,12 @@ impl SendWindow {
     /// Starts from another publisher's estimate of the same link.
     pub(super) fn inherit(&mut self, estimate: LinkEstimate) {
         self.link = estimate;
+    }
+
+    /// Records the time of a request and its response. The shortest one shows the distance to the server; the others
+    /// include a queue, which the messages of other tenants may have caused.
+    pub(super) fn record_round_trip(&mut self, elapsed: Duration) {
+        self.link.round_trip = Some(self.link.round_trip.map_or(elapsed, |shortest| shortest.min(elapsed)));
     }
 
     fn limit(&self) -> usize {
@@ -241,7 +247,7 @@ impl SendWindow {
         let elapsed = flight.elapsed(now);
         self.link.window.record(Transfer { bytes, elapsed });
         if !flight.is_batch {
-            self.link.round_trip = Some(self.link.round_trip.map_or(elapsed, |shortest| shortest.min(elapsed)));
+            self.record_round_trip(elapsed);
         }
         self.is_saturated = self.link.window.is_saturated();
         if self.is_saturated {

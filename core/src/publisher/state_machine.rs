@@ -423,6 +423,7 @@ impl PublisherStateMachine {
         if let StreamChange::Connected { lost_messages } = self.stream.observe(*generation, capabilities) {
             // Earlier rejections and timeouts say nothing about the new connection.
             self.reset_tuning(*generation);
+            self.send_window.record_round_trip(capabilities.round_trip);
             self.health = BrokerHealth::default();
             self.queues.make_parked_due();
             if lost_messages {

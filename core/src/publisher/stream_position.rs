@@ -81,6 +81,7 @@ mod tests {
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
+            round_trip: Duration::ZERO,
         }
     }
 

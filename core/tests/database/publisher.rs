@@ -70,6 +70,7 @@ pub(crate) fn up(generation: u64) -> ConnectionState {
         duplicate_window: Duration::from_secs(120),
         server_version: String::new(),
         replicas: 1,
+        round_trip: Duration::ZERO,
     };
     ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
@@ -378,6 +379,29 @@ fn send_window_is_inherited_on_the_same_connection_only() {
         harness.machine.inherit_tuning(earlier.machine.tuning(T));
         harness.feed(PublisherInput::Wake);
         assert_eq!(harness.in_flight.len(), expected, "connection {generation}");
+    }
+}
+
+#[test]
+fn short_batch_is_sent_to_a_distant_server_but_not_behind_the_queue_of_other_tenants() {
+    for (round_trip, expected) in [(1, 1), (50, 19)] {
+        let mut harness = Harness::new(0);
+        let round_trip = Duration::from_millis(round_trip);
+        let connect = |atomic_batches| {
+            let plain = StreamCapabilities::clone(up(1).capabilities().unwrap());
+            let capabilities = Arc::new(StreamCapabilities { atomic_batches, max_batch: 1_000, round_trip, ..plain });
+            ConnectionState::Up { generation: 1, capabilities, unconfirmed_outage: None }
+        };
+        for version in 1..=20 {
+            harness.conn.execute(INSERT, (format!("e{version}"), "e", version)).unwrap();
+        }
+        // The first event goes alone in both cases, and its ack takes as long.
+        harness.link = connect(false);
+        harness.feed(PublisherInput::Wake);
+        harness.link = connect(true);
+        harness.now += 50;
+        harness.complete_all(stored);
+        assert_eq!(harness.in_flight[0].messages.len(), expected, "{round_trip:?}");
     }
 }
 

@@ -525,6 +525,7 @@ impl Simulator {
                 duplicate_window: Duration::from_millis(self.stream.duplicate_window.unsigned_abs()),
                 server_version: "2.15.1".into(),
                 replicas: 1,
+                round_trip: Duration::from_millis(self.link.map_or(0, |link| link.round_trip).unsigned_abs()),
             };
             let capabilities = Arc::new(capabilities);
             self.set_connection_state(

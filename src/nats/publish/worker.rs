@@ -214,11 +214,13 @@ impl StateReporter {
         });
     }
 
-    /// Returns whether the state is unchanged apart from the last sequence, which is not worth waking watchers for.
+    /// Returns whether the state is unchanged apart from the last sequence and the round trip, which are not worth
+    /// waking watchers for.
     fn is_unchanged(&self, view: &StreamCapabilities) -> bool {
         match &*self.shared.connection_state.borrow() {
             ConnectionState::Up { generation, capabilities, .. } if *generation == self.generation => {
-                StreamCapabilities { last_seq: capabilities.last_seq, ..view.clone() } == **capabilities
+                let StreamCapabilities { last_seq, round_trip, .. } = **capabilities;
+                StreamCapabilities { last_seq, round_trip, ..view.clone() } == **capabilities
             }
             ConnectionState::Up { .. } | ConnectionState::Down { .. } | ConnectionState::Unusable { .. } => false,
         }

@@ -188,6 +188,7 @@ pub(super) mod tests {
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
+            round_trip: Duration::ZERO,
         };
         ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage }
     }

@@ -112,6 +112,7 @@ pub(crate) fn up(generation: u64, atomic: bool) -> ConnectionState {
         duplicate_window: Duration::from_secs(120),
         server_version: "2.15.1".into(),
         replicas: 1,
+        round_trip: Duration::ZERO,
     };
     ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }

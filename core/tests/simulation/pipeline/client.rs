@@ -281,5 +281,6 @@ fn capabilities(StreamInfo { created, last_seq }: StreamInfo) -> Arc<StreamCapab
         duplicate_window: Duration::from_millis(DUPLICATE_WINDOW.unsigned_abs()),
         server_version: "2.15.1".into(),
         replicas: 3,
+        round_trip: Duration::ZERO,
     })
 }
