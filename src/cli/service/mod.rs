@@ -4,7 +4,7 @@
 //!
 //! | step | module |
 //! |---|---|
-//! | Choose the unit, and find or draft its configuration | [`unit`], [`configuration`] |
+//! | Choose the unit, and find or draft its configuration | [`unit`](mod@unit), [`configuration`] |
 //! | Derive the user and the sandbox's exceptions | [`account`], [`sandbox`] |
 //! | Check the configuration and the database as that user | [`preflight`] |
 //! | List the files to write and to remove | [`files`], [`shared_files`] |
