@@ -27,8 +27,14 @@ impl Config {
     /// Panics if there is no [pattern](Self::tenant_pattern).
     pub fn for_tenant(&self, name: &str) -> Config {
         let pattern = self.tenant_pattern().expect("only a configuration with a pattern has tenants");
+        self.for_tenant_in(&pattern, name)
+    }
+
+    /// Like [`Self::for_tenant`], with `pattern` in place of the configured one.
+    pub(crate) fn for_tenant_in(&self, pattern: &TenantPattern, name: &str) -> Config {
         let mut config = self.clone();
-        config.pattern_path = Some(std::mem::replace(&mut config.database.path, pattern.path(name)));
+        config.pattern_path = Some(pattern.path(PLACEHOLDER));
+        config.database.path = pattern.path(name);
         config.relay.subject = self.relay.template().for_tenant(name).to_string();
         config.tenant = Some(name.into());
         config

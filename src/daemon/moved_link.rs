@@ -11,11 +11,13 @@
 //! The service manager then starts a daemon on the new file. A file that was replaced under its own name is the store's
 //! concern: nothing may be written to such a file, so its events cannot be delivered first.
 
+use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use crate::control::ControlMsg;
+use crate::daemon::database::Database;
 use crate::daemon::{Daemon, reload};
 use crate::database::pool::Store;
 use crate::exit::Exit;
@@ -29,7 +31,7 @@ use outboxd_core::sqlite::locks;
 use outboxd_core::suggest;
 
 /// The interval between two counts of the old file's events.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What the configured path names, compared with the open database.
 #[derive(Debug, PartialEq, Eq)]
@@ -80,13 +82,10 @@ impl Daemon {
     /// Delivers the old file's events for at most the grace period, shuts down gracefully, and returns the exit code.
     pub(super) async fn leave_old_file(mut self, new: &Path) -> Exit {
         let store = self.database.store.clone();
-        let old = store.path().display();
-        tracing::warn!(%old, new = %new.display(), "database.path names another file; finishing the old file's events");
-        self.services.process_status.update(|status| status.is_draining = true);
-        self.database.status.update(|status| status.problems.path_missing.clear());
-        self.notifier.status("database.path names another file; finishing the old file's events");
-
-        let signal = self.deliver_until_stopped().await;
+        self.announce_move("database.path names another file; finishing the old file's events", store.path(), new);
+        let delivery = self.finish_old_file();
+        let on_pause_changed = |database: &Database| database.pause_changed.notify_one();
+        let signal = self.deliver_until_stopped(delivery, store.fatal_error(), on_pause_changed).await;
         if signal == Some(Signal::StopNow) {
             return Exit::Failure;
         }
@@ -94,30 +93,7 @@ impl Daemon {
         let code = self.stop_work().await;
         report_backlog(&store, self.services.clock.now()).await;
         let code = self.close_if_needed(code, began).await;
-        // An operator who has asked for the stop expects no restart.
-        self.finish_shutdown(if signal.is_some() { code } else { Exit::Unavailable })
-    }
-
-    /// Returns when the old file is finished or the grace period has ended, or with a request to stop.
-    async fn deliver_until_stopped(&mut self) -> Option<Signal> {
-        let mut delivery = pin!(tokio::time::timeout(self.options.grace, self.finish_old_file()));
-        let reject_reload = || reload::reject_while_stopping(&self.services.process_status, self.services.clock.now());
-        loop {
-            tokio::select! {
-                biased;
-                signal = self.signals.next() => match signal {
-                    Signal::Reload => drop(reject_reload()),
-                    Signal::Stop | Signal::StopNow => return Some(signal),
-                },
-                _ = self.database.store.fatal_error() => return None,
-                _ = &mut delivery => return None,
-                Some(control) = self.control.recv() => match control {
-                    ControlMsg::Reload { reply } => drop(reply.send(reject_reload())),
-                    ControlMsg::PauseChanged => self.database.pause_changed.notify_one(),
-                    ControlMsg::InboxChanged => {}
-                },
-            }
-        }
+        self.finish_move(signal, code)
     }
 
     /// Stops the daemon's own writes of new data, which the application would no longer see, and waits for the relay.
@@ -140,6 +116,50 @@ impl Daemon {
     }
 }
 
+impl<D> Daemon<D> {
+    /// Logs the move, and reports that the daemon is no longer ready.
+    pub(super) fn announce_move(&self, message: &str, old: &Path, new: &Path) {
+        tracing::warn!(old = %old.display(), new = %new.display(), "{message}");
+        self.services.process_status.update(|status| status.is_draining = true);
+        self.services.database.status.update(|status| status.problems.path_missing.clear());
+        self.notifier.status(message);
+    }
+
+    /// Returns when `delivery` or `failure` has completed or the grace period has ended, or with a request to stop.
+    pub(super) async fn deliver_until_stopped(
+        &mut self,
+        delivery: impl Future<Output = ()>,
+        failure: impl Future,
+        on_pause_changed: impl Fn(&D),
+    ) -> Option<Signal> {
+        let mut delivery = pin!(tokio::time::timeout(self.options.grace, delivery));
+        let mut failure = pin!(failure);
+        let reject_reload = || reload::reject_while_stopping(&self.services.process_status, self.services.clock.now());
+        loop {
+            tokio::select! {
+                biased;
+                signal = self.signals.next() => match signal {
+                    Signal::Reload => drop(reject_reload()),
+                    Signal::Stop | Signal::StopNow => return Some(signal),
+                },
+                _ = &mut failure => return None,
+                _ = &mut delivery => return None,
+                Some(control) = self.control.recv() => match control {
+                    ControlMsg::Reload { reply } => drop(reply.send(reject_reload())),
+                    ControlMsg::PauseChanged => on_pause_changed(&self.database),
+                    ControlMsg::InboxChanged => {}
+                },
+            }
+        }
+    }
+
+    /// Ends the shutdown, and returns the exit code that asks for a restart.
+    pub(super) fn finish_move(&self, signal: Option<Signal>, code: Exit) -> Exit {
+        // An operator who has asked for the stop expects no restart.
+        self.finish_shutdown(if signal.is_some() { code } else { Exit::Unavailable })
+    }
+}
+
 /// Returns whether no event is pending and none can follow. A deploy restarts the application only after it has moved
 /// the link, so the old release may still be committing.
 async fn is_finished(store: &Store, now: Millis) -> bool {
@@ -152,9 +172,16 @@ async fn is_finished(store: &Store, now: Millis) -> bool {
 
 /// The undelivered events of the destination that has the most.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Backlog {
-    pending: u64,
-    failed: u64,
+pub(super) struct Backlog {
+    pub(super) pending: u64,
+    pub(super) failed: u64,
+}
+
+impl AddAssign for Backlog {
+    fn add_assign(&mut self, other: Self) {
+        self.pending += other.pending;
+        self.failed += other.failed;
+    }
 }
 
 impl Backlog {
@@ -164,7 +191,7 @@ impl Backlog {
         Ok(Self::of(&counts))
     }
 
-    fn of(counts: &Counts) -> Self {
+    pub(super) fn of(counts: &Counts) -> Self {
         let mut most = Self::default();
         // Without a stream, the outbox only summarizes the webhooks, and does so with a delay.
         if !counts.is_summarizing {

@@ -5,13 +5,11 @@ use std::path::PathBuf;
 
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Response};
-use outboxd_lab::tenants::Tenants;
+use outboxd_lab::tenants::{self, Tenants};
 use rusqlite::Connection;
 
 use super::support::webhooks::{Site, TIMEOUT};
-use super::support::{
-    World, await_eq, await_log, await_status, execute, has_problem, http_get, open, query_i64, run, run_args,
-};
+use super::support::{World, await_eq, await_log, await_status, execute, has_problem, http_get, open, query_i64, run};
 
 const EMIT: &str = "INSERT INTO outboxd_emit (event_type, aggregate_type, aggregate_id, data) VALUES ('order.paid', 'order', '7', '{}')";
 
@@ -208,21 +206,136 @@ fn external_capture_follows_the_link_to_a_copy_without_a_restart() {
     assert_eq!(node.state().expect("status"), "running");
 }
 
-#[test]
-fn tenants_follow_the_link_without_a_restart() {
-    let (_site, mut node, receiver) = Site::with_webhook("saas", "crm");
+/// Configures the tenants `a` and `b` below the link `current`, in a directory that exists in both releases.
+fn saas(pattern: &str) -> (Site, Node, Receiver, Tenants) {
+    let (site, mut node, receiver) = Site::with_webhook("saas", "crm");
     create_releases(&node);
-    node.set("admin.socket", "socket");
-    let tenants = Tenants::configure(&mut node, "current/{tenant}.db").expect("configure tenants");
-    tenants.create("a").expect("create tenant");
-    node.start().expect("start daemon");
-    execute(&tenants.path("a"), EMIT);
-    receiver.wait_for_accepted(1, TIMEOUT).expect("the first event");
+    std::fs::create_dir(node.dir().join("r2/tenants")).expect("create directory");
+    node.set("http.listen", "127.0.0.1:0");
+    let tenants = Tenants::configure(&mut node, &format!("current/tenants/{pattern}")).expect("configure tenants");
+    for name in ["a", "b"] {
+        tenants.create(name).expect("create tenant");
+    }
+    (site, node, receiver, tenants)
+}
 
-    run_args(&node, &["db", "backup", "--tenant", "a", "r2/a.db"]);
+#[track_caller]
+fn assert_delivers(node: &Node, receiver: &Receiver, database: &str) {
+    let before = receiver.accepted().len();
+    execute(&node.dir().join(database), EMIT);
+    receiver.wait_for_accepted(before + 1, TIMEOUT).expect("the event");
+    assert_eq!(node.state().expect("status"), "running");
+}
+
+#[test]
+fn old_tenants_are_finished_before_the_daemon_exits_for_the_new_directory() {
+    let (_site, mut node, receiver, tenants) = saas("{tenant}.db");
+    std::fs::write(tenants.path("damaged"), [b'x'; 4_096]).expect("write");
+    start_with_grace(&mut node, "10m");
+    let old_release = open(&tenants.path("b"));
+    old_release.execute_batch("SELECT * FROM outboxd_meta").expect("read");
     point(&node, "current", "r2");
+    await_log(&node, "names another directory", TIMEOUT);
+    execute(&tenants.create("c").expect("create tenant"), EMIT);
+
+    receiver.always(Response::status(503));
+    old_release.execute_batch(EMIT).expect("a late commit");
+    drop(old_release);
+    receiver.wait_for_requests(2, TIMEOUT).expect("a retry");
+    receiver.always(Response::ok());
+    assert_exits_for_restart(&mut node);
+    assert_eq!(receiver.accepted().len(), 1);
+    assert!(node.log().contains("pending=0 failed=0 unreadable_files=1"), "{}", node.log());
+
+    node.start().expect("start daemon");
+    receiver.wait_for_accepted(2, TIMEOUT).expect("the new directory's event");
+    assert_eq!(node.state().expect("status"), "running");
+}
+
+#[test]
+fn tenants_events_that_outlast_the_grace_period_are_logged_and_can_be_delivered_later() {
+    let (_site, mut node, receiver, tenants) = saas("{tenant}/app.db");
+    receiver.always(Response::status(503));
     execute(&tenants.path("a"), EMIT);
-    await_eq("both events", 2, TIMEOUT, || {
-        std::collections::HashSet::<String>::from_iter(receiver.accepted_ids()).len()
-    });
+    execute(&tenants.path("b"), EMIT);
+    start_with_grace(&mut node, "2s");
+    point(&node, "current", "r2");
+    assert_exits_for_restart(&mut node);
+    let log = node.log();
+    let line = log.lines().find(|line| line.contains("are left in the old directory")).expect(&log);
+    assert!(line.contains("pending=2") && line.contains("r1/tenants/{tenant}/app.db"), "{line}");
+
+    receiver.always(Response::ok());
+    node.set("database.path", "r1/tenants/{tenant}/app.db").start().expect("start daemon");
+    receiver.wait_for_accepted(2, TIMEOUT).expect("the old files' events");
+}
+
+#[test]
+fn missing_link_is_only_a_problem_and_a_link_to_the_same_tenants_changes_nothing() {
+    let (_site, mut node, receiver, _) = saas("{tenant}.db");
+    node.set("admin.socket", "socket").start().expect("start daemon");
+    let await_problem = |is_present| {
+        await_status(&node, "path_missing", TIMEOUT, |status| has_problem(status, "path_missing") == is_present);
+    };
+    std::fs::remove_file(node.dir().join("current")).expect("remove link");
+    await_problem(true);
+    assert_eq!(http_get(&node.http_address().expect("address"), "/readyz").0, 200);
+    assert_delivers(&node, &receiver, "r1/tenants/a.db");
+    point(&node, "current", "r1");
+    await_problem(false);
+
+    // Each release links to one shared directory.
+    std::fs::remove_dir(node.dir().join("r2/tenants")).expect("remove");
+    point(&node, "current", "r2");
+    await_problem(true);
+    point(&node, "r2/tenants", "../r1/tenants");
+    await_problem(false);
+    assert_delivers(&node, &receiver, "current/tenants/b.db");
+}
+
+#[test]
+fn tenants_directory_that_is_created_or_replaced_under_its_own_name_needs_no_restart() {
+    let (_site, mut node, receiver, tenants) = saas("{tenant}.db");
+    let dir = node.dir().to_owned();
+    let rename = |from, to| std::fs::rename(dir.join(from), dir.join(to)).expect("rename");
+    rename("r1/tenants", "later");
+    node.set("admin.socket", "socket").start().expect("start daemon");
+    rename("later", "r1/tenants");
+    tenants::wait_until_idle(&node, 2).expect("the first directory");
+
+    rename("r1/tenants", "earlier");
+    tenants.create("c").expect("create tenant");
+    tenants::wait_until_idle(&node, 1).expect("the second directory");
+    assert_delivers(&node, &receiver, "current/tenants/c.db");
+}
+
+#[test]
+fn link_of_a_single_tenant_moves_without_a_restart() {
+    for (pattern, link, target, database) in [
+        ("{tenant}.db", "r1/tenants/c.db", "/app.db", "current/tenants/c.db"),
+        ("{tenant}/app.db", "r1/tenants/c", "", "current/tenants/c/app.db"),
+    ] {
+        let (_site, mut node, receiver, tenants) = saas(pattern);
+        node.start().expect("start daemon");
+        for release in ["r1", "r2"] {
+            let volume = node.dir().join(release).join("volume");
+            std::fs::create_dir(&volume).expect("create directory");
+            std::fs::copy(tenants.template(), volume.join("app.db")).expect("copy");
+            point(&node, link, &format!("{}{target}", volume.display()));
+            assert_delivers(&node, &receiver, database);
+            tenants::wait_until_idle(&node, 3).expect("idle tenants");
+        }
+    }
+}
+
+#[test]
+fn link_in_place_of_the_tenants_directory_restarts_the_daemon_without_waiting() {
+    let (_site, mut node, _receiver, tenants) = saas("{tenant}.db");
+    start_with_grace(&mut node, "10m");
+    tenants::wait_until_idle(&node, 2).expect("idle tenants");
+    std::fs::rename(node.dir().join("r1/tenants"), node.dir().join("shared")).expect("rename");
+    let application = open(&node.dir().join("shared/a.db"));
+    application.execute_batch("SELECT * FROM outboxd_meta").expect("read");
+    symlink("../shared", tenants.root()).expect("create link");
+    assert_exits_for_restart(&mut node);
 }

@@ -60,6 +60,11 @@ impl TenantPattern {
         &self.root
     }
 
+    /// Returns the same pattern below another directory.
+    pub fn with_root(&self, root: PathBuf) -> Self {
+        Self { root, components: self.components.clone() }
+    }
+
     /// Returns whether each tenant has a directory of its own.
     pub fn is_nested(&self) -> bool {
         self.components.len() > 1

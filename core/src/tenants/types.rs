@@ -50,7 +50,8 @@ pub struct FileState {
 }
 
 impl FileState {
-    pub(crate) fn has_due_events(&self) -> bool {
+    /// Returns whether an event is due for any destination.
+    pub fn has_due_events(&self) -> bool {
         self.tasks.iter().any(|(task, due_at)| *task != Task::Housekeeping && *due_at == 0)
     }
 }

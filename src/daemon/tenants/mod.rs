@@ -7,22 +7,25 @@
 //! ```
 //!
 //! The process-wide parts, such as the NATS connection, the listeners and reloading, are those of a single-file daemon.
-//! No failure of a file ends the process.
+//! No failure of a file ends the process. A deploy that moves a symbolic link to the directory does ([`moved_root`]).
 
 mod active;
 mod destinations;
 mod handover;
 mod inspector;
+mod moved_root;
 mod problem_log;
 mod requests;
 mod runner;
 mod settings;
 mod suspension;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, LoadedConfig, ReloadPlan, Watch};
@@ -32,7 +35,7 @@ use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::describe_rate_limit;
 use crate::daemon::reload::Reconfigurable;
 use crate::daemon::start::{Startup, store_failure};
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, fail};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, fail, maintenance};
 use crate::database::directory_watcher::{self, DirectoryWatcher};
 use crate::exit::Exit;
 use crate::limits;
@@ -54,6 +57,9 @@ const RECONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the tenants of a running daemon.
 pub(super) struct Tenants {
+    /// The root of `database.path`, which may contain symbolic links.
+    configured_root: PathBuf,
+    /// The pattern of the files that are served. Its root was resolved at startup.
     pattern: TenantPattern,
     runner: mpsc::UnboundedSender<RunnerMsg>,
     /// Cancelled when the runner has ended.
@@ -81,11 +87,12 @@ impl Reconfigurable for Tenants {
 impl Daemon<Tenants> {
     /// Starts the daemon without waiting for any file.
     pub(super) fn start_tenants(
-        pattern: TenantPattern,
+        configured: TenantPattern,
         loaded: LoadedConfig,
         options: RunOptions,
         environment: Environment,
     ) -> Result<Self, StartError> {
+        let pattern = moved_root::resolve(&configured);
         outboxd_core::tenants::check_mount(&pattern).map_err(store_failure)?;
         let startup = Startup::new(loaded, options, environment)?;
         let Startup { config, shared_status, clock, .. } = &startup;
@@ -105,7 +112,7 @@ impl Daemon<Tenants> {
         let (runner, messages) = mpsc::unbounded_channel();
         let shutdown = Shutdown::default();
         let services =
-            TenantServices { pattern: pattern.clone(), table: table.clone(), open: open_tenant(runner.clone()) };
+            TenantServices { pattern: configured.clone(), table: table.clone(), open: open_tenant(runner.clone()) };
         let totals = services.totals(status.clone(), clock.clone());
         let args = RunnerArgs {
             settings: TenantSettings::new(config, pattern.clone()),
@@ -134,19 +141,25 @@ impl Daemon<Tenants> {
             .map_err(|error| fail(Exit::Internal, "cannot watch the tenants' directory", &error))?;
         table.set_watcher(watcher.status());
         let path = config.database.path.clone();
-        let tenants = Tenants { pattern, runner, ended, shutdown, _watcher: watcher };
+        let configured_root = configured.root().to_owned();
+        let tenants = Tenants { configured_root, pattern, runner, ended, shutdown, _watcher: watcher };
         Ok(startup.finish(tenants, broker, totals, Some(services), Default::default(), &path))
     }
 
     /// Runs the main loop, which handles signals and control messages, and returns the exit code.
     pub(super) async fn run_tenants(mut self) -> Exit {
+        let mut root_check = tokio::time::interval(maintenance::POLL_INTERVAL);
+        root_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             self.heartbeat.set_idle();
             tokio::select! {
                 biased;
                 signal = self.signals.next() => match signal {
                     Signal::Reload => drop(self.reload().await),
-                    Signal::Stop => return self.stop_tenants().await,
+                    Signal::Stop => {
+                        let code = self.close_tenants().await;
+                        return self.finish_shutdown(code);
+                    }
                     Signal::StopNow => return Exit::Failure,
                 },
                 () = self.database.ended.cancelled() => {
@@ -158,12 +171,15 @@ impl Daemon<Tenants> {
                     // The client may have disconnected. The result is also in the status and the log.
                     let _ = reply.send(self.reload().await);
                 },
+                _ = root_check.tick() => if let Some(new) = self.check_configured_root() {
+                    return self.leave_old_directory(&new).await;
+                },
             }
         }
     }
 
     /// Closes all files gracefully and returns the exit code. A file that cannot be drained does not affect the code.
-    async fn stop_tenants(mut self) -> Exit {
+    async fn close_tenants(&mut self) -> Exit {
         self.begin_shutdown();
         let ingest = self.services.database.ingest.clone();
         let runner = self.database.runner.clone();
@@ -182,7 +198,7 @@ impl Daemon<Tenants> {
             self.database.shutdown.forced.cancel();
             let _ = tokio::time::timeout(FORCED_STOP_TIMEOUT, ended.cancelled()).await;
         }
-        self.finish_shutdown(code)
+        code
     }
 }
 

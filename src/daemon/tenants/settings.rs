@@ -26,7 +26,7 @@ impl TenantSettings {
 
     /// Returns the configuration with which a tenant's file is opened.
     pub(super) fn config_of(&self, name: &str) -> Config {
-        let mut config = self.config.for_tenant(name);
+        let mut config = self.config.for_tenant_in(&self.pattern, name);
         config.database.busy_timeout = config.database.busy_timeout.min(MAX_BUSY_TIMEOUT);
         // Opening a second connection would take longer than waiting for the first.
         config.database.readers = 1;
