@@ -326,6 +326,26 @@ fn drop_in_serves_tenants_and_a_damaged_file_does_not_stop_the_service() {
 }
 
 #[test]
+fn wrong_read_write_paths_fails_the_start_and_is_named_in_the_journal() {
+    for path in ["/srv/shop/tenants/acme.db", "/srv/shop/tenants/{tenant}.db"] {
+        let fixture = fixture(false);
+        let machine = &fixture.machine;
+        machine.run(&["useradd", "--system", "--user-group", "shop"]);
+        machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "/srv/shop/data", "/srv/shop/tenants"]);
+        machine.run(&["outboxd", "db", "init", "--database", "/srv/shop/tenants/acme.db"]);
+        machine.run(&["chown", "-R", "shop:shop", "/srv/shop/tenants"]);
+        machine.configure(&config(&fixture.url).replace(DATABASE, path).replace("source = \"machine\"\n", ""));
+        // The drop-in makes only /srv/shop/data writable.
+        machine.write("run/systemd/system/outboxd.service.d/database.conf", DATABASE_DROP_IN);
+        machine.run(&["systemctl", "daemon-reload"]);
+        let output = machine.try_run(&["systemctl", "start", "outboxd.service"]);
+        assert!(!output.status.success(), "{path}: {}", machine.journal());
+        await_eq("the setting in the journal", true, s(60), || machine.journal().contains("`ReadWritePaths=`"));
+        assert!(!machine.journal().contains("outboxd started"), "{path}: {}", machine.journal());
+    }
+}
+
+#[test]
 fn secrets_are_read_from_systemd_credentials() {
     let fixture = fixture(true);
     let machine = fixture.init();
