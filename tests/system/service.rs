@@ -138,15 +138,23 @@ fn documented_commands_install_upgrade_and_remove_two_services() {
     let pid = host.show("outboxd", "MainPID");
     paste(machine, "blog.toml --database");
     assert_eq!(host.show("outboxd", "MainPID"), pid, "an instance does not restart the other services");
-    assert_eq!(host.sh("stat --format '%U %a' /var/lib/outboxd@blog"), "blog 2770\n");
+    assert_eq!(host.sh("stat --format '%U %a' /var/lib/outboxd /var/lib/outboxd@blog"), "shop 2770\nblog 2770\n");
     host.assert_delivers("blog", BLOG);
 
     host.rebuild();
+    host.sh(&format!("{CARGO_BIN} service install --no-start; echo typo = 1 >> /etc/outboxd/blog.toml"));
+    assert_contains(&host.fail(3, "service install"), &["outboxd@blog.service keeps running", "typo"]);
+    host.assert_delivers("blog", BLOG);
+    host.sh("sed -i /typo/d /etc/outboxd/blog.toml");
     assert_contains(&paste(machine, "~/.cargo/bin"), &["restarted outboxd@blog.service"]);
     host.sh(&format!("cmp {CARGO_BIN} {COPY}"));
     assert_eq!(["outboxd", "outboxd@blog"].map(|unit| host.running_executable(unit)), [COPY; 2]);
 
     let [uninstall_blog, uninstall] = commands("service uninstall")[..] else { panic!("two commands") };
+    assert_contains(
+        &host.fail(78, &format!("service uninstall --database {BLOG}")),
+        &["--config /etc/outboxd/blog.toml"],
+    );
     host.sh(uninstall);
     assert_eq!(["ActiveState", "UnitFileState"].map(|name| host.show("outboxd", name)), ["inactive", "disabled"]);
     host.sh("systemctl restart outboxd@blog");

@@ -25,6 +25,7 @@ impl ServiceConfig {
         let Some(requested) = Self::requested(load)? else {
             return if text.is_some() { Self::existing(unit) } else { Err(Refusal::NoConfig(unit.clone()).into()) };
         };
+        requested.ensure_no_other_service(unit)?;
         let Some(text) = text else { return Self::drafted(unit, requested.database()) };
         let existing = Self::existing(unit)?;
         let is_placeholder = *unit == Unit::Main && text == PACKAGED.as_bytes() && !existing.database().exists();
@@ -38,6 +39,7 @@ impl ServiceConfig {
     /// Fails if `--database` names another database than the unit's configuration does.
     pub(super) fn check_flag(load: &LoadOptions, unit: &Unit) -> Result<(), CliError> {
         let Some(requested) = Self::requested(load)? else { return Ok(()) };
+        requested.ensure_no_other_service(unit)?;
         Ok(Self::existing(unit)?.ensure_serves(unit, requested.database())?)
     }
 
@@ -62,12 +64,27 @@ impl ServiceConfig {
     }
 
     fn existing(unit: &Unit) -> Result<Self, CliError> {
-        Self::load(LoadOptions { path: Some(unit.config()), ..LoadOptions::default() })
+        Self::load(options_of(unit))
     }
 
     fn drafted(unit: &Unit, database: &Path) -> Result<Self, CliError> {
         let database = database.to_str().ok_or_else(|| Refusal::UnquotablePath(database.to_owned()))?;
         Self::load(LoadOptions { text: Some(minimal_text(unit, database)), ..LoadOptions::default() })
+    }
+
+    /// Fails if this is the database of another installed service, unless the unit is configured as its standby.
+    fn ensure_no_other_service(&self, unit: &Unit) -> Result<(), Refusal> {
+        let is_configured = |unit: &Unit| {
+            let configured = config::load_lenient(&options_of(unit));
+            configured.is_some_and(|config| self.serves(&config.database.path))
+        };
+        if is_configured(unit) {
+            return Ok(());
+        }
+        match Unit::installed().into_iter().find(is_configured) {
+            Some(unit) => Err(Refusal::OtherService { unit, database: self.database().to_owned() }),
+            None => Ok(()),
+        }
     }
 
     fn serves(&self, database: &Path) -> bool {
@@ -80,6 +97,11 @@ impl ServiceConfig {
         }
         Err(Refusal::OtherDatabase { unit: unit.clone(), configured: self.database().to_owned() })
     }
+}
+
+/// Returns the options with which the unit's daemon loads its configuration.
+pub(super) fn options_of(unit: &Unit) -> LoadOptions {
+    LoadOptions { path: Some(unit.config()), ..LoadOptions::default() }
 }
 
 fn minimal_text(unit: &Unit, database: &str) -> String {

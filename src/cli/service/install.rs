@@ -1,23 +1,23 @@
 //! `outboxd service install`.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::account::ServiceAccount;
-use super::configuration::ServiceConfig;
+use super::configuration::{ServiceConfig, options_of};
 use super::files::{Content, FileChange};
 use super::preflight::{self, Preflight};
 use super::refusal::{self, Refusal};
-use super::report::{Installation, NatsWait, StartResult};
+use super::report::{Installation, Serving, StartResult};
 use super::sandbox::Sandbox;
-use super::shared_files::{self, EXECUTABLE};
+use super::shared_files::{self, EXECUTABLE, PACKAGED_EXECUTABLE};
 use super::systemd;
 use super::unit::Unit;
 use crate::cli::CliError;
 use crate::cli::context::Context;
-use crate::config::LoadOptions;
+use crate::config::{self, LoadOptions};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use outboxd_core::suggestion::Target;
@@ -53,11 +53,11 @@ pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: boo
         config: config.draft().map(|text| FileChange::Write(unit.config(), Content::Config(text.to_owned()))),
         drop_in: FileChange::generate(&unit.drop_in(), &drop_in)?,
     };
+    let creates_outbox = config.loaded.config.capture.database.is_some() && !config.database().exists();
     let mut start = None;
     if !dry_run {
-        let outdated = plan.outdated_units(started, &unit);
         plan.apply(&unit)?;
-        start = starts.then(|| start_units(&unit, outdated, &context));
+        start = starts.then(|| start_units(&unit, started, &context));
     }
     Arc::new(refusal::target(&unit)).install_for_thread();
     Ok(Installation {
@@ -65,6 +65,8 @@ pub(super) fn install(load: &LoadOptions, unit: Unit, starts: bool, dry_run: boo
         user: account.user,
         ignored_variables: ignored_variables(load),
         changes: plan.into_changes(),
+        unused_executable: unused_executable(),
+        creates_outbox,
         unit,
         check,
         dry_run,
@@ -80,13 +82,6 @@ struct InstallPlan {
 }
 
 impl InstallPlan {
-    /// Returns the other units that run the executable that this plan replaces or removes.
-    fn outdated_units(&self, mut started: BTreeSet<Unit>, unit: &Unit) -> BTreeSet<Unit> {
-        let changes_executable = self.shared.iter().any(|change| change.path() == Path::new(EXECUTABLE));
-        started.retain(|other| changes_executable && other != unit && systemd::runs(other, EXECUTABLE));
-        started
-    }
-
     fn apply(&self, unit: &Unit) -> Result<(), CliError> {
         self.shared.iter().try_for_each(FileChange::apply)?;
         systemd::create_user_and_directories()?;
@@ -105,21 +100,23 @@ impl InstallPlan {
     }
 }
 
-/// Starts `unit`, and restarts the `outdated` units. One that fails does not keep the others on the old executable.
-fn start_units(unit: &Unit, outdated: BTreeSet<Unit>, context: &Context) -> StartResult {
+/// Starts `unit`, and restarts those of the `started` units that run a former copy of the executable.
+fn start_units(unit: &Unit, started: BTreeSet<Unit>, context: &Context) -> StartResult {
     let mut result = StartResult::default();
     match systemd::restart(unit) {
         Ok(()) => match await_status(context) {
-            Some(status) => {
-                result.is_serving = true;
-                result.nats = NatsWait::of(&status);
-                result.problems = status.troubles.len();
-            }
+            Some(status) => result.serving = Some(Serving::of(status)),
             None => result.is_misdirected = true,
         },
         Err(failure) => result.failures.push(failure),
     }
+    let outdated = started.into_iter().filter(|other| other != unit && systemd::runs_former(other, EXECUTABLE));
     for other in outdated {
+        // A restart would end a daemon that is still running with an earlier version of its file.
+        if let Err(problems) = config::load(&options_of(&other)) {
+            result.spared.push((other, problems));
+            continue;
+        }
         match systemd::restart(&other) {
             Ok(()) => result.restarted.push(other),
             Err(failure) => result.failures.push(failure),
@@ -128,17 +125,27 @@ fn start_units(unit: &Unit, outdated: BTreeSet<Unit>, context: &Context) -> Star
     result
 }
 
-/// Returns the status of the database's daemon, once that has tried to connect to NATS.
+/// Returns the status of the database's daemon, once that has tried to connect to NATS and to listen for HTTP.
 fn await_status(context: &Context) -> Option<Status> {
+    let has_http = !context.config().http.listen.is_empty();
+    let is_settled = |status: &Status| {
+        let is_binding = has_http && status.http.listen.is_empty() && status.http.problem.is_empty();
+        !status.nats.connecting && !is_binding
+    };
     let deadline = Instant::now() + CONNECT_TIME;
     loop {
         let status = context.ask::<Status>(&Request::Status).ok().flatten();
-        let is_settled = status.as_ref().is_some_and(|status| !status.nats.connecting);
-        if is_settled || Instant::now() >= deadline {
+        if status.as_ref().is_some_and(is_settled) || Instant::now() >= deadline {
             return status;
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns this executable if the service runs the package's instead.
+fn unused_executable() -> Option<PathBuf> {
+    let running = std::env::current_exe().ok().filter(|_| shared_files::has_package())?;
+    (!config::is_same_file(&running, Path::new(PACKAGED_EXECUTABLE))).then_some(running)
 }
 
 /// Returns the variables that configure a daemon in this shell, but do not reach the service.

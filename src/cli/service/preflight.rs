@@ -1,6 +1,7 @@
 //! Checks the configuration and the database as the service's user, without changing either.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access};
@@ -20,6 +21,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::platform;
+use outboxd_core::capture::external::reader;
 use outboxd_core::maintenance::configured::{ConfiguredWork, configured_work};
 use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_core::sqlite::connection::parent_dir;
@@ -27,7 +29,7 @@ use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::{lock_file, permissions};
 use outboxd_core::suggestion::Target;
 
-/// Stands in for the user and the group `outboxd` before they exist. Like them, it owns nothing.
+/// Replaces the user and the group `outboxd` in the checks before they exist. Like them, it owns nothing.
 const NOBODY: u32 = 65_534;
 
 /// Fails if a daemon serves the database and is not the process `own_pid` of the unit.
@@ -136,22 +138,31 @@ impl Preflight<'_> {
         let closed = file.ancestors().skip(1).filter(|directory| access(*directory, Access::EXEC_OK).is_err());
         let obstacle = closed.last().unwrap_or(file).to_owned();
         let ServiceAccount { user, group, .. } = self.account.clone();
-        Err(Refusal::FileDenied { user, group, file: file.to_owned(), obstacle })
+        let is_unshared = obstacle.metadata().is_ok_and(|entry| entry.gid() == 0);
+        Err(Refusal::FileDenied { user, file: file.to_owned(), obstacle, free_for: is_unshared.then_some(group) })
     }
 
     fn check_writable(&self, database: &Path) -> Result<(), Refusal> {
+        // Opening it has the better error.
+        if database.is_dir() {
+            return Ok(());
+        }
         let resolved = database.canonicalize().unwrap_or_else(|_| database.to_owned());
         permissions::diagnose_permissions(&resolved).map_or(Ok(()), |reason| Err(self.denied(database, reason)))
     }
 
     /// The daemon creates the outbox if it is missing.
     fn check_external_capture(&self, config: &Config, application: &Path) -> Result<(), Refusal> {
+        let outbox = &config.database.path;
         if config.capture.read_only {
             self.check_readable(application)?;
         } else {
             self.check_writable(application)?;
+            // The daemon waits for a file that cannot be read now, and then makes the same check.
+            if let Ok(Some(other)) = reader::other_outbox(application, outbox) {
+                return Err(Refusal::OtherOutbox { application: application.to_owned(), other, own: outbox.clone() });
+            }
         }
-        let outbox = &config.database.path;
         if self.is_created_by_systemd(outbox) {
             return Ok(());
         }

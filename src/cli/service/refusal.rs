@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::account::DEFAULT_ACCOUNT;
 use super::shared_files::EXECUTABLE;
 use super::unit::{CONFIG_DIRECTORY, Unit};
 use crate::cli::{CliError, Exit};
@@ -29,8 +30,12 @@ pub(super) enum Refusal {
     OtherDatabase { unit: Unit, configured: PathBuf },
     #[error("a daemon has served {} with {}, which a minimal configuration would drop", database.display(), describe(work))]
     NeedsConfig { unit: Unit, database: PathBuf, work: Vec<ConfiguredWork> },
-    #[error("a daemon other than {unit} serves {}{}", database.display(), pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
+    #[error("a daemon other than {unit} serves {}{}", database.display(), describe_pid(*pid))]
     OtherDaemon { unit: Unit, database: PathBuf, pid: Option<u32> },
+    #[error("{} is the database of {unit} already", database.display())]
+    OtherService { unit: Unit, database: PathBuf },
+    #[error("{} is captured by another outbox, {}, which has its versions and pending events", application.display(), other.display())]
+    OtherOutbox { application: PathBuf, other: PathBuf, own: PathBuf },
 
     #[error("{} does not exist, and its owner would be the service's user", .0.display())]
     NoOwner(PathBuf),
@@ -53,8 +58,9 @@ pub(super) enum Refusal {
     NoPlaceForOutbox { unit: Unit, outbox: PathBuf },
     #[error("the service's user {user} cannot use {}: {reason}", database.display())]
     DatabaseDenied { user: String, database: PathBuf, reason: String },
+    /// `free_for` is the service's group, if the obstacle can be given to it without locking another service out.
     #[error("the service's user {user} cannot read {}, for lack of access to {}", file.display(), obstacle.display())]
-    FileDenied { user: String, group: String, file: PathBuf, obstacle: PathBuf },
+    FileDenied { user: String, file: PathBuf, obstacle: PathBuf, free_for: Option<String> },
     #[error("the service's user {user} cannot create the socket {}", socket.display())]
     SocketDenied { user: String, socket: PathBuf },
 
@@ -87,10 +93,21 @@ impl Refusal {
                 "copy the file to {CONFIG_DIRECTORY}/config.toml, or to {CONFIG_DIRECTORY}/NAME.toml for an instance, \
                  and make its paths absolute; NAME may contain letters, digits and -_."
             ),
-            Self::NoConfig(_) => "pass the application's database with --database, or create that file".into(),
+            Self::NoConfig(_) => {
+                "pass the application's database with --database, create that file, or name an instance's with --config"
+                    .into()
+            }
             Self::OtherDatabase { .. } => {
                 format!("edit that file and leave out --database, or add a second service with `{instance}`")
             }
+            Self::OtherService { unit, .. } => {
+                format!("to work on that service, pass `--config {}` instead", unit.config().display())
+            }
+            Self::OtherOutbox { own, .. } => format!(
+                "stop its daemon, and either set database.path to that file, or move it to {} together \
+                 with the files whose names begin with its name (see docs/install.md#move-a-daemon-to-the-service)",
+                own.display()
+            ),
             Self::NeedsConfig { unit, .. } => format!(
                 "copy that daemon's configuration to {}, make its paths absolute, and run `{}` (see \
                  docs/install.md#move-a-daemon-to-the-service)",
@@ -98,6 +115,9 @@ impl Refusal {
                 suggest!(ServiceInstall).render(&target(unit))
             ),
             Self::OtherDaemon { .. } => "stop that daemon and try again; new events wait in the outbox".into(),
+            Self::NoOwner(path) if path.starts_with(CONFIG_DIRECTORY) => {
+                "set an absolute path in the configuration, because a relative one starts at that file".into()
+            }
             Self::NoOwner(_) => format!("check the path, or create it as the application's user, or {BY_HAND}"),
             Self::OwnedByRoot(_) => format!("give it and its directory to the application's user, or {BY_HAND}"),
             Self::NoAccount { uid, .. } => format!("create one with `useradd --system --uid {uid} NAME`"),
@@ -125,9 +145,13 @@ impl Refusal {
                 )
             }
             Self::DatabaseDenied { .. } => format!("correct the permissions and try again, or {BY_HAND}"),
-            Self::FileDenied { group, obstacle, .. } if obstacle.starts_with(CONFIG_DIRECTORY) => {
-                format!("run `chgrp {} {1} && chmod g+rX {1}`", shell::quote(group), quote(obstacle))
+            Self::FileDenied { obstacle, free_for: Some(group), .. } if obstacle.starts_with(CONFIG_DIRECTORY) => {
+                format!("run `{}`", share(obstacle, group))
             }
+            Self::FileDenied { obstacle, .. } if obstacle.starts_with(CONFIG_DIRECTORY) => format!(
+                "give this service a copy of its own, or let every service read it with `{}`",
+                share(obstacle, DEFAULT_ACCOUNT)
+            ),
             Self::FileDenied { .. } => format!("give that user access, or keep credentials in {CONFIG_DIRECTORY}"),
             Self::SocketDenied { .. } => "put the socket in /run/outboxd".into(),
             Self::ForeignFile(_) => {
@@ -167,6 +191,15 @@ pub(super) fn target(unit: &Unit) -> Target {
 
 fn quote(path: &Path) -> String {
     shell::quote(&path.to_string_lossy())
+}
+
+/// Returns the command that lets a group read a file or a directory.
+fn share(path: &Path, group: &str) -> String {
+    format!("chgrp {} {1} && chmod g+rX {1}", shell::quote(group), quote(path))
+}
+
+fn describe_pid(pid: Option<u32>) -> String {
+    pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
 }
 
 fn describe(work: &[ConfiguredWork]) -> String {

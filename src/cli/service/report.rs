@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use serde::{Serialize, Serializer};
 
 use super::files::{Content, FileChange};
+use super::shared_files::PACKAGED_EXECUTABLE;
 use super::systemd::FailedStart;
 use super::unit::Unit;
 use crate::cli::Exit;
 use crate::cli::config::ConfigCheck;
 use crate::cli::report::{Output, Report};
+use crate::config::Problems;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
 use outboxd_core::suggest;
@@ -22,6 +24,10 @@ pub(super) struct Installation {
     pub(super) changes: Vec<FileChange>,
     pub(super) check: ConfigCheck,
     pub(super) ignored_variables: Vec<String>,
+    /// This executable, if the service runs the package's instead.
+    pub(super) unused_executable: Option<PathBuf>,
+    /// Whether the service of a capture starts without an outbox.
+    pub(super) creates_outbox: bool,
     pub(super) dry_run: bool,
     /// `None` if no start was attempted.
     pub(super) start: Option<StartResult>,
@@ -29,26 +35,52 @@ pub(super) struct Installation {
 
 #[derive(Default)]
 pub(super) struct StartResult {
-    /// The unit has started, and a daemon serves the database.
-    pub(super) is_serving: bool,
+    /// Present if the unit has started, and a daemon serves the database.
+    pub(super) serving: Option<Serving>,
     /// The unit has started, but no daemon answers for the database.
     pub(super) is_misdirected: bool,
-    pub(super) nats: Option<NatsWait>,
-    /// The number of problems in the daemon's status.
-    pub(super) problems: usize,
     /// The other units that were restarted for the new executable.
     pub(super) restarted: Vec<Unit>,
+    /// Those that were not, because their configuration is invalid.
+    pub(super) spared: Vec<(Unit, Problems)>,
     pub(super) failures: Vec<FailedStart>,
 }
 
-/// Why a daemon that uses NATS cannot publish yet.
-pub(super) struct NatsWait(String);
+/// What a daemon that has just started still lacks.
+pub(super) struct Serving {
+    /// Why it is not connected to NATS.
+    nats_wait: Option<String>,
+    /// Why it does not listen for HTTP.
+    http_problem: Option<String>,
+    /// The number of problems in its status.
+    problems: usize,
+}
 
-impl NatsWait {
-    pub(super) fn of(status: &Status) -> Option<Self> {
-        let nats = &status.nats;
-        let reason = if nats.reason.is_empty() { "the server has not responded yet" } else { &nats.reason };
-        (nats.enabled && !nats.connected).then(|| Self(reason.to_owned()))
+impl Serving {
+    pub(super) fn of(status: Status) -> Self {
+        let Status { nats, http, troubles, .. } = status;
+        let is_waiting = nats.enabled && !nats.connected;
+        let reason = if nats.reason.is_empty() { "the server has not responded yet".to_owned() } else { nats.reason };
+        Self {
+            nats_wait: is_waiting.then_some(reason),
+            http_problem: Some(http.problem).filter(|problem| !problem.is_empty()),
+            problems: troubles.len(),
+        }
+    }
+
+    fn note(&self, unit: &Unit, out: &mut Output) {
+        let edit = format!("in {}, and run `sudo systemctl reload {}`", unit.config().display(), unit.short_name());
+        if let Some(problem) = &self.http_problem {
+            out.note(format!("note: the service has no dashboard and no metrics: {problem}"));
+            out.note(format!("  give it an http.listen of its own {edit}"));
+        }
+        if let Some(reason) = &self.nats_wait {
+            out.note(format!("note: the service is waiting for NATS: {reason}"));
+            out.note(format!("  for another server, set nats.urls and any credentials {edit}"));
+        } else if self.problems > 0 {
+            let problems = count(self.problems as u64, "problem");
+            out.note(format!("note: the daemon reports {problems}; run `sudo {}`", suggest!(Doctor)));
+        }
     }
 }
 
@@ -122,7 +154,7 @@ impl Serialize for Installation {
             config: self.unit.config().display().to_string(),
             database: self.database.display().to_string(),
             files: files_json(&self.changes),
-            started: self.start.as_ref().is_some_and(|start| start.is_serving),
+            started: self.start.as_ref().is_some_and(|start| start.serving.is_some()),
             dry_run: self.dry_run,
         };
         json.serialize(serializer)
@@ -139,7 +171,7 @@ impl Report for Installation {
             None => out.line(format!("{unit} is enabled, and will serve {database} as {user} from its next start")),
             Some(start) => {
                 out.lines(start.restarted.iter().map(|other| format!("restarted {other}")));
-                if start.is_serving {
+                if start.serving.is_some() {
                     out.line(format!("{unit} is running as {user} and serves {database}"));
                     out.line(format!("check it with `sudo {}`", suggest!(Status)));
                 }
@@ -157,16 +189,28 @@ impl Report for Installation {
             let names = self.ignored_variables.join(", ");
             out.note(format!("note: the service does not see {names}; set the matching keys in {config}"));
         }
-        let Some(start) = &self.start else { return };
-        if let Some(NatsWait(reason)) = &start.nats {
-            out.note(format!("note: the service is waiting for NATS: {reason}"));
+        if let Some(executable) = &self.unused_executable {
             out.note(format!(
-                "  for another server, set nats.urls and any credentials in {config}, and run `sudo systemctl reload {}`",
-                unit.short_name()
+                "note: the service runs the package's {PACKAGED_EXECUTABLE}, not {}",
+                executable.display()
             ));
-        } else if start.problems > 0 {
-            let problems = count(start.problems as u64, "problem");
-            out.note(format!("note: the daemon reports {problems}; run `sudo {}`", suggest!(Doctor)));
+        }
+        if self.creates_outbox {
+            out.note(
+                "note: the capture starts with a new outbox; if a daemon has captured this file before, its versions \
+                 and pending changes are in its own outbox (see docs/install.md#move-a-daemon-to-the-service)",
+            );
+        }
+        let Some(start) = &self.start else { return };
+        if let Some(serving) = &start.serving {
+            serving.note(unit, out);
+        }
+        for (unit, problems) in &start.spared {
+            out.note(format!(
+                "outboxd: {unit} keeps running the former executable, because its configuration is invalid:"
+            ));
+            out.notes(problems.0.iter().map(|problem| format!("    {problem}")));
+            out.note(format!("  what to do: correct the file, and run `sudo systemctl restart {}`", unit.short_name()));
         }
         if start.is_misdirected {
             out.note(format!("outboxd: {unit} has started, but no daemon answers for {}", self.database.display()));
@@ -184,8 +228,8 @@ impl Report for Installation {
 
     fn exit(&self) -> Exit {
         match &self.start {
-            Some(start) if !start.is_serving => Exit::Failure,
-            Some(start) if !start.failures.is_empty() => Exit::Partial,
+            Some(start) if start.serving.is_none() => Exit::Failure,
+            Some(start) if !start.failures.is_empty() || !start.spared.is_empty() => Exit::Partial,
             Some(_) | None => Exit::Ok,
         }
     }
@@ -227,8 +271,10 @@ impl Report for Removal {
             out.note(format!("note: the unit files and the executable stay for {others}"));
         }
         if self.was_installed && !self.dry_run {
-            let uninstall = suggest!(DbUninstall);
-            out.note(format!("note: new events collect in the database until a daemon runs, or until `{uninstall}`"));
+            out.note(
+                "note: new events collect in the database until a daemon runs; to remove outboxd's tables and captures, \
+                 see docs/operations.md#uninstall",
+            );
         }
     }
 }

@@ -11,7 +11,7 @@ use super::refusal::Refusal;
 
 /// The copy of the executable that the services run without the package.
 pub(super) const EXECUTABLE: &str = "/usr/local/bin/outboxd";
-const PACKAGED_EXECUTABLE: &str = "/usr/bin/outboxd";
+pub(super) const PACKAGED_EXECUTABLE: &str = "/usr/bin/outboxd";
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/outboxd.service";
 
 const UNIT_TEXT: &str = include_str!("../../../systemd/outboxd.service");
@@ -66,7 +66,7 @@ impl CopyRecord {
     }
 }
 
-fn has_package() -> bool {
+pub(super) fn has_package() -> bool {
     Path::new(PACKAGED_UNIT).exists()
 }
 

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use super::unit::Unit;
 use crate::cli::CliError;
 use crate::cli::context;
+use crate::platform;
 
 /// The number of lines from the journal that explain a failed start.
 const REASON_LINES: usize = 12;
@@ -36,10 +37,10 @@ pub(super) fn ensure_installed() -> Result<(), CliError> {
     run("systemctl", &["--version"]).map(drop).map_err(|error| error.fix("install systemd"))
 }
 
-/// Creates the user `outboxd` and its directories.
+/// Creates the user `outboxd` and its directories, except the state directory, which may belong to a running service.
 pub(super) fn create_user_and_directories() -> Result<(), CliError> {
     run("systemd-sysusers", &["outboxd.conf"])?;
-    run("systemd-tmpfiles", &["--create", "outboxd.conf"]).map(drop)
+    run("systemd-tmpfiles", &["--create", "--exclude-prefix=/var/lib/outboxd", "outboxd.conf"]).map(drop)
 }
 
 pub(super) fn reload_unit_files() -> Result<(), CliError> {
@@ -73,9 +74,11 @@ pub(super) fn main_pid(unit: &Unit) -> Option<u32> {
     pid(unit, "MainPID")
 }
 
-/// Returns whether the unit has a daemon that was started from `executable`.
-pub(super) fn runs(unit: &Unit, executable: &str) -> bool {
-    main_pid(unit).is_some() && property(unit, "ExecStart").is_some_and(|command| command.contains(executable))
+/// Returns whether the unit's daemon runs a file that was at `path` and has been replaced or removed.
+pub(super) fn runs_former(unit: &Unit, path: &str) -> bool {
+    let link = main_pid(unit).and_then(platform::executable);
+    let running = link.and_then(|link| link.read_link().ok());
+    running.is_some_and(|running| running.as_os_str() == format!("{path} (deleted)").as_str())
 }
 
 /// A start that has failed.
@@ -97,7 +100,7 @@ pub(super) fn restart(unit: &Unit) -> Result<(), FailedStart> {
 
 /// Returns the last lines that the unit's latest process and systemd have logged.
 fn journal(unit: &Unit, since: &str) -> Option<Vec<String>> {
-    // The journal cannot tell the unit of a process that has already exited, so the process ID is matched instead.
+    // The journal cannot find the unit of a process that has already exited, so the process ID is matched instead.
     let process = format!("_PID={}", pid(unit, "ExecMainPID")?);
     let about_unit = format!("UNIT={unit}");
     run("journalctl", &["--sync"]).ok()?;

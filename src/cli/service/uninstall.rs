@@ -19,10 +19,15 @@ pub(super) fn uninstall(load: &LoadOptions, unit: Unit, dry_run: bool) -> Result
     others.extend(started.iter().cloned());
     let was_installed = others.remove(&unit);
 
+    let shared = shared_files::remove()?;
     let mut changes = Vec::from_iter(FileChange::remove_generated(&unit.drop_in())?);
-    // Without this unit, the name may be mistyped.
+    if shared.is_empty() {
+        // The files are the package's or the administrator's, so the other units are not why they stay.
+        others.clear();
+    }
+    // A name that is mistyped must not remove them.
     if others.is_empty() && (was_installed || unit.config().exists()) {
-        changes.extend(shared_files::remove()?);
+        changes.extend(shared);
     }
     let own_directory = format!("{UNIT_DIRECTORY}/{unit}.d");
     let mut kept = unit.drop_ins();

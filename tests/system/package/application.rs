@@ -7,8 +7,9 @@ use outboxd_lab::server::NatsServer;
 use serde_json::{Value, json};
 
 use super::{PAGE, build_package, paste};
+use crate::http::combined_output;
 use crate::machine::Machine;
-use crate::support::{await_containing, code_block, eventually, s};
+use crate::support::{assert_contains, await_containing, code_block, eventually, s};
 
 /// A machine with the application `shop`, and the endpoint of its webhook.
 struct Server {
@@ -150,6 +151,9 @@ fn events_continue_from_dev_through_run_to_the_service() {
     machine.run(&["systemctl", "stop", "run"]);
     server.sql("shop", "UPDATE orders SET total = 3");
     receiver.always(Response::ok());
+    let forgotten =
+        machine.try_run(&["sh", "-c", "cp /root/shop.toml /etc/outboxd/config.toml; outboxd service install"]);
+    assert_contains(&combined_output(&forgotten), &["captured by another outbox, /srv/shop/outboxd.db"]);
     paste(machine, "mv /srv/shop/outboxd.db");
     paste(machine, "shop.toml");
     server.sql("shop", "UPDATE orders SET total = 4");

@@ -67,6 +67,13 @@ fn files_and_services_of_others_are_left_alone() {
     host.sh(refusal.split('`').nth(1).expect("a command"));
     host.sh("outboxd service install");
 
+    // A second service shares the secret, and asks for the same port.
+    host.sh("sed s/shop/blog/ /etc/outboxd/config.toml > /etc/outboxd/blog.toml");
+    let refusal = host.fail(78, "service install --config /etc/outboxd/blog.toml");
+    host.sh(refusal.split('`').nth(1).expect("a command"));
+    assert_contains(&host.sh("outboxd service install --config /etc/outboxd/blog.toml"), &["has no dashboard"]);
+    host.sh("outboxd service install; outboxd service uninstall --config /etc/outboxd/blog.toml");
+
     let drop_in = "/etc/systemd/system/outboxd.service.d/10-install.conf";
     host.sh(&format!("echo Nice=5 >> {drop_in}"));
     host.assert_refuses(78, "", &["10-install.conf was not written by this command, or has been edited"]);

@@ -61,7 +61,7 @@ use context::{Context, Outbox};
 pub use copying::FileUse;
 use late_start::LateStart;
 pub use original::Original;
-pub use owner::check_standby;
+pub use owner::{check_standby, other_outbox};
 use steps::Steps;
 pub use upkeep::{OverdueWrite, WriteKind};
 

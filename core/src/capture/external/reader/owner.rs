@@ -1,6 +1,6 @@
 //! Makes sure that an application's file and its outbox stay a pair, even if files are moved, copied, lost or restored.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
@@ -11,6 +11,7 @@ use crate::capture::external::log::{self, Marker};
 use crate::capture::external::store::CapturedFile;
 use crate::sqlite::connection::FileIdentity;
 use crate::sqlite::error::{Result, StoreError};
+use crate::sqlite::guest::Locking;
 use crate::suggest;
 
 pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
@@ -39,6 +40,18 @@ pub(super) fn has_moved(settings: &ReaderSettings, marker: &Marker) -> bool {
     !is_named_by(settings, marker) || !is_same_file(&marker.application, &settings.application)
 }
 
+/// Returns whether the marker's outbox still exists, and captures `application` and not the original of a copy.
+fn is_current(marker: &Marker, application: &Path) -> bool {
+    marker.outbox.exists() && is_same_file(&marker.application, application)
+}
+
+/// Returns the outbox that captures `application` with triggers, unless that is `own`.
+pub fn other_outbox(application: &Path, own: &Path) -> Result<Option<PathBuf>> {
+    let marker = application::read(application, Locking::of_capture(false), |snapshot| log::marker(snapshot))?;
+    let outbox = marker.filter(|marker| is_current(marker, application)).map(|marker| marker.outbox);
+    Ok(outbox.filter(|outbox| !is_same_file(outbox, own)))
+}
+
 /// Refuses a log that another outbox is reading, even if this outbox is a copy of the other outbox.
 ///
 /// This outbox takes a log over if the log came with a copy of the application's file, or if the log's outbox is gone.
@@ -51,7 +64,7 @@ pub(super) fn has_moved(settings: &ReaderSettings, marker: &Marker) -> bool {
 pub(super) fn check(Context { settings, state, .. }: Context<'_>, marker: &Marker, has_owned_log: bool) -> Result<()> {
     let file = &state.file;
     let is_elsewhere = !is_named_by(settings, marker);
-    let is_in_use = is_elsewhere && marker.outbox.exists() && is_same_file(&marker.application, &file.path);
+    let is_in_use = is_elsewhere && is_current(marker, &file.path);
     let is_superseded = marker.predecessor == Some(file.owner) && (is_elsewhere || has_owned_log);
     if !is_in_use && !is_superseded {
         return Ok(());
