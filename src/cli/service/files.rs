@@ -1,6 +1,6 @@
 //! Writes and removes the files of a service.
 //!
-//! The first line of a generated file ends with the checksum of the rest. That tells it from a file that somebody else
+//! The first line of a generated file ends with the checksum of the rest. That distinguishes it from a file that somebody else
 //! has written or edited, which is never replaced or removed. Later releases must recognize the line.
 
 use std::fs::{self, File, Permissions};
@@ -57,12 +57,12 @@ impl FileChange {
     }
 
     pub(super) fn apply(&self) -> Result<(), CliError> {
-        let (verb, result) = match self {
+        let (action, result) = match self {
             Self::Write(path, content) => ("write", write(path, content)),
             Self::Remove(path) => ("remove", remove(path)),
         };
         result.map_err(|error| {
-            CliError::failure(format!("cannot {verb} {}: {error}", self.path().display()))
+            CliError::failure(format!("cannot {action} {}: {error}", self.path().display()))
                 .fix("remove the cause and repeat the command, which continues where it has stopped")
         })
     }

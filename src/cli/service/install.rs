@@ -105,8 +105,10 @@ fn start_units(unit: &Unit, started: BTreeSet<Unit>, context: &Context) -> Start
     let mut result = StartResult::default();
     match systemd::restart(unit) {
         Ok(()) => match await_status(context) {
-            Some(status) => result.serving = Some(Serving::of(status)),
-            None => result.is_misdirected = true,
+            Ok(Some(status)) => result.serving = Some(Serving::of(status)),
+            Ok(None) => result.is_misdirected = true,
+            // A daemon has the database's socket, and is slow to answer.
+            Err(_) => result.serving = Some(Serving::default()),
         },
         Err(failure) => result.failures.push(failure),
     }
@@ -126,7 +128,7 @@ fn start_units(unit: &Unit, started: BTreeSet<Unit>, context: &Context) -> Start
 }
 
 /// Returns the status of the database's daemon, once that has tried to connect to NATS and to listen for HTTP.
-fn await_status(context: &Context) -> Option<Status> {
+fn await_status(context: &Context) -> Result<Option<Status>, CliError> {
     let has_http = !context.config().http.listen.is_empty();
     let is_settled = |status: &Status| {
         let is_binding = has_http && status.http.listen.is_empty() && status.http.problem.is_empty();
@@ -134,9 +136,9 @@ fn await_status(context: &Context) -> Option<Status> {
     };
     let deadline = Instant::now() + CONNECT_TIME;
     loop {
-        let status = context.ask::<Status>(&Request::Status).ok().flatten();
+        let status = context.ask::<Status>(&Request::Status)?;
         if status.as_ref().is_some_and(is_settled) || Instant::now() >= deadline {
-            return status;
+            return Ok(status);
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -47,6 +47,7 @@ pub(super) struct StartResult {
 }
 
 /// What a daemon that has just started still lacks.
+#[derive(Default)]
 pub(super) struct Serving {
     /// Why it is not connected to NATS.
     nats_wait: Option<String>,
@@ -123,13 +124,13 @@ fn text_of(change: &FileChange) -> Option<&str> {
 /// Lists the changes. A dry run also shows the text of each file.
 fn list_changes(changes: &[FileChange], dry_run: bool, out: &mut Output) {
     for change in changes {
-        let verb = match (change, dry_run) {
+        let action = match (change, dry_run) {
             (FileChange::Write(..), false) => "wrote",
             (FileChange::Write(..), true) => "would write",
             (FileChange::Remove(_), false) => "removed",
             (FileChange::Remove(_), true) => "would remove",
         };
-        out.line(format!("{verb} {}", change.path().display()));
+        out.line(format!("{action} {}", change.path().display()));
         if dry_run && let Some(text) = text_of(change) {
             out.lines(text.lines().map(|line| format!("    {line}").trim_end().to_owned()));
         }

@@ -52,7 +52,11 @@ impl Sandbox {
             sandbox.allow_writes(parent_dir(&socket), true)?;
         }
         for file in readable_files(config, unit) {
-            sandbox.reveal_to_read(&file)?;
+            match sandbox.reveal_to_read(&file) {
+                // The checks as the service's user have the better advice.
+                Ok(()) | Err(Refusal::Unreadable { .. }) => {}
+                Err(refusal) => return Err(refusal),
+            }
         }
         let is_granted = |path: &Path| path.starts_with(unit.state_directory()) || path.starts_with(RUNTIME_DIRECTORY);
         sandbox.writable.retain(|directory| !is_granted(&directory.path));
