@@ -100,10 +100,10 @@ pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), Str
     report::require_only_emit_table(application, outbox.as_ref()).map_err(|error| chain(&error))
 }
 
-/// Refuses to start a capture with triggers that cannot write the application's file.
+/// Refuses to start a capture with triggers if the application's file is mounted read-only.
 pub(super) fn refuse_unwritable_application(config: &Config) -> Result<(), StartError> {
     match &config.capture.database {
-        Some(path) if !config.capture.read_only => application::check_write_access(path).map_err(store_failure),
+        Some(path) if !config.capture.read_only => application::check_mount(path).map_err(store_failure),
         _ => Ok(()),
     }
 }

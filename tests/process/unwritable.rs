@@ -70,23 +70,6 @@ fn read_only_database_or_directory_is_refused_while_the_application_runs() {
 }
 
 #[test]
-fn read_only_application_file_is_refused_unless_the_capture_is_read_only() {
-    let site = Site::new();
-    let mut node = site.bare_node("shop");
-    let receiver = site.webhook(&mut node, "crm");
-    node.set("database.path", "outboxd.db").set("capture.database", "app.db").set("capture.tables", vec!["*"]);
-    let application = Connection::open(node.database()).expect("create");
-    application.execute_batch("CREATE TABLE notes (id INTEGER PRIMARY KEY)").expect("create table");
-    give_to_nobody(&site, &node, node.dir());
-    set_mode(&node.database(), 0o400);
-    assert_does_not_start(&mut node, "app.db belongs to");
-
-    node.set("capture.read_only", true).start().expect("start daemon");
-    application.execute_batch("INSERT INTO notes VALUES (1)").expect("insert");
-    receiver.wait_for_accepted(1, TIMEOUT).expect("the event");
-}
-
-#[test]
 fn read_only_tenant_is_reported_and_stops_no_other() {
     let (site, mut node, receiver) = Site::with_webhook("saas", "crm");
     let tenants = create_tenants(&mut node, FLAT, &["good", "fixed"]);

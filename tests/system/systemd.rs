@@ -327,14 +327,17 @@ fn drop_in_serves_tenants_and_a_damaged_file_does_not_stop_the_service() {
 
 #[test]
 fn wrong_read_write_paths_fails_the_start_and_is_named_in_the_journal() {
-    for path in ["/srv/shop/tenants/acme.db", "/srv/shop/tenants/{tenant}.db"] {
+    let capture = "[capture]\ndatabase = '/srv/shop/tenants/app'\ntables = ['*']";
+    for (path, more) in [("/srv/shop/tenants/acme.db", ""), ("/srv/shop/tenants/{tenant}.db", ""), (DATABASE, capture)]
+    {
         let fixture = fixture(false);
         let machine = &fixture.machine;
         machine.run(&["useradd", "--system", "--user-group", "shop"]);
         machine.run(&["install", "-d", "-o", "shop", "-g", "shop", "/srv/shop/data", "/srv/shop/tenants"]);
         machine.run(&["outboxd", "db", "init", "--database", "/srv/shop/tenants/acme.db"]);
+        machine.run(&["sqlite3", "/srv/shop/tenants/app", "CREATE TABLE orders (id INTEGER PRIMARY KEY)"]);
         machine.run(&["chown", "-R", "shop:shop", "/srv/shop/tenants"]);
-        machine.configure(&config(&fixture.url).replace(DATABASE, path).replace("source = \"machine\"\n", ""));
+        machine.configure(&(config(&fixture.url).replace(DATABASE, path).replace("source = \"machine\"\n", "") + more));
         // The drop-in makes only /srv/shop/data writable.
         machine.write("run/systemd/system/outboxd.service.d/database.conf", DATABASE_DROP_IN);
         machine.run(&["systemctl", "daemon-reload"]);

@@ -12,23 +12,24 @@ use crate::sqlite::guest::gate::{self, Refusal, Request};
 use crate::sqlite::guest::writer::{GuestWriter, Urgency};
 use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
 use crate::sqlite::journal;
+use crate::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
 use crate::suggestion::shell;
 
 pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)
 }
 
-/// Checks that this user may write the application's file, as a capture with triggers must.
+/// Checks that the application's file is not on a read-only mount, where a capture with triggers cannot work.
 ///
-/// Any other fault passes, such as a file that the application has yet to create. The reader reports it and waits.
+/// Wrong permissions pass. They can be corrected while the daemon runs, so the reader reports them and waits.
 ///
 /// # Errors
 /// Returns [`StoreError::NoAccess`].
-pub fn check_write_access(path: &Path) -> Result<()> {
-    match gate::check_access(path) {
-        Err(denial @ StoreError::NoAccess { .. }) => Err(denial),
-        Ok(()) | Err(_) => Ok(()),
+pub fn check_mount(path: &Path) -> Result<()> {
+    if is_mounted_read_only(path) {
+        return Err(StoreError::NoAccess { why: explain_read_only_mount(path) });
     }
+    Ok(())
 }
 
 /// Runs `job` on a snapshot of the application's file. The job is repeated if the file changes meanwhile, so the job
