@@ -70,6 +70,8 @@ pub const HANDLER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// If the handlers of an inbound batch are slow, the batch is split into transactions of about this duration.
 pub const INBOX_TRANSACTION_TIME: Duration = Duration::from_millis(250);
+/// The same while another process writes often, and for an operator's retries.
+pub const INBOX_SHORT_TRANSACTION_TIME: Duration = Duration::from_millis(12);
 
 /// Maximum number of waiting events per inbox. At this limit or at [`INBOX_WAITING_BYTES`], the inbox stops consuming
 /// until the backlog has halved.

@@ -20,8 +20,9 @@
 //! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if
 //! one starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
 //!
-//! Neither helps a process that is still waiting for its first commit. The jobs of inboxes therefore wait for the end of
-//! the [`InboxGaps`], while other jobs pass them.
+//! The jobs of inboxes have gaps of their own, the [`InboxGaps`], because their transactions are much longer. Other jobs
+//! pass them meanwhile. Beside an application with deferred transactions, which fail whenever they meet our lock, the
+//! inboxes leave both kinds of gaps.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -264,6 +265,9 @@ impl WriterState {
 
     /// Returns how long to delay the commit of a job, for batching and to leave the lock to other processes.
     fn commit_delay(&self, kind: JobKind) -> Duration {
+        if kind.inbox_load().is_some() && !self.has_deferred_writer() {
+            return self.inbox_gaps.remaining(Instant::now());
+        }
         let is_contended = self.has_other_writers();
         let gap =
             if is_contended { self.gap_ends_at.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
@@ -279,8 +283,7 @@ impl WriterState {
 
     /// Returns the time left of [`JobKind::spacing`] since the last transaction.
     fn remaining_spacing(&self, kind: JobKind) -> Duration {
-        let applies = self.has_other_writers() && self.args.store.yielder().has_deferred_writer();
-        if applies {
+        if self.has_deferred_writer() {
             kind.spacing(self.sync_hold).saturating_sub(self.last_transaction_at.elapsed())
         } else {
             Duration::ZERO
@@ -297,6 +300,10 @@ impl WriterState {
 
     fn has_other_writers(&self) -> bool {
         self.args.store.writes().has_external_writer()
+    }
+
+    fn has_deferred_writer(&self) -> bool {
+        self.has_other_writers() && self.args.store.yielder().has_deferred_writer()
     }
 
     async fn commit_due(&mut self, myself: &ActorRef<WriterMsg>) {
@@ -381,7 +388,7 @@ impl WriterState {
             metrics.lock_held(holder, result.hold_time);
         }
         if let Some((held, load)) = result.inbox_work.clone() {
-            self.inbox_gaps.record(held, load, || is_alone(store));
+            self.inbox_gaps.record(held, load, store.writes().contention(), || is_alone(store));
         }
         match &result.fault {
             Some(fault) if fault.is_fatal() => store.record_if_fatal(fault),
@@ -398,7 +405,8 @@ impl WriterState {
             store.writes().record_external_commit();
         }
         self.last_transaction_at = Instant::now();
-        if self.has_other_writers() {
+        let has_own_gap = result.inbox_work.is_some() && !self.has_deferred_writer();
+        if self.has_other_writers() && !has_own_gap {
             let now = Instant::now();
             self.gap_ends_at = self.gap_ends_at.max(now) + result.cost.mul_f64(GAP_FACTOR).min(MAX_GAP);
             if !result.remaining.is_empty() {
@@ -443,6 +451,7 @@ mod tests {
     use crate::database::pool::StoreOptions;
     use outboxd_core::maintenance;
     use outboxd_core::sqlite::wal;
+    use outboxd_core::sqlite::writes::contention::Contention;
     use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
 
     async fn store() -> (tempfile::TempDir, Store) {
@@ -587,7 +596,8 @@ mod tests {
         let (_dir, store) = store().await;
         let mut writer = WriterState::new(args(store));
         let now = Instant::now();
-        writer.inbox_gaps.record(now..now + Duration::from_secs(3_600), InboxLoad::Backlog, || false);
+        let held = now..now + Duration::from_secs(3_600);
+        writer.inbox_gaps.record(held, InboxLoad::Backlog, Contention::Occasional, || false);
         let ran = Arc::new(Mutex::new(Vec::new()));
         let mut responses = Vec::new();
         for kind in [ApplyBacklog, Lease, Retry, Enqueue, ApplyFew, Operate, Apply] {
@@ -611,6 +621,21 @@ mod tests {
             writer.commit_all().await;
         }
         assert_eq!(ran.lock()[3..], [ApplyBacklog, Retry, ApplyFew, Apply]);
+    }
+
+    #[tokio::test]
+    async fn commit_of_another_process_makes_the_relay_leave_a_gap_but_not_an_inbox() {
+        let (_dir, store) = store().await;
+        let cost = Duration::from_millis(10);
+        for is_inbox in [true, false] {
+            let mut writer = WriterState::new(args(store.clone()));
+            let gap_before = writer.gap_ends_at;
+            let inbox_work = is_inbox.then(|| (gap_before..gap_before + cost, InboxLoad::Backlog));
+            store.writes().record_external_commit();
+            writer.after_transaction(TransactionResult { cost, inbox_work, ..Default::default() }).await;
+            assert_eq!(writer.gap_ends_at == gap_before, is_inbox);
+            assert_eq!(writer.commit_delay(JobKind::ApplyBacklog), Duration::ZERO);
+        }
     }
 
     #[tokio::test]

@@ -303,6 +303,7 @@ impl ConsumerState {
         };
         let inbox = Arc::clone(&self.args.inbox);
         let clock = Arc::clone(&self.args.context.clock);
+        let store = self.args.context.store.clone();
         let writer = self.args.context.writer.clone();
         let myself = self.myself.clone();
         tokio::spawn(async move {
@@ -311,7 +312,8 @@ impl ConsumerState {
                 if std::mem::replace(&mut has_run, true) {
                     inbox.on_rollback();
                 }
-                job.run(tx, &inbox, clock.now())
+                let budget = store.writes().contention().inbox_time_budget();
+                job.run(tx, &inbox, clock.now(), budget)
             };
             let result = writer.write(kind, work).await;
             // If the consumer has stopped, the messages are redelivered and recognized as duplicates.

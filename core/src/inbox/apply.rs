@@ -27,7 +27,7 @@ pub mod traced;
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rusqlite::Transaction;
 
@@ -49,7 +49,6 @@ use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
 use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use process::{Attempt, Origin};
@@ -80,7 +79,7 @@ pub struct ApplyResult {
     pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
-    /// The types of those messages, up to [`limits::INBOX_UNMATCHED_TYPES`].
+    /// The types of those messages, up to [`crate::limits::INBOX_UNMATCHED_TYPES`].
     pub unmatched_types: BTreeSet<String>,
     /// The first event that changed nothing.
     pub first_stale: Option<StaleEvent>,
@@ -101,6 +100,8 @@ pub struct ApplyResult {
     pub obstacles: Option<Obstacles>,
     /// Where the next retry continues its recheck of the blocked events, if that is unfinished.
     pub blocked_after: Option<i64>,
+    /// The time budget of a retry that has used it up, so that more events may be due.
+    pub spent_budget: Option<Duration>,
     pub copy_notices: Vec<CopyNotice>,
     /// A resync has rows left to check, which [`retries::retry_waiting`] does.
     pub is_sweeping: bool,
@@ -127,7 +128,7 @@ pub struct StaleEvent {
     pub event_id: String,
 }
 
-/// Applies the messages in `range`.
+/// Applies the messages in `range`, or as many as it can begin within `budget`, which is at least one.
 ///
 /// If `forced_failure` is set, no handler runs, and it is counted as a failure of each message instead.
 ///
@@ -142,13 +143,14 @@ pub fn apply(
     range: Range<usize>,
     forced_failure: Option<&str>,
     now: Millis,
+    budget: Duration,
 ) -> Result<ApplyResult> {
     let settings = &inbox.settings;
     let attempt = Attempt::unless_failed(forced_failure);
     let recorded = position::read_in_stream(tx, &settings.durable, &batch.stream_created)?;
     let mut job = ApplyJob::new(tx, inbox, Arc::clone(&batch.stream), now)?;
     match job.replay.take().filter(|replay| replay.conflict_with(&settings.durable, &recorded).is_none()) {
-        Some(replay) => return job.apply_replayed(replay, batch, range, attempt),
+        Some(replay) => return job.apply_replayed(replay, batch, range, attempt, budget),
         None => inbox.clear_replay_indexes(),
     }
     continuity::check(&settings.durable, &recorded, batch, range.clone())?;
@@ -195,7 +197,7 @@ pub fn apply(
         dispositions.push(disposition);
         progress.advance(acked, marker)?;
         acked = seq;
-        if job.is_over_budget() {
+        if job.has_spent(budget) {
             break;
         }
     }
@@ -277,8 +279,8 @@ impl<'a> ApplyJob<'a> {
         Ok(horizon.may_have_expired(message))
     }
 
-    fn is_over_budget(&self) -> bool {
-        self.started.elapsed() > limits::INBOX_TRANSACTION_TIME
+    fn has_spent(&self, budget: Duration) -> bool {
+        self.started.elapsed() > budget
     }
 
     fn update_counters(&self, dispositions: &[Disposition]) -> Result<()> {

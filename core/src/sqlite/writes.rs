@@ -3,9 +3,11 @@
 //! The writer, the WAL watcher and the relay share one [`WriteTracker`], which serves three purposes:
 //!
 //! - The WAL watcher can ignore the daemon's own commits.
-//! - While another process is writing, the relay holds the write lock for shorter periods and leaves longer gaps.
+//! - While another process is writing, the relay and the inboxes hold the write lock for shorter periods and leave
+//!   longer gaps.
 //! - The watcher sends no further notification until the relay has begun to read after the previous one.
 
+pub mod contention;
 pub mod inbox_gaps;
 pub mod pacer;
 pub(crate) mod policy;
@@ -16,6 +18,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::event::Seq;
+use contention::{Contention, RecentCommits};
 
 /// The daemon's own write transactions and the recent activity of other processes.
 #[derive(Debug, Default)]
@@ -38,6 +41,8 @@ struct State {
     /// The commit counter of the WAL index at the end of our last transaction.
     commits_after_own: Option<u32>,
     last_external_commit: Option<Instant>,
+    /// The external commits that were found at the start of our transactions. The watcher may report them too.
+    recent_commits: RecentCommits,
     /// When the writer began to wait for the lock.
     waiting_since: Option<Instant>,
     /// Whether the relay was notified of new rows and has not read since.
@@ -139,6 +144,19 @@ impl WriteTracker {
         let state = self.state.lock();
         let is_newer = |own: u32| commits.wrapping_sub(own).cast_signed() > 0;
         state.active == 0 && state.commits_after_own.is_none_or(is_newer)
+    }
+
+    /// Records whether another process has committed between our transactions. The writer calls this once it has the
+    /// lock, before [`Self::begin`]. `commits` is the counter of the WAL index.
+    pub fn observe_commits(&self, commits: u32) {
+        if self.is_external_commit(commits) {
+            self.state.lock().recent_commits.record(Instant::now());
+        }
+    }
+
+    /// Returns how often other processes have committed between our recent transactions.
+    pub fn contention(&self) -> Contention {
+        self.state.lock().recent_commits.contention(Instant::now())
     }
 
     /// Records a commit by another process.

@@ -12,7 +12,7 @@ use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::limits::INBOX_TRANSACTION_TIME;
+use outboxd_core::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 /// Leaves an event that does not exist, so that the others proceed.
@@ -39,7 +39,7 @@ pub(super) fn retry(
     };
     let started = Instant::now();
     let in_time =
-        ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_TRANSACTION_TIME);
+        ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME);
     capture::inline::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
 }
 

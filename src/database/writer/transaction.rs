@@ -60,8 +60,9 @@ pub(super) fn run_transaction(
     let tx = begin(conn, store, heartbeat)?;
     let jobs = std::mem::take(&mut *batch.lock());
     let is_relay_internal = jobs.iter().all(|entry| entry.kind.is_relay_internal());
-    let own_write = OwnWrite::begin(&tx, store, is_relay_internal);
     let wal_before = store.holders().header();
+    store.writes().observe_commits(wal_before.commits);
+    let own_write = OwnWrite::begin(&tx, store, is_relay_internal);
 
     let changes_before = tx.total_changes();
     let mut waiting = jobs.into_iter();

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::{await_effects, consumer, publish};
 use crate::support::{
-    World, assert_contains, assert_no_problems, await_containing, await_i64, await_status, execute, http_get, open,
-    query_i64, run, s,
+    World, assert_contains, assert_no_problems, await_containing, await_eq, await_i64, await_status, execute, http_get,
+    open, query_i64, run, s,
 };
 
 /// Counts up to `work.steps` for each event.
@@ -58,6 +58,27 @@ fn slow_inbox_lets_the_application_write_shows_its_lag_and_stops_promptly() {
     let misplaced = "SELECT count(*) FROM effects WHERE event_id <> printf('asset-evt-%09d', n - 1)";
     assert_eq!(query_i64(&node, misplaced), 0, "each event is applied once and in order");
     await_status(&node, "no lag", s(20), |status| lag(status) == Some(0));
+}
+
+#[test]
+fn inbox_commits_after_each_slow_event_while_the_application_writes_often() {
+    const APPLIED: &str = "SELECT count(*) FROM effects";
+    let world = World::new();
+    let mut node = consumer(&world);
+    node.set("inbox.handler", Vec::<toml::Value>::new()).add_handler("asset.*", "sql", SLOW_EFFECT);
+    execute(&node, "CREATE TABLE notes (applied); CREATE TABLE work AS SELECT 200000 AS steps");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    publish(&world, &mut EventGenerator::new("asset", 7), 3_000);
+    node.start().expect("start daemon");
+    await_i64(&node, APPLIED, 1..=i64::MAX, s(20));
+
+    // A long transaction has many events, so no other write can fall between two of them.
+    let application = open(&node);
+    let turns = "SELECT count(DISTINCT applied) FROM notes WHERE applied - 1 IN (SELECT applied FROM notes)";
+    await_eq("writes between single events", true, s(60), || {
+        application.execute(&format!("INSERT INTO notes {APPLIED}"), []).expect("the application gets the write lock");
+        query_i64(&node, turns) >= 20
+    });
 }
 
 #[test]

@@ -13,6 +13,8 @@ fn benchmark_compares_the_inbox_and_the_table_handler_with_their_baselines() {
     let copy = ["/inbox/copy/ratio_to_upsert", "/inbox/resync/ratio_to_first_copy"];
     let backlog = [
         "/inbox/sharing/assets/ratio_to_alone/connected",
+        "/inbox/sharing/slow/ratio_to_alone/steady",
+        "/inbox/sharing/slow/steady_write_p90_ms",
         "/inbox/sharing/slow/longest_write_ms",
         "/inbox/waiting/event/cpu_ms/many",
         "/inbox/waiting/retry/cpu_ms/many",

@@ -1,7 +1,7 @@
 //! Applies the batches of a [replay](crate::inbox::store::replay). They move its cursor instead of the position.
 
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::evidence::{Evidence, Findings};
 use super::process::{Attempt, Candidate, Origin};
@@ -27,6 +27,7 @@ impl ApplyJob<'_> {
         batch: &InboundBatch,
         range: Range<usize>,
         attempt: Attempt<'_>,
+        budget: Duration,
     ) -> Result<ApplyResult> {
         continuity::check_cursor(&replay, batch, range.start)?;
         let (tx, inbox) = (self.tx, self.inbox);
@@ -49,7 +50,7 @@ impl ApplyJob<'_> {
             };
             dispositions.push(disposition);
             replay.cursor = replay.cursor.max(message.stream_seq);
-            if self.is_over_budget() {
+            if self.has_spent(budget) {
                 break;
             }
         }

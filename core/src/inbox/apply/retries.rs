@@ -1,5 +1,7 @@
 //! Processes the events that the database has stored: waiting events, their HTTP deliveries, and dead letters.
 
+use std::time::Duration;
+
 use rusqlite::{Connection, Transaction};
 
 use super::process::{Attempt, Candidate, Origin};
@@ -85,12 +87,13 @@ pub(crate) fn has_work(tx: &Transaction<'_>, inbox: &Inbox, request: &RetryReque
 /// Records the completed HTTP deliveries, then retries the waiting events that are due, including those that were just
 /// unblocked, and continues the sweeps of resyncs.
 ///
-/// The errors are as for [`apply`](super::apply).
+/// The `budget` and the errors are as for [`apply`](super::apply).
 pub(crate) fn retry_waiting(
     tx: &Transaction<'_>,
     inbox: &Inbox,
     request: &RetryRequest,
     now: Millis,
+    budget: Duration,
 ) -> Result<ApplyResult> {
     let RetryRequest { ref completed, blocked_after, limit, .. } = *request;
     let forced_failure = request.forced_failure.as_deref();
@@ -115,10 +118,11 @@ pub(crate) fn retry_waiting(
     }
     let mut resume_due = |job: &mut ApplyJob<'_>| -> Result<()> {
         while dispositions.len() < limit
-            && !job.is_over_budget()
+            && job.result.spent_budget.is_none()
             && let Some(due) = job.next_to_retry()?
         {
             dispositions.push(job.resume(due, forced_failure)?);
+            job.result.spent_budget = job.has_spent(budget).then_some(budget);
         }
         Ok(())
     };

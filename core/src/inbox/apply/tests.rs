@@ -27,11 +27,13 @@ use crate::inbox::types::{
     HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
     RECHECK_INTERVAL, UnmatchedPolicy,
 };
+use crate::limits;
 use crate::maintenance;
 use crate::reports::statistics;
 use crate::sqlite::error::StoreError;
 use crate::sqlite::values::sql_seq;
 
+const BUDGET: Duration = limits::INBOX_TRANSACTION_TIME;
 const NOW: Millis = 1_790_000_000_000;
 
 struct Fixture {
@@ -66,7 +68,7 @@ fn retry_waiting(
 ) -> Result<ApplyResult> {
     let request =
         RetryRequest { completed: completed.to_vec(), blocked_after: Some(0), limit: 100, forced_failure: None };
-    ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None }.run(tx, inbox, now)
+    ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None }.run(tx, inbox, now, BUDGET)
 }
 
 fn sql(text: &str) -> HandlerAction {
@@ -113,7 +115,7 @@ impl Fixture {
 
     fn try_apply(&mut self, messages: Vec<InboundMessage>, blame: Option<&str>) -> Result<Vec<Disposition>> {
         let batch = self.batch(messages);
-        self.write(|tx, inbox, now| super::apply(tx, inbox, &batch, 0..batch.messages.len(), blame, now))
+        self.write(|tx, inbox, now| super::apply(tx, inbox, &batch, 0..batch.messages.len(), blame, now, BUDGET))
     }
 
     /// Advances the clock and retries the waiting events.
@@ -338,13 +340,13 @@ fn batch_after_a_gap_changes_nothing() {
     let mut fixture = Fixture::new(inbox_settings(&[("*", HandlerAction::Store)]));
     fixture.apply(vec![event(4, "a", 1)]);
     let after_a_gap = InboundBatch { previous_seq: 7, ..fixture.batch(vec![event(9, "a", 3)]) };
-    let refused = fixture.write(|tx, inbox, now| apply(tx, inbox, &after_a_gap, 0..1, None, now)).unwrap_err();
+    let refused = fixture.write(|tx, inbox, now| apply(tx, inbox, &after_a_gap, 0..1, None, now, BUDGET)).unwrap_err();
     assert!(matches!(&refused, StoreError::Conflict(message) if message.contains("is at sequence 4")), "{refused:?}");
     // Each part of a batch must continue from the previous part.
     let parts = InboundBatch { previous_seq: 4, ..fixture.batch(vec![event(7, "a", 2), event(9, "a", 3)]) };
-    assert!(fixture.write(|tx, inbox, now| apply(tx, inbox, &parts, 1..2, None, now)).is_err());
+    assert!(fixture.write(|tx, inbox, now| apply(tx, inbox, &parts, 1..2, None, now, BUDGET)).is_err());
     for part in [0..1, 1..2, 0..2] {
-        fixture.write(|tx, inbox, now| apply(tx, inbox, &parts, part, None, now)).unwrap();
+        fixture.write(|tx, inbox, now| apply(tx, inbox, &parts, part, None, now, BUDGET)).unwrap();
     }
     assert_eq!(
         (fixture.settled(), fixture.int("SELECT count(*) FROM inbox_events")),
@@ -360,7 +362,7 @@ fn dropped_messages_are_counted_only_without_a_filter() {
         let base = fixture.settled().unsigned_abs();
         let messages = vec![event(base + 4_001, "a", 1), event(base + 4_002, "a", 2), event(base + 4_006, "a", 3)];
         let batch = InboundBatch { is_unfiltered, ..fixture.batch(messages) };
-        fixture.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..3, None, now)).unwrap();
+        fixture.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..3, None, now, BUDGET)).unwrap();
         assert_eq!(fixture.int("SELECT missed FROM outboxd_inbox_position"), missed);
     }
 }
@@ -395,7 +397,7 @@ fn new_durable_skips_messages_whose_dedupe_record_expired() {
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(messages()) };
     let again = fixture.write(|tx, inbox, now| {
         session::reset(tx, inbox, &begin)?;
-        apply(tx, inbox, &batch, 0..4, None, now)
+        apply(tx, inbox, &batch, 0..4, None, now, BUDGET)
     });
     let expected = [Disposition::Duplicate, Disposition::Stored, Disposition::Duplicate, Disposition::Stored];
     assert_eq!(again.unwrap(), expected, "the second was an emptied dead letter and the last is new");
@@ -659,7 +661,7 @@ fn key_prefix_survives_removal_of_the_first_inbox() {
     let batch = InboundBatch { previous_seq: 0, ..fixture.batch(vec![event(1, "a", 1)]) };
     let again = fixture.write(|tx, inbox, now| {
         session::reset(tx, inbox, &begin)?;
-        apply(tx, inbox, &batch, 0..1, None, now)
+        apply(tx, inbox, &batch, 0..1, None, now, BUDGET)
     });
     assert_eq!(again.unwrap(), [Disposition::Duplicate]);
 }

@@ -1,6 +1,7 @@
 //! The write transactions of a consumer.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use rusqlite::Transaction;
 
@@ -42,13 +43,14 @@ pub enum Pace {
 }
 
 impl ConsumerJob {
-    /// Runs the job with capture suppressed. After an error, the caller must roll `tx` back.
-    pub fn run(&self, tx: &Transaction<'_>, inbox: &Inbox, now: Millis) -> Result<ApplyResult> {
+    /// Runs the job with capture suppressed, and begins no further event once it has worked for `budget`. After an error,
+    /// the caller must roll `tx` back.
+    pub fn run(&self, tx: &Transaction<'_>, inbox: &Inbox, now: Millis, budget: Duration) -> Result<ApplyResult> {
         let mut result = match &self.work {
             ConsumerWork::Apply { batch, range, forced_failure } => capture::inline::suppressed(tx, || {
-                apply::apply(tx, inbox, batch, range.clone(), forced_failure.as_deref(), now)
+                apply::apply(tx, inbox, batch, range.clone(), forced_failure.as_deref(), now, budget)
             })?,
-            ConsumerWork::Retry(request) => self.retry(tx, inbox, request, now)?,
+            ConsumerWork::Retry(request) => self.retry(tx, inbox, request, now, budget)?,
         };
         let exempt = replay::read_unreached(tx, &inbox.settings)?.map(|unreached| unreached.earlier_rows);
         let changes = &result.waiting_changes;
@@ -56,7 +58,14 @@ impl ConsumerJob {
         Ok(result)
     }
 
-    fn retry(&self, tx: &Transaction<'_>, inbox: &Inbox, request: &RetryRequest, now: Millis) -> Result<ApplyResult> {
+    fn retry(
+        &self,
+        tx: &Transaction<'_>,
+        inbox: &Inbox,
+        request: &RetryRequest,
+        now: Millis,
+        budget: Duration,
+    ) -> Result<ApplyResult> {
         let obstacles = Some(read_obstacles(tx, inbox)?);
         waiting::clamp_retry_times(tx, inbox.name(), now)?;
         if self.previous.is_none() {
@@ -64,7 +73,7 @@ impl ConsumerJob {
         }
         // Suppressing capture is a write, and a retry that finds nothing to do must not write.
         let result = match retries::has_work(tx, inbox, request, now)? {
-            true => capture::inline::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now))?,
+            true => capture::inline::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now, budget))?,
             false => ApplyResult::default(),
         };
         Ok(ApplyResult { obstacles, ..result })

@@ -18,6 +18,9 @@ use crate::sqlite::writes::pacer::Pacer;
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The same after a retry in which no event made progress.
 const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The same if that retry ran out of time, as a multiple of its budget. Failing handlers thus get the same share of the
+/// time with any budget.
+const IDLE_BUDGETS: u32 = 2;
 
 /// The maximum number of waiting events retried in one transaction.
 const RETRY_BATCH: usize = 256;
@@ -180,6 +183,9 @@ impl RetrySchedule {
         let made_progress =
             result.dispositions.iter().any(|disposition| !matches!(disposition, Disposition::Waiting(_)));
         let has_more = self.search.is_active() || result.blocked_after.is_some();
-        if made_progress || has_more { RETRY_INTERVAL } else { IDLE_RETRY_INTERVAL }
+        if made_progress || has_more {
+            return RETRY_INTERVAL;
+        }
+        result.spent_budget.map_or(IDLE_RETRY_INTERVAL, |budget| budget * IDLE_BUDGETS)
     }
 }

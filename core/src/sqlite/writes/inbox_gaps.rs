@@ -1,9 +1,11 @@
 //! Decides when the inboxes of a database leave the write lock free for a while.
 //!
-//! A writer that waits for the lock is invisible until it has committed, and SQLite's default busy handler retries only
-//! every 100 ms. An inbox with a backlog would win the lock again and again. It therefore leaves one [`LONG_PAUSE`] after
-//! [`LONG_PAUSE_INTERVAL`] of nearly continuous lock time. A pause after each transaction, as a
-//! [`Pacer`](super::pacer::Pacer) makes, would cost over half of its rate.
+//! While other processes [write often](Contention), transactions are short, and a waiting writer gets its turn after each.
+//!
+//! Otherwise that would cost a backlog half of its rate for nothing. But a writer that waits for the lock is invisible
+//! until it has committed, and SQLite's default busy handler retries only every 100 ms. An inbox with a backlog would win
+//! the lock again and again. It therefore leaves one [`LONG_PAUSE`] after [`LONG_PAUSE_INTERVAL`] of nearly continuous
+//! lock time.
 //!
 //! | the time between two transactions | what it takes off the lock time so far |
 //! |---|---|
@@ -14,7 +16,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use crate::sqlite::writes::pacer::{LONG_PAUSE, LONG_PAUSE_INTERVAL};
+use crate::sqlite::writes::contention::Contention;
+use crate::sqlite::writes::pacer::{self, LONG_PAUSE, LONG_PAUSE_INTERVAL};
 
 /// Whether more work is known to follow a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,15 +45,24 @@ pub struct InboxGaps {
 
 impl InboxGaps {
     /// Records a transaction that `held` the lock. `is_alone` says whether nobody else can be waiting for the lock, and
-    /// is only called if a gap is due. A gap that is skipped stays due.
-    pub fn record(&mut self, held: Range<Instant>, load: InboxLoad, is_alone: impl FnOnce() -> bool) {
+    /// is only called if a long gap is due. A gap that is skipped stays due.
+    pub fn record(
+        &mut self,
+        held: Range<Instant>,
+        load: InboxLoad,
+        contention: Contention,
+        is_alone: impl FnOnce() -> bool,
+    ) {
         let free = self.last_released.map_or(LONG_PAUSE, |released| held.start.saturating_duration_since(released));
         let relief = if free >= LONG_PAUSE { self.lock_time } else { free * load.weight_of_free_time() };
-        let lock_time = self.lock_time.saturating_sub(relief) + held.end.saturating_duration_since(held.start);
+        let hold_time = held.end.saturating_duration_since(held.start);
+        let lock_time = self.lock_time.saturating_sub(relief) + hold_time;
         self.lock_time = lock_time.min(LONG_PAUSE_INTERVAL);
         self.last_released = Some(held.end);
         if self.lock_time == LONG_PAUSE_INTERVAL && !is_alone() {
             self.gap_ends_at = Some(held.end + LONG_PAUSE);
+        } else if contention == Contention::Frequent {
+            self.gap_ends_at = Some(held.end + pacer::turn_after(hold_time));
         }
     }
 
@@ -83,7 +95,7 @@ mod tests {
         let mut began = Vec::new();
         while now < Duration::from_secs(60) {
             let end = now + held;
-            gaps.record(origin + now..origin + end, load, || is_alone_at(end));
+            gaps.record(origin + now..origin + end, load, Contention::Occasional, || is_alone_at(end));
             let gap = gaps.remaining(origin + end);
             if !gap.is_zero() {
                 assert_eq!(gap, LONG_PAUSE);
@@ -103,6 +115,19 @@ mod tests {
             assert!(4 * shared >= 3 * alone, "{held:?}: {shared} of {alone}");
             assert!(gaps.len() >= 60, "{held:?}: {gaps:?}");
             assert!(gaps.windows(2).all(|pair| pair[1] - pair[0] < ms(1_000)), "{held:?}: {gaps:?}");
+        }
+    }
+
+    #[test]
+    fn frequent_writer_gets_a_turn_after_each_transaction_and_no_long_gap_is_added() {
+        for (held, expected) in [(ms(1), ms(4)), (ms(13), ms(13)), (ms(40), ms(40)), (ms(300), LONG_PAUSE)] {
+            let mut gaps = InboxGaps::default();
+            let mut now = Instant::now();
+            for _ in 0..1_000 {
+                gaps.record(now..now + held, Backlog, Contention::Frequent, || false);
+                assert_eq!(gaps.remaining(now + held), expected, "{held:?}");
+                now += held + expected;
+            }
         }
     }
 

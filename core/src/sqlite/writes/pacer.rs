@@ -41,7 +41,7 @@ impl Pacer {
     /// long as the transaction.
     #[must_use]
     pub fn pause_after(&mut self, held: Duration) -> Duration {
-        let pause = held.max(longest_busy_sleep(held) + SCHEDULING_MARGIN);
+        let pause = turn_after(held);
         self.since_long_pause += held;
         if pause >= LONG_PAUSE || self.since_long_pause >= LONG_PAUSE_INTERVAL {
             self.since_long_pause = Duration::ZERO;
@@ -63,6 +63,12 @@ impl Pacer {
         }
         self.pause_after(held)
     }
+}
+
+/// Returns the pause in which a writer that has waited for up to `held` gets the lock.
+pub(super) fn turn_after(held: Duration) -> Duration {
+    let busy_sleep = longest_busy_sleep(held) + SCHEDULING_MARGIN;
+    held.max(busy_sleep).min(LONG_PAUSE)
 }
 
 /// Returns the longest sleep that the default busy handler can be in after it has waited for up to `waited`.

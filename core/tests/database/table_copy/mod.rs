@@ -33,6 +33,7 @@ use outboxd_core::inbox::types::{
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
 use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::limits::INBOX_TRANSACTION_TIME;
 use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
@@ -220,7 +221,9 @@ impl Receiver {
         // On a slow machine, a transaction ends before the batch does.
         while dispositions.len() < messages.len() {
             let range = dispositions.len()..messages.len();
-            dispositions.extend(self.write(|tx| apply::apply(tx, &self.inbox, &batch, range, None, self.now)));
+            dispositions.extend(
+                self.write(|tx| apply::apply(tx, &self.inbox, &batch, range, None, self.now, INBOX_TRANSACTION_TIME)),
+            );
         }
         dispositions
     }
@@ -232,7 +235,7 @@ impl Receiver {
         loop {
             let request = apply::retries::RetryRequest { blocked_after, limit: 100, ..Default::default() };
             let job = ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None };
-            let result = self.site.write(|tx| job.run(tx, &self.inbox, self.now));
+            let result = self.site.write(|tx| job.run(tx, &self.inbox, self.now, INBOX_TRANSACTION_TIME));
             blocked_after = result.blocked_after;
             if result.dispositions.is_empty() && !result.is_sweeping {
                 return;

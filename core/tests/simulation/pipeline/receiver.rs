@@ -269,7 +269,7 @@ impl Simulator {
             self.receiver.writes_to_fail -= 1;
             disk_full()
         } else {
-            self.inbox.write(|tx| job.run(tx, &self.receiver.inbox, now))
+            self.inbox.write(|tx| job.run(tx, &self.receiver.inbox, now, Duration::MAX))
         };
         if let (ConsumerWork::Apply { batch, range, .. }, Ok(result)) = (&job.work, &result) {
             for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {

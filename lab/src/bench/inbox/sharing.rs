@@ -1,4 +1,4 @@
-//! Measures what an inbox with a backlog loses by leaving gaps, and how long an occasional write waits for one.
+//! Measures what an inbox with a backlog loses by leaving gaps, and how long the application's writes wait for one.
 
 use std::time::{Duration, Instant};
 
@@ -9,16 +9,18 @@ use super::receiver;
 use crate::bench::drain::{DRAIN_TIMEOUT, drain_backlog, percent};
 use crate::bench::report::{format_rate, format_thousands};
 use crate::bench::{AGGREGATES, BenchContext, BenchFixture, median_of, millis, rate};
+use crate::checker::percentile;
 use crate::http::HttpClient;
 use crate::node::Node;
 use crate::{LabError, application, cannot, ensure, wait};
 
-/// The target rate beside another connection, as a fraction of the rate of an inbox that is alone.
+/// The target rate beside an idle connection or an occasional writer, as a fraction of the rate of an inbox that is alone.
 const TARGET_RATIO: f64 = 0.75;
+/// The target rate beside a steady writer, as a fraction of the rate beside an idle connection.
+const TARGET_STEADY_RATIO: f64 = 0.40;
 const TARGET_WAIT: Duration = Duration::from_secs(1);
+const TARGET_STEADY_P90: Duration = Duration::from_millis(100);
 
-/// The time between two writes. The daemon forgets another writer after one second.
-const WRITE_INTERVAL: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handler that lacks an index, and takes a millisecond or two.
@@ -35,11 +37,26 @@ enum Neighbor {
     None,
     IdleConnection,
     OccasionalWriter,
+    SteadyWriter,
+}
+
+impl Neighbor {
+    const ALL: [Self; 4] = [Self::None, Self::IdleConnection, Self::OccasionalWriter, Self::SteadyWriter];
+
+    /// Returns the time between two writes. The daemon forgets another writer after one second.
+    fn write_interval(self) -> Option<Duration> {
+        match self {
+            Self::None | Self::IdleConnection => None,
+            Self::OccasionalWriter => Some(Duration::from_millis(1_500)),
+            Self::SteadyWriter => Some(Duration::from_millis(50)),
+        }
+    }
 }
 
 struct Run {
     per_second: f64,
-    longest_write: Duration,
+    /// How long each write of the neighbor took.
+    writes: Vec<Duration>,
 }
 
 pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
@@ -63,37 +80,52 @@ fn compare_handler(
     let mut fixture = ctx.fixture("inbox-sharing")?;
     fixture.fill(events, AGGREGATES)?;
     drain_backlog(&mut fixture)?;
-    let mut rounds = Vec::new();
+    let mut runs = Neighbor::ALL.map(|_| Vec::new());
     for round in 0..ctx.options.rounds.max(1) {
-        let run = |neighbor: Neighbor| {
+        for (neighbor, runs) in Neighbor::ALL.into_iter().zip(&mut runs) {
             let node = prepare(ctx, &fixture, &format!("{neighbor:?}-{round}"), handler)?;
-            catch_up(node, events, neighbor)
-        };
-        rounds.push([run(Neighbor::None)?, run(Neighbor::IdleConnection)?, run(Neighbor::OccasionalWriter)?]);
+            runs.push(catch_up(node, events, neighbor)?);
+        }
     }
-    let [alone, connected, writing] = [0, 1, 2].map(|index| median_of(&rounds, |runs| runs[index].per_second));
-    let longest_write = rounds.iter().map(|[.., writing]| writing.longest_write).max().unwrap_or_default();
+    Ok(report(ctx, events, &runs))
+}
+
+/// Prints the results of the runs beside each of [`Neighbor::ALL`], and returns them as JSON.
+fn report(ctx: &BenchContext<'_>, events: usize, runs: &[Vec<Run>; 4]) -> Value {
+    let [alone, connected, writing, steady] = runs.each_ref().map(|runs| median_of(runs, |run| run.per_second));
+    let [.., occasional_writes, steady_writes] = runs.each_ref().map(|runs| sorted_writes(runs));
+    let longest_write = occasional_writes.last().max(steady_writes.last()).copied().unwrap_or_default();
+    let steady_p90 = percentile(&steady_writes, 0.9);
     ctx.row("alone with its file", &format_rate(alone), "");
     ctx.row("beside an idle connection", &format_rate(connected), "");
-    ctx.row("beside a write every 1.5 s", &format_rate(writing), &format!("{} of alone", percent(writing / alone)));
-    ctx.target_row(
-        "idle connection / alone",
-        &percent(connected / alone),
-        "at least 75 %",
-        connected / alone >= TARGET_RATIO,
-    );
-    ctx.target_row(
-        "longest write",
-        &format!("{:.0} ms", millis(longest_write)),
-        "at most 1 s",
-        longest_write <= TARGET_WAIT,
-    );
-    Ok(json!({
+    ctx.row("beside a write every 1.5 s", &format_rate(writing), "");
+    ctx.row("beside 20 writes a second", &format_rate(steady), "");
+    for (name, ratio, target) in [
+        ("idle connection / alone", connected / alone, TARGET_RATIO),
+        ("write every 1.5 s / alone", writing / alone, TARGET_RATIO),
+        ("20 writes a second / idle", steady / connected, TARGET_STEADY_RATIO),
+    ] {
+        ctx.target_row(name, &percent(ratio), &format!("at least {}", percent(target)), ratio >= target);
+    }
+    for (name, time, target) in
+        [("20 writes a second, p90", steady_p90, TARGET_STEADY_P90), ("longest write", longest_write, TARGET_WAIT)]
+    {
+        let target_text = format!("at most {:.0} ms", millis(target));
+        ctx.target_row(name, &format!("{:.0} ms", millis(time)), &target_text, time <= target);
+    }
+    json!({
         "events": events,
-        "events_per_second": { "alone": alone, "connected": connected, "writing": writing },
-        "ratio_to_alone": { "connected": connected / alone, "writing": writing / alone },
+        "events_per_second": { "alone": alone, "connected": connected, "writing": writing, "steady": steady },
+        "ratio_to_alone": { "connected": connected / alone, "writing": writing / alone, "steady": steady / alone },
+        "steady_write_p90_ms": millis(steady_p90),
         "longest_write_ms": millis(longest_write),
-    }))
+    })
+}
+
+fn sorted_writes(runs: &[Run]) -> Vec<Duration> {
+    let mut writes = Vec::from_iter(runs.iter().flat_map(|run| &run.writes).copied());
+    writes.sort_unstable();
+    writes
 }
 
 fn prepare(
@@ -120,14 +152,15 @@ fn catch_up(mut node: Node, events: usize, neighbor: Neighbor) -> Result<Run, La
     })?;
     let start = Instant::now();
     let mut write_at = start;
-    let mut longest_write = Duration::ZERO;
+    let mut writes = Vec::new();
     wait::until("all events to be applied", DRAIN_TIMEOUT, || {
         if let Some(connection) = &connection
-            && neighbor == Neighbor::OccasionalWriter
-            && write_at <= Instant::now()
+            && let Some(interval) = neighbor.write_interval()
+            && write_at < Instant::now() + POLL_INTERVAL
         {
-            longest_write = longest_write.max(time_write(connection)?);
-            write_at = Instant::now() + WRITE_INTERVAL;
+            std::thread::sleep(write_at.saturating_duration_since(Instant::now()));
+            writes.push(time_write(connection)?);
+            write_at = Instant::now() + interval;
         }
         std::thread::sleep(POLL_INTERVAL);
         let applied = applied(&mut http)?;
@@ -135,7 +168,7 @@ fn catch_up(mut node: Node, events: usize, neighbor: Neighbor) -> Result<Run, La
     })?;
     let per_second = rate(events.saturating_sub(first).max(1), start.elapsed());
     node.stop_cleanly()?;
-    Ok(Run { per_second, longest_write })
+    Ok(Run { per_second, writes })
 }
 
 fn time_write(connection: &Connection) -> Result<Duration, LabError> {

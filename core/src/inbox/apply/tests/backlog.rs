@@ -47,7 +47,7 @@ impl Rig {
                 match effect {
                     ConsumerEffect::Write(job) => {
                         let tx = self.db.conn.transaction().unwrap();
-                        let result = job.run(&tx, &self.db.inbox, self.db.now).unwrap();
+                        let result = job.run(&tx, &self.db.inbox, self.db.now, BUDGET).unwrap();
                         tx.commit().unwrap();
                         inputs.push_back(ConsumerInput::Written(Ok(result)));
                     }

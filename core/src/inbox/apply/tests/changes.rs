@@ -128,7 +128,7 @@ fn result_names_the_unmatched_types_and_the_first_stale_event() {
     let mut fixture = Fixture::new(inbox_settings(&[("asset.*", sql("DELETE FROM stock"))]));
     let unmatched = |seq| named(seq, "o", "order.placed", "o", 1);
     let batch = fixture.batch(vec![unmatched(1), event(2, "a", 1), event(3, "a", 2), unmatched(4)]);
-    let result = apply(&fixture.conn.transaction().unwrap(), &fixture.inbox, &batch, 0..4, None, NOW).unwrap();
+    let result = apply(&fixture.conn.transaction().unwrap(), &fixture.inbox, &batch, 0..4, None, NOW, BUDGET).unwrap();
     assert_eq!(Vec::from_iter(result.unmatched_types), ["order.placed"]);
     assert_eq!(result.first_stale, Some(StaleEvent { event_type: "asset.updated".into(), event_id: "e-a-1".into() }));
 }
@@ -172,7 +172,7 @@ impl OldStream {
             InboundBatch { stream_created: "t1".into(), previous_seq, messages: messages.into(), ..Default::default() };
         let tx = conn.transaction().unwrap();
         session::write_progress(&tx, inbox, start).unwrap();
-        let result = apply(&tx, inbox, &batch, range, None, NOW).unwrap();
+        let result = apply(&tx, inbox, &batch, range, None, NOW, BUDGET).unwrap();
         tx.commit().unwrap();
         (self.0.text("SELECT coalesce(group_concat(n, ''), '') FROM stock"), result.expired)
     }
@@ -254,7 +254,7 @@ impl Fixture {
         let start = OldStream::start(0, StartPolicy::default());
         let dispositions = self.write(|tx, inbox, now| {
             session::write_progress(tx, inbox, &start)?;
-            apply(tx, inbox, &batch, 0..batch.messages.len(), None, now)
+            apply(tx, inbox, &batch, 0..batch.messages.len(), None, now, BUDGET)
         });
         dispositions.unwrap()
     }

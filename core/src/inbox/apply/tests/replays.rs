@@ -74,7 +74,7 @@ impl Fixture {
     fn deliver(&mut self, previous_seq: u64, messages: &[InboundMessage]) -> Result<ApplyResult> {
         let batch = InboundBatch { previous_seq, is_unfiltered: true, ..self.batch(messages.to_vec()) };
         let tx = self.conn.transaction().unwrap();
-        let result = apply(&tx, &self.inbox, &batch, 0..messages.len(), None, self.now)?;
+        let result = apply(&tx, &self.inbox, &batch, 0..messages.len(), None, self.now, BUDGET)?;
         tx.commit().unwrap();
         Ok(result)
     }

@@ -172,7 +172,7 @@ impl Site {
             backlog,
             messages: Arc::new(messages),
         };
-        self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now))
+        self.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), None, now, BUDGET))
     }
 
     /// Runs one session.
@@ -374,7 +374,7 @@ fn batch_behind_a_refused_one_is_refused_and_a_batch_behind_a_redelivery_is_not(
             previous_stored_at: Some(site.stream.messages[1].stored_at),
             ..site.db.batch(site.stream.messages[2..].to_vec())
         };
-        let result = site.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..1, None, now));
+        let result = site.db.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..1, None, now, BUDGET));
         assert_eq!(matches!(result, Err(StoreError::Conflict(_))), is_rolled_back, "{result:?}");
         assert_eq!(site.consume(), if is_rolled_back { "xy" } else { "" });
     }
