@@ -69,6 +69,8 @@ pub enum ConsumerMsg {
     ReadReplay(RpcReplyPort<Result<Option<Replay>, String>>),
     /// See [`DeliverySink::resume_replay`].
     ResumeReplay(Option<Interruption>, RpcReplyPort<Result<Option<Replay>, String>>),
+    /// A session is about to deliver the batches of a replay.
+    ReplayResumed,
     /// See [`DeliverySink::report_loss`].
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
@@ -149,10 +151,12 @@ impl Actor for Consumer {
             ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(progress, reply),
             ConsumerMsg::ReadReplay(reply) => state.read_replay(reply),
             ConsumerMsg::ResumeReplay(obstacle, reply) => state.resume_replay(obstacle, reply),
+            ConsumerMsg::ReplayResumed => state.hold_replay(),
             ConsumerMsg::StreamLoss => state.record_loss(),
             ConsumerMsg::Reconfigure(inbox) => state.reconfigure(inbox),
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
         }
+        state.release_replay();
         state.start_deliveries();
         state.notify_if_drained();
         state.heartbeat.set_idle();
@@ -173,6 +177,7 @@ impl ConsumerState {
             now: self.args.context.clock.now(),
             monotonic: self.started.elapsed(),
             has_http_handler: self.args.inbox.has_http_handler(),
+            is_replay_waiting: self.http.is_replay_waiting(),
         };
         for effect in self.machine.step(input, environment) {
             match effect {

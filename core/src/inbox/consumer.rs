@@ -103,6 +103,8 @@ pub struct ConsumerEnv {
     /// A monotonic clock with any origin.
     pub monotonic: Duration,
     pub has_http_handler: bool,
+    /// Whether a replay waits for HTTP requests that began before it. No batch is begun until their results are committed.
+    pub is_replay_waiting: bool,
 }
 
 /// What the consumer is doing.
@@ -231,7 +233,8 @@ impl<R> ConsumerStateMachine<R> {
         if is_stopped && self.completed.is_empty() {
             return;
         }
-        let has_batch = !self.queue.is_empty() && !self.is_full() && !is_stopped;
+        let takes_batches = !self.is_full() && !is_stopped && !environment.is_replay_waiting;
+        let has_batch = takes_batches && !self.queue.is_empty();
         let can_record = !self.completed.is_empty() && self.retries.can_record_deliveries(has_batch, environment);
         if self.retries.is_due(environment) || can_record {
             let max_events = if is_stopped { self.completed.len() } else { usize::MAX };

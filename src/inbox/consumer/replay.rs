@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ractor::RpcReplyPort;
 
-use super::ConsumerState;
+use super::{ConsumerMsg, ConsumerState};
 use crate::database::writer::JobKind;
 use outboxd_core::inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
 use outboxd_core::sqlite::error::{Result, chain};
@@ -46,8 +46,13 @@ impl ConsumerState {
                 resumed => Ok(resumed),
             }
         };
+        let myself = self.myself.clone();
         tokio::spawn(async move {
             let resumed: Result<Option<Replay>> = resume.await;
+            if matches!(resumed, Ok(Some(_))) {
+                // This precedes the reply, and therefore the session's first batch.
+                let _ = myself.cast(ConsumerMsg::ReplayResumed);
+            }
             let _ = reply.send(resumed.map_err(|error| chain(&error)));
         });
     }

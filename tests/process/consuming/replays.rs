@@ -1,6 +1,7 @@
 //! Tests of `inbox replay`.
 
 mod months;
+mod requests;
 
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use outboxd_lab::node::Node;

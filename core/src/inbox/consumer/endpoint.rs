@@ -210,6 +210,11 @@ impl EndpointState {
         self.in_flight.contains_key(&event)
     }
 
+    /// Returns the events that are in flight.
+    pub fn in_flight(&self) -> impl Iterator<Item = i64> {
+        self.in_flight.keys().copied()
+    }
+
     /// Returns whether no delivery is in flight.
     pub fn is_idle(&self) -> bool {
         self.in_flight.is_empty()

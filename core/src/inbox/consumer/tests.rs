@@ -29,7 +29,8 @@ impl Fixture {
 
     /// Handles an input, and describes the effects.
     fn step(&mut self, input: Input) -> String {
-        let environment = ConsumerEnv { now: NOW, monotonic: self.monotonic, has_http_handler: false };
+        let environment =
+            ConsumerEnv { now: NOW, monotonic: self.monotonic, has_http_handler: false, is_replay_waiting: false };
         let effects = self.machine.step(input, environment);
         Vec::from_iter(effects.iter().map(describe)).join(", ")
     }
