@@ -1,7 +1,10 @@
 //! A message received from a stream, before anything is known about its contents.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 
+use crate::event::envelope::cloudevent::decode_header;
 use crate::limits;
 
 /// The headers of an inbound message in their original order, stored in a single buffer.
@@ -42,6 +45,12 @@ impl InboundHeaders {
     /// Returns the value of the first header with this name, ignoring ASCII case.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+    }
+
+    /// Returns the name of the tenant that has sent the message.
+    pub(crate) fn tenant(&self) -> Option<Cow<'_, str>> {
+        let raw = self.get("Outboxd-Tenant")?;
+        Some(decode_header(raw).unwrap_or(raw.into()))
     }
 
     /// Returns whether a header has exactly this name.

@@ -125,7 +125,7 @@ pub(in crate::cli) struct ReplayOptions {
     /// Events of this aggregate, such as order/7
     #[arg(long, value_name = "TYPE/ID")]
     pub(super) aggregate: Option<String>,
-    /// Events of this sender
+    /// Events of this sender. For the name of a tenant, the dry run prints its source
     #[arg(long, value_name = "SOURCE")]
     pub(super) source: Option<String>,
     /// Events whose own time and whose time in the stream are both at or after TIME: a UTC timestamp, an age such as

@@ -124,6 +124,10 @@ fn preview(
             preview.add(&history.read_page().await?)?;
             progress.advance(before - history.remaining());
         }
+        let mut unconfirmed = preview.sequences_to_confirm();
+        while !unconfirmed.is_empty() {
+            preview.confirm(&history.read_skipped(&mut unconfirmed).await?);
+        }
         Ok(preview.finish(history.head(context::now()))?)
     })
 }

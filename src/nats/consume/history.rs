@@ -1,5 +1,6 @@
 //! Reads the messages that an inbox has passed, for the preview of a replay. Leaves its consumer alone.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::nats::api::{RequestError, StreamInfo};
@@ -36,6 +37,8 @@ impl From<RequestError> for HistoryError {
 pub(crate) struct InboxHistory {
     reader: StreamReader,
     settings: Arc<PullSettings>,
+    /// The messages before this sequence have been skipped.
+    first: u64,
     next: u64,
     last: u64,
     /// Whether a daemon is pulling with a narrower filter than the settings have.
@@ -74,6 +77,7 @@ impl Inspector {
         Ok(InboxHistory {
             reader: reader.with_payloads(),
             settings,
+            first: next,
             next,
             last: recorded.position.acked_seq,
             is_pulled_with_old_filter,
@@ -102,7 +106,20 @@ impl InboxHistory {
                 _ => high = middle,
             }
         }
+        self.first = self.next;
         Ok(())
+    }
+
+    /// Reads a page of the skipped messages, from the first of the `wanted` sequences on. Removes the sequences that it
+    /// has covered, and those that were not skipped.
+    pub(crate) async fn read_skipped(&self, wanted: &mut BTreeSet<u64>) -> Result<Vec<InboundMessage>, HistoryError> {
+        let mut messages = Vec::new();
+        wanted.retain(|seq| *seq < self.first);
+        if let (Some(&first), Some(&last)) = (wanted.first(), wanted.last()) {
+            let next = self.reader.page(first..=last, |entry| messages.push(entry.message)).await?;
+            *wanted = wanted.split_off(&next);
+        }
+        Ok(messages)
     }
 
     /// Reads the next sequences, and returns their messages that match the inbox's filter, in order.

@@ -281,6 +281,35 @@ fn refusal_changes_nothing_and_its_advice_works() {
 }
 
 #[test]
+fn older_dead_letter_does_not_prevent_a_replay_with_from_after_an_old_loss() {
+    let world = World::new();
+    let mut node = billing(&world, |_| ());
+    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1);
+    set_handler(&mut node, "order.*", "INSERT INTO effects (event_id) VALUES (nullif(:event_id, 'a1'))");
+    node.start().expect("start daemon");
+    publish(&world, &["z1"]);
+    await_effects(&node, "z1");
+    node.stop(s(20)).expect("stop daemon");
+    world.client().delete_stream("EVENTS").expect("delete stream");
+    world.client().create_stream("EVENTS", &["events.>"], |_| ()).expect("create stream");
+    node.start().expect("start daemon");
+    publish(&world, &["a1", "b1"]);
+    await_effects(&node, "z1 b1");
+
+    let now = "SELECT strftime('%Y-%m-%dT%H:%M:%fZ', 'now', '+0.001 seconds')";
+    let from = query_column(&node, now).remove(0);
+    await_eq("a later millisecond", true, s(5), || query_column(&node, now)[0] > from);
+    publish(&world, &["a2", "b2"]);
+    await_effects(&node, "z1 b1 b2");
+    let replay = format!("inbox replay --from {from} --again --dry-run");
+    let report = run_json(&node, &replay);
+    assert_eq!((&report["events"], &report["held_aggregates"]), (&2.into(), &1.into()), "{report:#}");
+
+    delete_message(&world, 1);
+    assert_contains(&run_expecting(&node, &replay, 1), &["no place in the stream's order"]);
+}
+
+#[test]
 fn one_of_several_inboxes_gets_the_history_of_added_subjects() {
     let inboxes = |filter: &str| {
         let inbox = |durable: &str, filter: &str| {

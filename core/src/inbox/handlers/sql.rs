@@ -10,7 +10,6 @@ mod mismatch;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
-use crate::event::envelope::cloudevent::decode_header;
 use crate::inbound::identity::InboundEvent;
 use crate::inbound::parameters::{parameter_problem, parameter_value};
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
@@ -252,8 +251,7 @@ impl Handler for SqlHandler {
     ) -> Result<Disposition, HandlerError> {
         let before = tx.total_changes();
         let mut writes = false;
-        let header = context.message.headers.get("Outboxd-Tenant");
-        let tenant = header.map(|raw| decode_header(raw).unwrap_or(raw.into()));
+        let tenant = context.message.headers.tenant();
         for statement in &self.statements {
             let explain = |cause| explain(tx, statement, cause);
             let mut prepared = tx.prepare_cached(&statement.sql).map_err(explain)?;

@@ -191,9 +191,11 @@ impl Passed {
         }
     }
 
-    /// Returns whether the consumer has read another stream before this one, or an end that this one has lost.
-    pub(crate) fn has_seen_loss(&self, stream_created: &str) -> bool {
-        self.ranges.iter().any(|range| range.stream_created != stream_created || range.is_rolled_back)
+    /// Returns the time of the last message that the consumer has read in another stream, or in an end that this one has
+    /// lost.
+    pub(crate) fn lost_until(&self, stream_created: &str) -> Option<Millis> {
+        let lost = self.ranges.iter().filter(|range| range.stream_created != stream_created || range.is_rolled_back);
+        lost.map(|range| millis(range.last)).max()
     }
 
     /// Records that the consumer has passed a stream up to `last`, along the current trail.

@@ -6,13 +6,14 @@ use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
-use outboxd_core::event::time;
+use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::commands::replay::preview::{
-    Forecast, HandlerForecast, ReplayPlan, SideEffect, SourceForecast,
+    Forecast, HandlerForecast, LostPeriod, ReplayPlan, SideEffect, SourceForecast,
 };
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
 use outboxd_core::suggest;
+use outboxd_core::suggestion::shell;
 
 #[derive(Serialize)]
 pub(super) struct ReplayReport {
@@ -66,7 +67,7 @@ fn warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
 }
 
 fn selection_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
-    let Forecast { sources, late_events, .. } = &plan.forecast;
+    let Forecast { sources, late_events, before_inbox_events, .. } = &plan.forecast;
     let mut warnings = Vec::new();
     let period = if selection.from.is_some() { " since --from" } else { "" };
     if plan.order.is_none() {
@@ -75,17 +76,37 @@ fn selection_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
     for pattern in &plan.unmatched_patterns {
         warnings.push(format!("--type {pattern:?} matches no event that the inbox has read{period}"));
     }
+    if !plan.tenant_sources.is_empty() {
+        let options = Vec::from_iter(plan.tenant_sources.iter().map(|source| shell::option("--source", source)));
+        warnings.push(format!("--source has the name of a tenant; select its events with {}", options.join(" or ")));
+    }
     if selection.aggregate.is_some() && sources.len() > 1 {
         warnings.push("several sources have an aggregate of this type and id; select one of them with --source".into());
     }
     if *late_events > 0 && selection.is_again {
         warnings.push(format!(
-            "--from leaves out {} that arrived later, because their own time is earlier; keep their effects, or \
-             choose an earlier --from",
-            count(*late_events, "applied event")
+            "--from leaves out {} that arrived later, because their own time is earlier; keep their effects, or run one \
+             replay per --source, in which only the late senders begin earlier: {}",
+            count(*late_events, "applied event"),
+            describe_late_sources(plan)
+        ));
+    }
+    if let Some(from) = plan.after_beginning {
+        warnings.push(format!(
+            "--from includes {} that may be from before the inbox began, so another program may have applied them; to \
+             leave them out, use --from {}, or one replay per --source",
+            count(*before_inbox_events, "event"),
+            time::rfc3339(from)
         ));
     }
     warnings
+}
+
+fn describe_late_sources(plan: &ReplayPlan) -> String {
+    let describe = |(source, from): (&String, &Millis)| {
+        format!("{} --from {}", shell::option("--source", source), time::rfc3339(*from))
+    };
+    Vec::from_iter(plan.late_sources.iter().map(describe)).join(", ")
 }
 
 fn order_warnings(forecast: &Forecast) -> Vec<String> {
@@ -137,18 +158,26 @@ fn repeat_warnings(plan: &ReplayPlan) -> Vec<String> {
              were erased, have their senders refill the stream first",
             count(*missing_events, "event")
         ));
-    } else if plan.may_lack_lost_events {
-        warnings.push(
-            "the stream was replaced or has lost messages since this inbox began, and a replay brings back only the \
-             events that it has now; remove no effects of others"
-                .into(),
-        );
+    } else if let Some(period) = plan.lost_period {
+        warnings.push(describe_lost_period(period));
     }
     warnings.extend(describe_stream_head(plan));
     if skipped.classic > 0 {
         warnings.push("the events that another program has recorded are left out, so keep their effects".into());
     }
     warnings
+}
+
+fn describe_lost_period(LostPeriod { complete_from, refilled_from }: LostPeriod) -> String {
+    let mut warning = format!(
+        "the stream was replaced or has lost messages since this inbox began, and a replay brings back only the events \
+         that it has now; use --from {} and remove only the effects of the events since then",
+        time::rfc3339(complete_from)
+    );
+    if let Some(from) = refilled_from.map(time::rfc3339) {
+        warning += &format!(". If every sender has refilled it back to {from}, you can use that time instead");
+    }
+    warning
 }
 
 fn describe_stream_head(plan: &ReplayPlan) -> Option<String> {
@@ -178,7 +207,10 @@ fn describe_repeat(handler: &HandlerForecast) -> Option<String> {
 
 /// Names the sources if there are several.
 fn describe_sources(sources: &[SourceForecast], events: u64) -> Option<String> {
-    let describe = |SourceForecast { source, events }: &SourceForecast| format!("{events} from {source:?}");
+    let describe = |SourceForecast { source, tenant, events }: &SourceForecast| match tenant {
+        Some(tenant) => format!("{events} from {source:?} (tenant {tenant:?})"),
+        None => format!("{events} from {source:?}"),
+    };
     let mut parts = Vec::from_iter(sources.iter().map(describe));
     let others = events - sources.iter().map(|source| source.events).sum::<u64>();
     if others > 0 {

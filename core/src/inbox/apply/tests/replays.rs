@@ -1,5 +1,6 @@
 //! Tests for replays. The process tests cover their sessions.
 
+mod advice;
 mod waiting;
 
 use super::*;
@@ -625,8 +626,9 @@ fn preview_counts_the_events_of_a_late_sender_but_not_a_second_copy() {
     let mut fixture = having_read(&stream[..1], "*", RECORD);
     fixture.now += 20 * MINUTE;
     fixture.apply(stream[1..].to_vec());
-    let forecast = fixture.preview(&stream, Selection { from: Some(NOW + 65 * MINUTE), ..again() }).unwrap().forecast;
-    assert_eq!((forecast.events, forecast.late_events), (1, 1));
+    let plan = fixture.preview(&stream, Selection { from: Some(NOW + 65 * MINUTE), ..again() }).unwrap();
+    assert_eq!((plan.forecast.events, plan.forecast.late_events), (1, 1));
+    assert_eq!(Vec::from_iter(plan.late_sources), [("plant".to_owned(), NOW)]);
 }
 
 #[test]
@@ -672,10 +674,10 @@ fn earlier_stream_is_reported_once_the_records_cannot_show_that_it_was_refilled(
         if is_pruned {
             fixture.prune(fixture.now + 1);
         }
-        assert_eq!(fixture.preview(&stream, again()).unwrap().may_lack_lost_events, is_replaced && is_pruned);
+        assert_eq!(fixture.preview(&stream, again()).unwrap().lost_period.is_some(), is_replaced && is_pruned);
         // The loss is still known after the durable has been renamed.
         fixture.change(|settings| settings.durable = "hub2".into());
         fixture.reset(|_| ());
-        assert_eq!(fixture.preview(&stream, again()).unwrap().may_lack_lost_events, is_replaced && is_pruned);
+        assert_eq!(fixture.preview(&stream, again()).unwrap().lost_period.is_some(), is_replaced && is_pruned);
     }
 }

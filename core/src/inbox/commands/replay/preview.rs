@@ -1,6 +1,7 @@
 //! Finds out what a replay would do, and whether it has to be refused. Only reads.
 //!
-//! The caller passes the stream's messages up to the position to a [`Preview`], in order.
+//! The caller passes the stream's messages up to the position to a [`Preview`], in order. If it has skipped the beginning
+//! of the stream, it then passes the messages of [`Preview::sequences_to_confirm`].
 
 mod coverage;
 mod forecast;
@@ -15,12 +16,12 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::{ReplayOrder, check_deliveries, check_inbox, digest_for};
-use crate::event::Millis;
+use crate::event::{Millis, time};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::apply::evidence::Evidence;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::sql;
-use crate::inbox::rules::admission::{self, Admission, Arrival, ReplayFacts, SkipReason};
+use crate::inbox::rules::admission::{self, Admission, Arrival, Record, ReplayFacts, SkipReason};
 use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::passed::{self, Prehistory};
@@ -70,12 +71,27 @@ pub struct ReplayPlan {
     pub is_expiring: bool,
     /// A value of `--from` for which both of these are false.
     pub safe_from: Millis,
-    /// Whether the stream has lost messages that the inbox had read, and the records cannot show that they are back.
-    pub may_lack_lost_events: bool,
+    /// Set if the stream has lost messages with selected events, and the records cannot show that they are back.
+    pub lost_period: Option<LostPeriod>,
+    /// The time of the earliest late event of a few sources.
+    pub late_sources: BTreeMap<String, Millis>,
+    /// The sources of the tenants whose name was given as `--source`.
+    pub tenant_sources: BTreeSet<String>,
+    /// A value of `--from` that leaves out the events from before the inbox began, if any would run.
+    pub after_beginning: Option<Millis>,
     /// The patterns of `--type` that match no event.
     pub unmatched_patterns: Vec<String>,
     /// A few types of the selected events for which no handler is configured.
     pub unhandled_types: BTreeSet<String>,
+}
+
+/// The time for which a stream may lack events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LostPeriod {
+    /// A value of `--from` that leaves out every event that may be missing.
+    pub complete_from: Millis,
+    /// The time of the earliest event that would run, if it is from the period and has therefore been refilled.
+    pub refilled_from: Option<Millis>,
 }
 
 /// Some events, and the range of their times.
@@ -120,7 +136,8 @@ pub struct Preview<'a> {
     selection: Selection,
     progress: Progress,
     prehistory: Prehistory,
-    has_seen_loss: bool,
+    /// See [`lost_until`].
+    lost_until: Option<Millis>,
     records: RecordSummary,
     /// The outbox may have forgotten the events that were emitted before this time.
     emitted_since: Option<Millis>,
@@ -171,7 +188,7 @@ impl<'a> Preview<'a> {
             coverage: Coverage::new(&selection),
             selection,
             prehistory: passed.prehistory(&position.stream_created, settings.is_only_new),
-            has_seen_loss: has_seen_loss(&snapshot, inbox, &position)?,
+            lost_until: lost_until(&snapshot, inbox, &position)?,
             emitted_since: (!retention.is_zero()).then(|| now.saturating_sub(millis(retention))),
             placement: Placement::new(index::read_rows(&snapshot, inbox.name())?, position.acked_seq),
             progress: Progress { position, passed },
@@ -210,7 +227,7 @@ impl<'a> Preview<'a> {
             let identified = identify(message);
             self.placement.on_message(message.stream_seq, || identified.as_ref().ok().map(Fingerprint::of));
             let Ok(event) = identified else { continue };
-            self.coverage.on_event(&event);
+            self.coverage.on_event(message, &event);
             let is_selected = self.selection.contains(message, &event);
             if is_selected {
                 self.first_selected.get_or_insert(message.stream_seq);
@@ -225,7 +242,10 @@ impl<'a> Preview<'a> {
                 self.recorded_events += u64::from(records.contains(&self.inbox.dedupe_key(&event))?);
             }
             if !is_selected {
-                self.forecast.late_events += u64::from(is_late);
+                if is_late {
+                    self.forecast.late_events += 1;
+                    self.coverage.on_late(message, &event);
+                }
                 self.add_left_out(&records, &event)?;
                 continue;
             }
@@ -239,6 +259,18 @@ impl<'a> Preview<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the sequences of the waiting events whose place in the stream is still in doubt.
+    pub fn sequences_to_confirm(&self) -> BTreeSet<u64> {
+        if self.lost_until.is_some() { self.placement.unconfirmed_sequences() } else { BTreeSet::new() }
+    }
+
+    /// Compares the waiting events with messages from before those that were [added](Self::add).
+    pub fn confirm(&mut self, messages: &[InboundMessage]) {
+        for message in messages {
+            self.placement.on_message(message.stream_seq, || Fingerprint::of_message(message));
+        }
     }
 
     /// Returns whether the operator means to remove effects of any age.
@@ -260,7 +292,7 @@ impl<'a> Preview<'a> {
         self.first_run_at.get_or_insert(passed::millis(MessageMarker::of(message)));
         self.forecast.dead_letters += u64::from(facts.is_dead_letter);
         self.forecast.waiting_events += u64::from(facts.is_waiting);
-        self.coverage.on_run(event);
+        self.coverage.on_run(message, event);
         self.placement.on_run(event);
         let at = event_time(message);
         self.running.add(at);
@@ -276,10 +308,10 @@ impl<'a> Preview<'a> {
             aggregate.is_unordered |= version < aggregate.highest_version;
             aggregate.highest_version = aggregate.highest_version.max(version);
         }
-        if self.selection.from.is_some() {
-            return;
-        }
-        if self.prehistory.contains(message.stream_seq, at) {
+        // With `--from`, the operator has said where to begin, and is only warned of events that are new to the inbox.
+        let is_known = facts.record != Record::None || facts.is_dead_letter || facts.is_waiting;
+        let is_exempt = self.selection.from.is_some() && is_known;
+        if !is_exempt && self.prehistory.contains(message.stream_seq, at) {
             self.before_inbox.add(at);
         }
     }
@@ -318,8 +350,7 @@ impl<'a> Preview<'a> {
             check_deliveries(self.conn, self.inbox, &self.selection, first.saturating_sub(1))?;
         }
         let forecast = self.complete_forecast()?;
-        let has_all_records = self.records.pruned_until.is_none_or(|until| until == 0);
-        let can_count_missing = self.needs_everything() && has_all_records;
+        let lost_period = self.lost_period();
         let handlers = digest_for(self.inbox, &self.selection);
         let position = self.progress.position;
         let may_lack_history = self.selection.from.is_some_and(|from| head.may_have_removed(from));
@@ -347,10 +378,25 @@ impl<'a> Preview<'a> {
             may_lack_history,
             is_expiring: self.first_run_at.is_some_and(|stored_at| head.removes_soon(stored_at)),
             safe_from: head.safe_from(),
-            may_lack_lost_events: self.has_seen_loss && !can_count_missing,
+            lost_period,
+            late_sources: self.coverage.late_sources,
+            tenant_sources: self.coverage.tenant_sources,
+            after_beginning: self.before_inbox.times().map(|times| times.end() + 1),
             unmatched_patterns: self.coverage.unmatched_patterns,
             unhandled_types: self.unhandled_types,
         })
+    }
+
+    fn lost_period(&self) -> Option<LostPeriod> {
+        let complete_from = self.lost_until? + 1;
+        let has_all_records = self.records.pruned_until.is_none_or(|until| until == 0);
+        let can_count_missing = self.needs_everything() && has_all_records;
+        let is_left_out = self.selection.from.is_some_and(|from| from >= complete_from);
+        if can_count_missing || is_left_out {
+            return None;
+        }
+        let earliest = self.running.times().map(|times| *times.start());
+        Some(LostPeriod { complete_from, refilled_from: earliest.filter(|earliest| *earliest < complete_from) })
     }
 
     fn find_refusal(&self, head: StreamHead) -> Option<Refusal> {
@@ -366,10 +412,10 @@ impl<'a> Preview<'a> {
             let leaves_nothing = self.running.times().is_none_or(|times| *times.end() < from);
             return Some(Refusal::RecordsExpired { events: self.expired.events, from, leaves_nothing });
         }
-        if let Some(times) = self.before_inbox.times() {
+        if let (None, Some(times)) = (self.selection.from, self.before_inbox.times()) {
             return Some(Refusal::BeforeInbox { events: self.before_inbox.events, times });
         }
-        let aggregates = self.placement.count_unplaced(self.has_seen_loss);
+        let aggregates = self.placement.count_unplaced(self.lost_until.is_some());
         if aggregates > 0 {
             return Some(Refusal::UnplacedEvents { aggregates });
         }
@@ -397,6 +443,7 @@ impl<'a> Preview<'a> {
             handlers,
             sources: self.coverage.sources(),
             old_emitting_events,
+            before_inbox_events: self.before_inbox.events,
             held_aggregates: self.placement.count_held(),
             overtaken_aggregates: count(|state| state.is_overtaken),
             unordered_aggregates: count(|state| state.is_unordered),
@@ -437,16 +484,21 @@ impl<'a> Preview<'a> {
     }
 }
 
-/// Returns whether any durable of the inbox has read a stream, or an end of one, that has been lost since.
-fn has_seen_loss(conn: &Connection, inbox: &Inbox, current: &InboxPosition) -> Result<bool> {
+/// Returns a time after which no event is from a lost stream, or a lost end of one, that a durable of the inbox has read.
+/// Returns `None` if none has read any.
+fn lost_until(conn: &Connection, inbox: &Inbox, current: &InboxPosition) -> Result<Option<Millis>> {
+    let mut latest = None;
     for durable in durables::all_of(conn, &inbox.settings)? {
         let Some(Progress { position, passed }) = position::read_progress(conn, &durable)? else { continue };
+        latest = latest.max(passed.lost_until(&current.stream_created));
         let has_left_stream = position.stream_created != current.stream_created && position.acked_seq > 0;
-        if has_left_stream || passed.has_seen_loss(&current.stream_created) {
-            return Ok(true);
+        if has_left_stream {
+            latest = latest.max(Some(passed::millis(position.last_seen)));
         }
     }
-    Ok(false)
+    // A position of an earlier release has no timestamp.
+    let replaced_at = time::parse(&current.stream_created).unwrap_or_default();
+    Ok(latest.map(|latest| if latest == 0 { replaced_at } else { latest }))
 }
 
 fn millis(duration: Duration) -> Millis {

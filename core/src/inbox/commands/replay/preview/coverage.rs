@@ -1,15 +1,15 @@
 //! Finds where a selection differs from what an operator may expect: its sources, the types that match nothing, and the
 //! events that `--from` leaves out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::SourceForecast;
-use crate::event::time;
+use crate::event::{Millis, time};
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::Record;
 use crate::inbox::rules::passed;
-use crate::inbox::rules::selection::Selection;
+use crate::inbox::rules::selection::{Selection, event_time};
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::inbound::InboundMessage;
@@ -19,34 +19,57 @@ use crate::text;
 /// The number of sources that are named. A service with a file per tenant has thousands.
 const MAX_SOURCES: usize = 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Coverage {
     /// The patterns of `--type` that no event has matched so far.
     pub unmatched_patterns: Vec<String>,
+    /// The value of `--source`.
+    selected_source: Option<String>,
+    /// The sources of the tenants whose name was given as `--source`.
+    pub tenant_sources: BTreeSet<String>,
+    /// The time of the earliest [late](is_late) event of each source.
+    pub late_sources: BTreeMap<String, Millis>,
     /// The events that would run, by source.
-    sources: BTreeMap<String, u64>,
+    sources: BTreeMap<String, SourceForecast>,
 }
 
 impl Coverage {
     pub(super) fn new(selection: &Selection) -> Self {
-        Self { unmatched_patterns: selection.event_types.clone(), sources: BTreeMap::new() }
+        let unmatched_patterns = selection.event_types.clone();
+        Self { unmatched_patterns, selected_source: selection.source.clone(), ..Self::default() }
     }
 
     /// Takes every event that is read.
-    pub(super) fn on_event(&mut self, event: &InboundEvent<'_>) {
+    pub(super) fn on_event(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) {
         self.unmatched_patterns.retain(|pattern| !text::matches_pattern(pattern, &event.event_type));
+        let Some(selected) = self.selected_source.as_deref() else { return };
+        let is_tenant_name = event.source != selected && message.headers.tenant().as_deref() == Some(selected);
+        if is_tenant_name && self.tenant_sources.len() < MAX_SOURCES {
+            self.tenant_sources.insert(event.source.to_string());
+        }
     }
 
-    pub(super) fn on_run(&mut self, event: &InboundEvent<'_>) {
-        if let Some(events) = self.sources.get_mut(&*event.source) {
-            *events += 1;
+    pub(super) fn on_late(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) {
+        let at = event_time(message);
+        if let Some(earliest) = self.late_sources.get_mut(&*event.source) {
+            *earliest = at.min(*earliest);
+        } else if self.late_sources.len() < MAX_SOURCES {
+            self.late_sources.insert(event.source.to_string(), at);
+        }
+    }
+
+    pub(super) fn on_run(&mut self, message: &InboundMessage, event: &InboundEvent<'_>) {
+        if let Some(known) = self.sources.get_mut(&*event.source) {
+            known.events += 1;
         } else if self.sources.len() < MAX_SOURCES {
-            self.sources.insert(event.source.to_string(), 1);
+            let source = event.source.to_string();
+            let tenant = message.headers.tenant().map(String::from);
+            self.sources.insert(source.clone(), SourceForecast { source, tenant, events: 1 });
         }
     }
 
     pub(super) fn sources(&self) -> Vec<SourceForecast> {
-        self.sources.iter().map(|(source, events)| SourceForecast { source: source.clone(), events: *events }).collect()
+        self.sources.values().cloned().collect()
     }
 }
 

@@ -23,6 +23,8 @@ pub struct Forecast {
     pub old_emitting_events: u64,
     /// The events that `--from` leaves out for their own time, although they have been stored and applied since.
     pub late_events: u64,
+    /// Those of the events that `--from` includes although they may be from before the inbox began.
+    pub before_inbox_events: u64,
     /// The aggregates of which a replayed event is followed by an applied event that is not replayed.
     pub overtaken_aggregates: u64,
     /// The aggregates of replayed events that stay held by a dead letter which is not selected.
@@ -42,6 +44,8 @@ pub struct Forecast {
 pub struct SourceForecast {
     /// Empty for the events that have none.
     pub source: String,
+    /// The tenant that has this source, if the sender has a file per tenant.
+    pub tenant: Option<String>,
     pub events: u64,
 }
 

@@ -3,7 +3,7 @@
 //! A replay orders a waiting event by the sequence of its message. That sequence means nothing if it is from a stream
 //! that has been lost since.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::rules::fingerprint::Fingerprint;
@@ -61,6 +61,12 @@ impl Placement {
     pub(super) fn count_held(&self) -> u64 {
         let held = HashSet::from_iter(self.holders.values().copied());
         self.affected.intersection(&held).count() as u64
+    }
+
+    /// Returns the sequences of the affected aggregates' rows whose messages have not been read.
+    pub(super) fn unconfirmed_sequences(&self) -> BTreeSet<u64> {
+        let is_affected = |row: &IndexedRow| row.aggregate.is_some_and(|aggregate| self.affected.contains(&aggregate));
+        self.unconfirmed.iter().filter(|(_, rows)| rows.iter().any(is_affected)).map(|(seq, _)| *seq).collect()
     }
 
     /// Counts the affected aggregates that cannot be ordered. Unless the inbox `has_seen_loss`, a message that was not
