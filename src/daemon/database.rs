@@ -10,24 +10,26 @@ use tokio::task::JoinSet;
 
 use crate::config::{Config, Watch};
 use crate::daemon::broker::BrokerLink;
+use crate::daemon::capture::{CaptureTasks, declared, exclusions};
 use crate::daemon::inboxes::{self, RunningInboxes};
-use crate::daemon::log_capture::LogCapture;
-use crate::daemon::monitors::Monitors;
 use crate::daemon::pause::follow_pause;
+use crate::daemon::restore_gate::RestoreGate;
 use crate::daemon::settings::{durability, publisher_counts, relay_settings, retention_policy};
 use crate::daemon::supervisor::{ActorTree, RootArgs, SettingsUpdate};
-use crate::daemon::{StartError, exclusions, fail, store_failure, stream_backfill};
+use crate::daemon::{StartError, fail, store_failure};
 use crate::database::commit_watcher::{self, CommitSource, CommitWatcher, WatchEvent};
 use crate::database::pool::Store;
 use crate::database::{ActorSlot, DatabaseContext, LeaderStatus};
 use crate::exit::Exit;
+use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::ports::{Broker, ConnectionState, WebhookEndpoints};
 use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::pause;
+use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::sqlite::error::StoreError;
 
 /// Where the relay delivers events.
@@ -47,9 +49,7 @@ pub(super) struct Database {
     pub(super) inboxes: RunningInboxes,
     /// Notified when the pause stored in the database may have changed.
     pub(super) pause_changed: Arc<Notify>,
-    pub(super) monitors: Monitors,
-    /// Present in the external setup.
-    log_capture: Option<LogCapture>,
+    pub(super) captures: CaptureTasks,
     context: DatabaseContext,
     relay: ActorSlot<RelayMsg>,
     watcher: Option<CommitWatcher>,
@@ -70,20 +70,11 @@ impl Database {
         reload: ReloadFn,
         commits: Option<CommitSource>,
     ) -> Result<Self, StartError> {
-        let DatabaseContext { store, shared_status, .. } = &context;
-        let source = resolve_source(&config, store).await?;
-        let paused = store.read(pause::read).await.map_err(store_failure)?;
-        let (inboxes, problems) = inboxes::load(&config, &source, &handlers, store).await.map_err(store_failure)?;
-        for found in problems {
-            let text = found.to_string();
-            if !found.problem.is_transient() {
-                return Err(fail(Exit::Config, "invalid inbox handler", &text));
-            }
-            // Not fatal: a running daemon also tolerates this while a migration changes the schema.
-            tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
-        }
+        let source = resolve_source(&config, &context.store).await?;
+        let paused = context.store.read(pause::read).await.map_err(store_failure)?;
+        let inboxes = load_inboxes(&config, &source, &handlers, &context.store).await?;
         exclusions::finish_before_publishing(&context, config.capture.declarations()).await;
-        let relay = ActorSlot::default();
+
         let has_relay = config.relay.enabled;
         // Without a relay there is no leader election, so the consumers need not wait for one.
         let election = watch::Sender::new(if has_relay { LeaderStatus::TakingOver } else { LeaderStatus::Leader });
@@ -93,78 +84,70 @@ impl Database {
         if let (Some(gate), Some(_)) = (&gate, paused) {
             gate.set_paused(true);
         }
-        let args = RootArgs {
+        let relay_args = has_relay.then(|| RelayArgs {
             context: context.clone(),
-            durability: durability(&config),
-            retention: retention_policy(&config),
-            relay: has_relay.then(|| RelayArgs {
-                context: context.clone(),
-                broker: gate.clone().map(|gate| gate as Arc<dyn Broker>),
-                endpoints,
-                rng: rand::random,
-                settings: Arc::new(relay_settings(&config, &source)),
-                partitioning: publisher_counts(&config),
-                paused: paused.is_some(),
-                reload,
-                leadership: election,
-            }),
-            relay_slot: relay.clone(),
-            consumers,
+            broker: gate.clone().map(|gate| gate as Arc<dyn Broker>),
+            endpoints,
+            rng: rand::random,
+            settings: Arc::new(relay_settings(&config, &source)),
+            partitioning: publisher_counts(&config),
+            paused: paused.is_some(),
+            reload,
+            leadership: election,
+        });
+        let relay = ActorSlot::default();
+        let actors = start_actors(&context, &config, relay_args, relay.clone(), consumers).await?;
+        let mut database = Self {
+            store: context.store.clone(),
+            source,
+            status: context.shared_status.clone(),
+            actors,
+            inboxes,
+            pause_changed: Arc::new(Notify::new()),
+            captures: CaptureTasks::new(context.clone(), &config),
+            context,
+            relay,
+            watcher: None,
+            tasks: JoinSet::new(),
         };
-        let actors = ActorTree::start(args)
-            .await
-            .map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))?;
-        let pause_changed = Arc::new(Notify::new());
-        let mut tasks = JoinSet::new();
+        let connection = gate.as_ref().filter(|_| has_relay).map(|gate| gate.connection_state());
+        if let Some(connection) = connection.clone() {
+            database.tasks.spawn(track_relay_connection(connection, database.status.clone()));
+        }
         if let Some(gate) = gate.clone() {
-            if has_relay {
-                tasks.spawn(track_relay_connection(gate.connection_state(), shared_status.clone()));
-            }
-            // A tenant's file can be closed at any time, so its resync is left to the operator.
-            if has_relay && config.capture.backfill && config.tenant.is_none() {
-                tasks.spawn(stream_backfill::run(context.clone(), leadership.clone(), gate.connection_state()));
-            }
-            tasks.spawn(gate.run(context.clone(), source.clone(), has_relay));
+            database.tasks.spawn(gate.run(database.context.clone(), database.source.clone(), has_relay));
         }
-        let mut monitors = Monitors::new(context.clone(), &config.capture);
-        if config.tenant.is_none() {
-            monitors.declare().await;
-            monitors.start(None);
+
+        // A tenant's file can be closed at any time, so inspections start its monitors, and resyncs are left to the
+        // operator.
+        let runs_captures = config.tenant.is_none();
+        if runs_captures {
+            declared::apply_at_start(&database.context, config.capture.inline_declarations()).await;
         }
-        shared_status.update(|status| {
+        database.status.update(|status| {
             status.phase = if paused.is_some() { DatabasePhase::Paused } else { DatabasePhase::Running };
             status.rate_limit = describe_rate_limit(&config);
         });
-        let reconfigure = actors.reconfigure_fn();
+        database.track_pause(paused, gate);
+        if let Some(commits) = commits {
+            database.watch_commits(commits, config.database.watch).await.map_err(store_failure)?;
+        }
+        if runs_captures {
+            database.captures.start(&config, leadership, connection).await.map_err(store_failure)?;
+        }
+        Ok(database)
+    }
+
+    /// Starts the task that passes each change of the stored pause on to the gate and the actors.
+    fn track_pause(&mut self, paused: Option<Pause>, gate: Option<Arc<RestoreGate>>) {
+        let reconfigure = self.actors.reconfigure_fn();
         let apply_pause = move |update| {
             if let (Some(gate), SettingsUpdate::Paused(is_paused)) = (&gate, &update) {
                 gate.set_paused(*is_paused);
             }
             reconfigure(update);
         };
-        tasks.spawn(follow_pause(context.clone(), paused, pause_changed.clone(), apply_pause));
-        let mut database = Self {
-            store: store.clone(),
-            source,
-            status: shared_status.clone(),
-            actors,
-            inboxes,
-            pause_changed,
-            monitors,
-            log_capture: None,
-            context,
-            relay,
-            watcher: None,
-            tasks,
-        };
-        if let Some(commits) = commits {
-            database.watch_commits(commits, config.database.watch).await.map_err(store_failure)?;
-        }
-        if config.tenant.is_none() {
-            database.log_capture =
-                LogCapture::start(&database.context, &config, leadership).await.map_err(store_failure)?;
-        }
-        Ok(database)
+        self.tasks.spawn(follow_pause(self.context.clone(), paused, self.pause_changed.clone(), apply_pause));
     }
 
     /// Starts the commit watcher unless it is running. It first reports what has happened so far.
@@ -186,8 +169,7 @@ impl Database {
 
     /// Like [`close`](Self::close), but leaves the store open.
     pub(super) async fn stop(&mut self, in_flight: bool) {
-        self.stop_capture().await;
-        self.monitors.stop().await;
+        self.captures.stop().await;
         self.tasks.shutdown().await;
         self.actors.stop(in_flight).await;
         self.actors.stopped().await;
@@ -197,25 +179,12 @@ impl Database {
         }
     }
 
-    /// Asks the external capture to stop. The future completes when the application's file is closed.
-    pub(super) fn stop_capture(&mut self) -> impl Future<Output = ()> + use<> {
-        let closed = self.log_capture.as_mut().map(LogCapture::stop);
-        async move {
-            if let Some(closed) = closed {
-                closed.await;
-            }
-        }
-    }
-
     /// Applies a new configuration. It governs everything that is committed after this returns.
     pub(super) async fn reconfigure_actors(&self, config: &Config) {
         self.actors.reconfigure(SettingsUpdate::Durability(durability(config)));
         self.actors.reconfigure(SettingsUpdate::Relay(Arc::new(relay_settings(config, &self.source))));
         self.actors.reconfigure(SettingsUpdate::Retention(retention_policy(config)));
-        self.monitors.reconfigure(&config.capture);
-        if let Some(capture) = &self.log_capture {
-            capture.reconfigure(config);
-        }
+        self.captures.reconfigure(config);
         self.actors.flush().await;
         self.status.update(|status| status.rate_limit = describe_rate_limit(config));
     }
@@ -238,6 +207,45 @@ pub(super) async fn resolve_source(config: &Config, store: &Store) -> Result<Str
             &"the database does not store a source name; set `source` in the configuration",
         )
     })
+}
+
+/// Loads the inboxes. A handler that can never work is a configuration error.
+async fn load_inboxes(
+    config: &Config,
+    source: &str,
+    handlers: &Handlers,
+    store: &Store,
+) -> Result<Inboxes, StartError> {
+    let (inboxes, problems) = inboxes::load(config, source, handlers, store).await.map_err(store_failure)?;
+    for found in problems {
+        let text = found.to_string();
+        if !found.problem.is_transient() {
+            return Err(fail(Exit::Config, "invalid inbox handler", &text));
+        }
+        // Not fatal: a running daemon also tolerates this while a migration changes the schema.
+        tracing::error!(reason = text, "an inbox handler does not match the schema; its events wait until it does");
+    }
+    Ok(inboxes)
+}
+
+async fn start_actors(
+    context: &DatabaseContext,
+    config: &Config,
+    relay: Option<RelayArgs>,
+    relay_slot: ActorSlot<RelayMsg>,
+    consumers: Vec<(ConsumerArgs, ActorSlot<ConsumerMsg>)>,
+) -> Result<ActorTree, StartError> {
+    let args = RootArgs {
+        context: context.clone(),
+        durability: durability(config),
+        retention: retention_policy(config),
+        relay,
+        relay_slot,
+        consumers,
+    };
+    ActorTree::start(args)
+        .await
+        .map_err(|error| fail(Exit::Internal, "cannot start the daemon's internal tasks", &error))
 }
 
 async fn start_watcher(

@@ -17,16 +17,12 @@
 //! deploy that has moved a symbolic link ([`moved_link`]).
 
 mod broker;
-mod capture_monitor;
+mod capture;
 mod database;
-mod declared_captures;
 mod duplicate_source;
 pub(crate) mod embedded;
-mod exclusions;
 mod inboxes;
-mod log_capture;
 mod maintenance;
-mod monitors;
 mod moved_link;
 mod pause;
 mod privileges;
@@ -38,7 +34,6 @@ mod schema_repair;
 mod settings;
 mod shutdown;
 mod start;
-mod stream_backfill;
 mod stream_loss;
 pub mod supervisor;
 mod tenants;
@@ -68,8 +63,8 @@ use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::DatabasePhase;
 use crate::telemetry::{log_repeats, trace};
 use broker::BrokerLink;
+pub(crate) use capture::external::check_flags as check_capture_flags;
 use database::Database;
-pub(crate) use log_capture::check_flags as check_capture_flags;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::lock::{self, SharedLock};
@@ -293,7 +288,7 @@ impl Daemon {
                 }
                 _ = maintenance_poll.tick(), if capture_stopped.is_terminated() => {
                     if let Err(StoreError::Maintenance { pid }) = lock::check(self.database.store.path()) {
-                        let stopped = self.database.stop_capture();
+                        let stopped = self.database.captures.stop_external();
                         capture_stopped.set(stopped.map(move |()| pid).fuse());
                     } else if let Some(new) = self.check_configured_path() {
                         return self.leave_old_file(&new).await;

@@ -98,7 +98,7 @@ impl Daemon {
 
     /// Stops the daemon's own writes of new data, which the application would no longer see, and waits for the relay.
     fn finish_old_file(&mut self) -> impl Future<Output = ()> + use<> {
-        let capture_stopped = self.database.stop_capture();
+        let capture_stopped = self.database.captures.stop_external();
         let consumers_stopped = self.database.actors.stop_consumers();
         let ingest = self.services.database.ingest.clone();
         let store = self.database.store.clone();

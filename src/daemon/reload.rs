@@ -13,7 +13,7 @@ use crate::daemon::database::Database;
 use crate::daemon::settings::http_settings;
 use crate::daemon::start::configure_ingest;
 use crate::daemon::webhooks::WebhookRemoval;
-use crate::daemon::{Daemon, inboxes, log_capture};
+use crate::daemon::{Daemon, capture, inboxes};
 use crate::http;
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
@@ -162,7 +162,7 @@ impl<D: Reconfigurable> Daemon<D> {
             return Err(why);
         }
         let config = &new.config;
-        log_capture::check_flags(&self.options.load, config)?;
+        capture::external::check_flags(&self.options.load, config)?;
         let prepared = self.database.prepare(config, &self.options.handlers).await?;
         check_level(&config.log.level).map_err(|error| error.to_string())?;
         if plan.is_empty() {

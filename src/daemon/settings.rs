@@ -118,7 +118,7 @@ mod tests {
         let keep = retention_policy(config);
         let text = format!(
             "{connection:?} {inbox:?} {subscription:?} {rules:?} {durability:?} {keep:?} {:?} {:?} {}",
-            crate::daemon::log_capture::settings(config, "outboxd.db".as_ref()),
+            crate::daemon::capture::external::settings(config, "outboxd.db".as_ref()),
             http_settings(config),
             config.log.level
         );

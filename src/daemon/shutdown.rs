@@ -48,7 +48,7 @@ impl Daemon {
     /// Drains and stops the actors and the listeners, and returns the exit code. The store stays open.
     pub(super) async fn stop_work(&mut self) -> Exit {
         self.begin_shutdown();
-        let capture_stopped = self.database.stop_capture();
+        let capture_stopped = self.database.captures.stop_external();
         let ingest = self.services.database.ingest.clone();
         let store = self.database.store.clone();
         let actors = self.database.actors.drain();

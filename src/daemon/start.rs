@@ -19,7 +19,7 @@ use crate::daemon::broker::BrokerLink;
 use crate::daemon::database::{Database, Destinations};
 use crate::daemon::settings::http_settings;
 use crate::daemon::webhooks::{WebhookClients, object_to_abandoning_stream};
-use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, fail, log_capture, maintenance};
+use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, capture, fail, maintenance};
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::CommitSource;
 use crate::database::current_store::CurrentStore;
@@ -179,8 +179,9 @@ impl Daemon {
         let Startup { loaded, options, environment, config, clock, shared_status, metrics, webhooks, control, .. } =
             &mut startup;
         let Environment { signals, notifier, work, user, .. } = environment;
-        log_capture::check_flags(&options.load, config).map_err(|why| fail(Exit::Config, "cannot start", &why))?;
-        log_capture::refuse_unwritable_application(config)?;
+        capture::external::check_flags(&options.load, config)
+            .map_err(|why| fail(Exit::Config, "cannot start", &why))?;
+        capture::external::refuse_unwritable_application(config)?;
         let socket = StartupSocket::hold(bind_control_socket(config, &config.database.path, &user.sockets));
         let (store, maintenance_lock) =
             notifier.with_extended_timeout("opening the database", open(config, signals, notifier)).await?;
@@ -189,8 +190,8 @@ impl Daemon {
         {
             return Err(fail(Exit::Config, "cannot start", &why));
         }
-        log_capture::refuse_shared_outbox(config, &store).await?;
-        log_capture::keep_apart_from_original(config, &store).await?;
+        capture::external::refuse_shared_outbox(config, &store).await?;
+        capture::external::keep_apart_from_original(config, &store).await?;
         let status = shared_status.database.clone();
         let pause = Arc::new(move || status.snapshot().phase.is_paused());
         let broker = BrokerLink::start(config, &shared_status.process, clock, pause)?;

@@ -223,7 +223,7 @@ impl Opening {
                     needs_watcher |= opened_at.elapsed() > limits::BRIEF_OPENING
                         || matches!(&findings.inspection, Inspection::Ready(now) if now.last_seq != self.state.last_seq);
                     if let Some(settled) = memory.due_repair(self.clock.now()) {
-                        database.monitors.start(Some(settled));
+                        database.captures.monitors.start(Some(settled));
                     }
                     let _ = self.runner.send(RunnerMsg::Inspected(self.name.clone(), Box::new(findings)));
                 }
@@ -250,7 +250,7 @@ impl Opening {
         let drain = async {
             let _ = tokio::time::timeout(REQUEST_TIMEOUT, requests.closed()).await;
             services.ingest.close().await;
-            database.monitors.finish_update().await;
+            database.captures.monitors.finish_update().await;
             database.actors.drain().await;
         };
         // Only a leader can have results to record.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use tokio::sync::{Mutex, watch};
 
-use crate::daemon::{declared_captures, exclusions};
+use crate::daemon::capture::{declared, exclusions};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::humanize::format_time;
@@ -75,7 +75,7 @@ pub(super) async fn run(
             if due.is_some() || has_new_declarations {
                 let _updating = updating.lock().await;
                 let declared = declarations.borrow_and_update().clone();
-                is_declared = match declared_captures::apply(&monitor.context, &declared).await {
+                is_declared = match declared::apply(&monitor.context, &declared).await {
                     // The check of the captures reports what is wrong with their records.
                     Ok(()) | Err(StoreError::InvalidCapture(_)) => true,
                     Err(_) => false,
@@ -102,7 +102,7 @@ pub(super) async fn run(
         let _ = exclusions::advance(&monitor.context, next).await;
         if debounce.is_finished() && !declarations.borrow().is_empty() {
             let _updating = updating.lock().await;
-            if let Err(error) = declared_captures::backfill(&monitor.context, next).await {
+            if let Err(error) = declared::backfill(&monitor.context, next).await {
                 let tenant = monitor.context.shared_status.tenant();
                 tracing::warn!(tenant, error = %chain(&error), "cannot backfill a declared table; retrying");
             }

@@ -16,7 +16,7 @@ use outboxd_core::sqlite::writes::pacer::Pacer;
 
 /// Applies the exclusions of new declarations, and finishes interrupted ones. It runs before the relay starts, and so
 /// without the writer.
-pub(super) async fn finish_before_publishing(context: &DatabaseContext, declarations: Declarations) {
+pub(in crate::daemon) async fn finish_before_publishing(context: &DatabaseContext, declarations: Declarations) {
     let read =
         move |conn: &Connection| Ok((DeclaredExclusions::read(conn, &declarations)?, Exclusion::unfinished(conn)?));
     // The check of the captures reports records that cannot be read.

@@ -72,7 +72,7 @@ pub(super) struct LogCapture {
 }
 
 /// Returns the reader's settings, or `None` in the inline setup.
-pub(super) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
+pub(in crate::daemon) fn settings(config: &Config, outbox: &Path) -> Option<ReaderSettings> {
     let settings = ReaderSettings::new(config.capture.database.clone()?, outbox.into(), config.capture.declarations());
     Some(ReaderSettings {
         barrier: config.relay.barrier,
@@ -101,7 +101,7 @@ pub(crate) fn check_flags(load: &LoadOptions, config: &Config) -> Result<(), Str
 }
 
 /// Refuses to start a capture with triggers if the application's file is mounted read-only.
-pub(super) fn refuse_unwritable_application(config: &Config) -> Result<(), StartError> {
+pub(in crate::daemon) fn refuse_unwritable_application(config: &Config) -> Result<(), StartError> {
     match &config.capture.database {
         Some(path) if !config.capture.read_only => application::check_mount(path).map_err(store_failure),
         _ => Ok(()),
@@ -109,7 +109,7 @@ pub(super) fn refuse_unwritable_application(config: &Config) -> Result<(), Start
 }
 
 /// Refuses to start a copy of another capture under the same source, before it has published or consumed anything.
-pub(super) async fn keep_apart_from_original(config: &Config, store: &Store) -> Result<(), StartError> {
+pub(in crate::daemon) async fn keep_apart_from_original(config: &Config, store: &Store) -> Result<(), StartError> {
     let Some(settings) = settings(config, store.path()) else { return Ok(()) };
     let original = store.read(move |conn| Original::find(conn, &settings)).await.map_err(store_failure)?;
     let Some(original) = original else { return Ok(()) };
@@ -126,7 +126,7 @@ pub(super) async fn keep_apart_from_original(config: &Config, store: &Store) -> 
 /// Refuses to stand by for a daemon that captures another file into the same outbox.
 ///
 /// This happens when two applications are captured from one directory, so that both daemons use the default outbox.
-pub(super) async fn refuse_shared_outbox(config: &Config, store: &Store) -> Result<(), StartError> {
+pub(in crate::daemon) async fn refuse_shared_outbox(config: &Config, store: &Store) -> Result<(), StartError> {
     let Some(settings) = settings(config, store.path()) else { return Ok(()) };
     if !lock_file::has_relay(store.path()) {
         return Ok(());

@@ -1,7 +1,7 @@
 //! Applies the declared captures to the tables in the daemon's own database.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
@@ -16,6 +16,17 @@ use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
 /// The name in the audit log.
 const ACTOR: &str = "outboxd";
+
+/// How long the start of the daemon waits for the declared captures.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Applies the declarations without waiting for the schema to settle, so that the next changes have events.
+pub(in crate::daemon) async fn apply_at_start(context: &DatabaseContext, declarations: Declarations) {
+    if !declarations.is_empty() {
+        // After an error or a timeout, the monitor tries again.
+        let _ = tokio::time::timeout(START_TIMEOUT, apply(context, &Arc::new(declarations))).await;
+    }
+}
 
 /// Adds, changes and removes captures, each in a transaction of its own.
 pub(super) async fn apply(context: &DatabaseContext, declarations: &Arc<Declarations>) -> Result<(), StoreError> {

@@ -1,4 +1,4 @@
-//! The tasks that follow the application's migrations: [`capture_monitor`] and [`schema_repair`].
+//! The tasks that follow the application's migrations: the [`inline`] monitor and [`schema_repair`].
 //!
 //! With a single file they always run. For a tenant, inspections notice migrations, and the tasks start only when there
 //! is something to repair.
@@ -10,7 +10,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 use crate::config::keys::Capture;
-use crate::daemon::{capture_monitor, declared_captures, schema_repair};
+use crate::daemon::capture::inline;
+use crate::daemon::schema_repair;
 use crate::database::DatabaseContext;
 use outboxd_core::capture::declared::Declarations;
 use outboxd_core::suggestion::Target;
@@ -19,11 +20,8 @@ use outboxd_core::tenants::inspect::SettledSchema;
 /// How long closing a file waits for an update of its captures, which may scan a table.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the start of the daemon waits for the declared captures.
-const DECLARE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// A handle to the tasks, which are aborted when it is dropped.
-pub(super) struct Monitors {
+pub(in crate::daemon) struct Monitors {
     context: DatabaseContext,
     may_update_captures: bool,
     declarations: watch::Sender<Arc<Declarations>>,
@@ -47,11 +45,11 @@ impl Monitors {
     }
 
     /// Starts the tasks unless they are running. They do not wait again for a schema that is known to have `settled`.
-    pub(super) fn start(&mut self, settled: Option<SettledSchema>) {
+    pub(in crate::daemon) fn start(&mut self, settled: Option<SettledSchema>) {
         if self.tasks.is_empty() {
             let context = self.context.clone();
             let updating = self.updating.clone();
-            self.tasks.spawn(self.target.clone().scope(capture_monitor::run(
+            self.tasks.spawn(self.target.clone().scope(inline::run(
                 context,
                 self.may_update_captures,
                 self.declarations.subscribe(),
@@ -62,26 +60,13 @@ impl Monitors {
         }
     }
 
-    /// Applies the declarations without waiting for the schema to settle, so that the next changes have events.
-    pub(super) async fn declare(&self) {
-        let declarations = self.declarations.borrow().clone();
-        if !declarations.is_empty() {
-            let apply = async {
-                let _updating = self.updating.lock().await;
-                declared_captures::apply(&self.context, &declarations).await
-            };
-            // The monitor tries again.
-            let _ = tokio::time::timeout(DECLARE_TIMEOUT, apply).await;
-        }
-    }
-
     pub(super) fn reconfigure(&self, capture: &Capture) {
         let next = Arc::new(capture.inline_declarations());
         self.declarations.send_if_modified(|current| std::mem::replace(current, next.clone()) != next);
     }
 
     /// Waits for an update in progress. Its first commit makes the file look idle, before missed changes are recorded.
-    pub(super) async fn finish_update(&self) {
+    pub(in crate::daemon) async fn finish_update(&self) {
         let _ = tokio::time::timeout(UPDATE_TIMEOUT, self.updating.lock()).await;
     }
 
