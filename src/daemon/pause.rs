@@ -86,6 +86,7 @@ mod tests {
     use ractor::Actor;
 
     use super::*;
+    use crate::database::policy::FilePolicy;
     use crate::database::pool::{Store, StoreOptions};
     use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
     use crate::ports::Clock;
@@ -120,6 +121,7 @@ mod tests {
             metrics: Metrics::new(),
             clock: clock.clone(),
             durability,
+            policy: FilePolicy::ALWAYS_OPEN,
         };
         writer.set(WriterActor::spawn(None, WriterActor, args).await.unwrap().0);
         shared_status.update(|status| status.phase = DatabasePhase::Running);
@@ -135,6 +137,7 @@ mod tests {
             clock,
             shared_status,
             metrics: Metrics::new(),
+            policy: FilePolicy::ALWAYS_OPEN,
         };
         tokio::spawn(follow_pause(context, None, changed.clone(), reconfigure));
 

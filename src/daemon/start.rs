@@ -23,6 +23,7 @@ use crate::daemon::{Daemon, Environment, RunOptions, StartError, SystemClock, ca
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::CommitSource;
 use crate::database::current_store::CurrentStore;
+use crate::database::policy::FilePolicy;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
 use crate::exit::Exit;
@@ -201,6 +202,7 @@ impl Daemon {
             clock: clock.clone(),
             shared_status: shared_status.database.clone(),
             metrics: metrics.clone(),
+            policy: FilePolicy::ALWAYS_OPEN,
         };
         let handlers = options.handlers.clone();
         let reload = reload_before_takeover(control.0.clone());

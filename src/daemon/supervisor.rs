@@ -156,8 +156,9 @@ impl RootState {
         let supervisor = myself.get_cell();
         let cell = match child {
             Child::Writer => {
-                let DatabaseContext { store, writer, clock, shared_status, metrics } = context;
-                let args = WriterArgs { store, shared_status, metrics, clock, durability: self.args.durability };
+                let DatabaseContext { store, writer, clock, shared_status, metrics, policy } = context;
+                let args =
+                    WriterArgs { store, shared_status, metrics, clock, durability: self.args.durability, policy };
                 writer.set(WriterActor::spawn_linked(None, WriterActor, args, supervisor).await?.0)
             }
             Child::Relay => {

@@ -1,7 +1,7 @@
 //! The checkpointer actor, which keeps an idle database file complete, keeps the WAL small and monitors the disk.
 //!
-//! Once commits have stopped, it checkpoints the WAL, so that a copy of the file has all of them. It empties the WAL of
-//! a tenant, and does so sooner, because such a file may be renamed or replaced while a slow request keeps it open.
+//! Once commits have stopped, it checkpoints the WAL, so that a copy of the file has all of them. The
+//! [policy](super::policy::FilePolicy) says how soon, and whether the WAL is emptied too.
 //!
 //! About once a second it truncates a large WAL, forecasts when the disk will be full, and probes a database that could
 //! not be written, so that readiness is accurate even when nothing else writes. A fast-growing WAL cannot wait for the
@@ -16,6 +16,7 @@ use ractor::{Actor, ActorRef};
 use tokio::task::JoinSet;
 
 use crate::database::disk_monitor::DiskMonitor;
+use crate::database::policy::IdleCheckpoint;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
@@ -50,9 +51,8 @@ pub(crate) struct CheckpointerState {
     disks: DiskMonitor,
 }
 
-/// A database without a commit between two ticks is idle.
-const TICK_INTERVAL: Duration = Duration::from_secs(1);
-const TENANT_TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// The shortest interval between two checks of the WAL's size and the disk.
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a probe write waits for another process's lock. The probe is retried on the next tick.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -108,8 +108,7 @@ impl Actor for Checkpointer {
 }
 
 fn next_tick(context: &DatabaseContext) -> tokio::time::Instant {
-    let is_tenant = context.shared_status.tenant().is_some();
-    tokio::time::Instant::now() + if is_tenant { TENANT_TICK_INTERVAL } else { TICK_INTERVAL }
+    tokio::time::Instant::now() + context.policy.checkpoint_interval
 }
 
 impl CheckpointerState {
@@ -137,10 +136,10 @@ impl CheckpointerState {
         if !store.checkpoints_enabled() || !self.idle.is_idle(commits) {
             return;
         }
-        let result = match tenant {
-            Some(_) if header.frames > 0 => store.empty_wal().await,
-            None if !header.is_checkpointed() => store.checkpoint().await,
-            Some(_) | None => Ok(()),
+        let result = match self.context.policy.idle_checkpoint {
+            IdleCheckpoint::EmptyWal if header.frames > 0 => store.empty_wal().await,
+            IdleCheckpoint::CopyFrames if !header.is_checkpointed() => store.checkpoint().await,
+            IdleCheckpoint::EmptyWal | IdleCheckpoint::CopyFrames => Ok(()),
         };
         if let Err(error) = result {
             // The writer and the readers hit the same error and report it.
@@ -149,7 +148,7 @@ impl CheckpointerState {
     }
 
     async fn monitor(&mut self) {
-        if self.monitored_at.elapsed() >= TICK_INTERVAL {
+        if self.monitored_at.elapsed() >= MONITOR_INTERVAL {
             self.monitored_at = Instant::now();
             self.probe_writability().await;
             self.truncate_large_wal().await;

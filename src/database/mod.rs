@@ -9,6 +9,7 @@ pub(crate) mod current_store;
 pub(crate) mod directory_watcher;
 mod disk_monitor;
 mod pinned_snapshot;
+pub mod policy;
 pub mod pool;
 pub(crate) mod retention_worker;
 mod wal_watcher;
@@ -24,6 +25,7 @@ use tokio::sync::watch::Receiver;
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
+use policy::FilePolicy;
 use pool::Store;
 use writer::Writer;
 
@@ -38,6 +40,7 @@ pub struct DatabaseContext {
     pub clock: Arc<dyn Clock>,
     pub shared_status: SharedDatabaseStatus,
     pub metrics: Metrics,
+    pub policy: FilePolicy,
 }
 
 /// Whether this daemon leads the database.

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use ractor::{Actor, ActorRef};
 
+use crate::database::policy::RetentionRounds;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use outboxd_core::event::Millis;
@@ -45,7 +46,7 @@ pub(crate) struct RetentionWorkerState {
     clock: Option<RetentionClock>,
     /// When the trusted time was last saved.
     time_saved_at: Instant,
-    /// For a tenant, the trusted time of the round in progress.
+    /// The trusted time of the scheduled round in progress.
     scheduled_round: Option<Millis>,
     /// The table being scanned, as an index into [`RetentionPeriods`].
     class_index: usize,
@@ -61,9 +62,9 @@ pub(crate) struct RetentionWorker;
 /// The pause between rounds.
 const ROUND_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_DELAY: Duration = Duration::from_secs(5);
-/// For a tenant, the delay before the schedule is first read, which lets its events go first, and between reads.
-const TENANT_INITIAL_DELAY: Duration = Duration::from_millis(50);
-const TENANT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before the schedule is first read, which lets the events go first, and the delay between reads.
+const SCHEDULE_INITIAL_DELAY: Duration = Duration::from_millis(50);
+const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Rows scanned in one step.
 const SCAN_ROWS: usize = 1_000;
 /// The bounds of the pause after a scan, which limits the worker's share of the CPU and the disk.
@@ -116,7 +117,10 @@ impl Actor for RetentionWorker {
         myself: ActorRef<RetentionMsg>,
         (context, periods): (DatabaseContext, RetentionPeriods),
     ) -> ActorResult<RetentionWorkerState> {
-        let delay = if context.shared_status.tenant().is_some() { TENANT_INITIAL_DELAY } else { INITIAL_DELAY };
+        let delay = match context.policy.retention_rounds {
+            RetentionRounds::Periodic => INITIAL_DELAY,
+            RetentionRounds::Scheduled => SCHEDULE_INITIAL_DELAY,
+        };
         myself.send_after(delay, || RetentionMsg::Sweep);
         Ok(RetentionWorkerState {
             context,
@@ -171,7 +175,7 @@ impl RetentionWorkerState {
     }
 
     async fn try_step(&mut self) -> Result<Duration, StoreError> {
-        if self.context.shared_status.tenant().is_some() && self.scheduled_round.is_none() {
+        if self.context.policy.retention_rounds == RetentionRounds::Scheduled && self.scheduled_round.is_none() {
             return self.begin_scheduled_round().await;
         }
         let Some((class, period)) = self.periods.get(self.class_index).copied() else {
@@ -189,7 +193,7 @@ impl RetentionWorkerState {
         Ok(MIN_SCAN_PAUSE)
     }
 
-    /// Returns whether the schedule of a tenant calls for a round. If the file cannot be read, its inspection says why.
+    /// Returns whether the schedule calls for a round. If the file cannot be read, its inspection says why.
     async fn is_round_due(&self, time: ProcessTime) -> bool {
         let periods = self.periods;
         matches!(
@@ -201,7 +205,7 @@ impl RetentionWorkerState {
     async fn begin_scheduled_round(&mut self) -> Result<Duration, StoreError> {
         let time = ProcessTime::read(self.context.clock.now());
         if !self.is_round_due(time).await {
-            return Ok(TENANT_POLL_INTERVAL);
+            return Ok(SCHEDULE_POLL_INTERVAL);
         }
         let trusted = self.context.writer.write(JobKind::Prune, move |tx| schedule::begin_round(tx, time)).await?;
         self.scheduled_round = Some(trusted);
@@ -213,7 +217,7 @@ impl RetentionWorkerState {
         if self.is_round_due(ProcessTime::read(self.context.clock.now())).await {
             self.context.writer.write(JobKind::Prune, move |tx| schedule::record_leftovers(tx, trusted)).await?;
         }
-        Ok(TENANT_INITIAL_DELAY)
+        Ok(SCHEDULE_INITIAL_DELAY)
     }
 
     /// Returns the time of the [`RetentionClock`], and saves it periodically.

@@ -34,6 +34,7 @@ use rusqlite::{Connection, Transaction};
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
+use crate::database::policy::FilePolicy;
 use crate::database::pool::Store;
 use crate::database::{ActorResult, ActorSlot};
 use crate::limits;
@@ -153,6 +154,7 @@ pub struct WriterArgs {
     pub metrics: Metrics,
     pub clock: Arc<dyn Clock>,
     pub durability: Durability,
+    pub policy: FilePolicy,
 }
 
 /// The writer actor. Use it through [`Writer`].
@@ -291,8 +293,7 @@ impl WriterState {
     }
 
     fn sync_point(&self, kind: JobKind) -> SyncPoint {
-        // For a tenant, a takeover precedes nearly every event. The barrier of that event syncs it too.
-        if kind == JobKind::Leadership && self.args.shared_status.tenant().is_some() {
+        if kind == JobKind::Leadership && self.args.policy.defers_leadership_sync {
             return SyncPoint::Deferred;
         }
         self.args.durability.sync_point(kind)
@@ -587,6 +588,7 @@ mod tests {
             metrics: Metrics::new(),
             clock: Arc::new(SystemClock),
             durability: Durability { record_results: Synchronous::Full, barrier: true },
+            policy: FilePolicy::ALWAYS_OPEN,
         }
     }
 

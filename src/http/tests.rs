@@ -19,6 +19,7 @@ use tokio_util::either::Either;
 use super::*;
 use crate::config::UNIX_PREFIX;
 use crate::control::ingest::Ingest;
+use crate::database::policy::FilePolicy;
 use crate::database::pool::{Store, StoreOptions};
 use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
 use crate::ports::Clock;
@@ -81,6 +82,7 @@ async fn start_server_with_timeout(config: Http, commit_timeout: Duration) -> Te
         metrics: Metrics::new(),
         clock: Arc::new(FixedClock),
         durability: Durability { record_results: Synchronous::Full, barrier: true },
+        policy: FilePolicy::ALWAYS_OPEN,
     };
     let (actor, _) = Actor::spawn(None, WriterActor, args).await.unwrap();
     writer.set(actor.clone());

@@ -163,7 +163,7 @@ impl SupervisorState {
     }
 
     async fn perform(&mut self, effect: LeaderEffect) -> ActorResult {
-        let DatabaseContext { store, writer, clock, shared_status: status, metrics } = &self.args.context;
+        let DatabaseContext { store, writer, clock, shared_status: status, metrics, policy } = &self.args.context;
         let tenant = status.tenant();
         match effect {
             LeaderEffect::TickAfter(delay) => {
@@ -268,8 +268,7 @@ impl SupervisorState {
                 for publisher in self.publishers.drain(..).flatten() {
                     publisher.stop(Some("dismissed".into()));
                 }
-                // A tenant's parked aggregates are still reported after its file is closed.
-                if tenant.is_none() {
+                if !policy.keeps_relay_status {
                     status.update(|status| (status.parked, status.parked_aggregates) = Default::default());
                 }
             }

@@ -24,6 +24,7 @@ use crate::daemon::start::{configure_ingest, database_services};
 use crate::daemon::webhooks::object_to_abandoning_stream;
 use crate::database::DatabaseContext;
 use crate::database::commit_watcher::{CommitSignal, CommitSource};
+use crate::database::policy::FilePolicy;
 use crate::database::pool::Store;
 use crate::database::writer::Writer;
 use crate::limits;
@@ -138,6 +139,7 @@ impl Opening {
             clock: self.clock.clone(),
             shared_status: self.status.clone(),
             metrics: self.metrics.clone(),
+            policy: FilePolicy::OPEN_ON_DEMAND,
         };
         // A standby has nothing to reload: the daemon applies its configuration to all tenants.
         let reload = Arc::new(|| Box::pin(std::future::ready(())) as _);

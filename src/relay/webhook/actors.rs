@@ -117,8 +117,7 @@ impl WebhookActors {
         for actor in std::mem::take(&mut self.running).into_values().chain(self.retired.drain(..)) {
             actor.stop(Some("dismissed".into()));
         }
-        // What a tenant's actors have learned about the endpoints is still reported after its file is closed.
-        if context.shared_status.tenant().is_none() {
+        if !context.policy.keeps_relay_status {
             context.shared_status.update(|status| status.webhooks.clear());
         }
     }

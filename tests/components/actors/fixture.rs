@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use outboxd::daemon::supervisor::{ActorTree, RootArgs};
+use outboxd::database::policy::FilePolicy;
 use outboxd::database::pool::{Store, StoreOptions};
 use outboxd::database::writer::{Durability, Writer};
 use outboxd::database::{ActorSlot, DatabaseContext};
@@ -305,6 +306,7 @@ impl Fixture {
             clock,
             shared_status: shared_status.clone(),
             metrics: metrics.clone(),
+            policy: FilePolicy::ALWAYS_OPEN,
         };
         let args = RootArgs {
             context: context.clone(),

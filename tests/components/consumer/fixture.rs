@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use outboxd::config::{self, Config};
 use outboxd::daemon::SystemClock;
 use outboxd::database::DatabaseContext;
+use outboxd::database::policy::FilePolicy;
 use outboxd::database::pool::{Store, StoreOptions};
 use outboxd::database::writer::{Durability, Writer, WriterActor, WriterArgs, WriterMsg};
 use outboxd::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
@@ -166,6 +167,7 @@ impl Hub {
             metrics: metrics.clone(),
             clock: clock.clone(),
             durability: Durability { record_results: Synchronous::Full, barrier: true },
+            policy: FilePolicy::ALWAYS_OPEN,
         };
         let (writer, writer_task) = Actor::spawn(None, WriterActor, args).await.unwrap();
         let handle = Writer::default();
@@ -179,6 +181,7 @@ impl Hub {
                 clock,
                 shared_status: shared_status.clone(),
                 metrics: metrics.clone(),
+                policy: FilePolicy::ALWAYS_OPEN,
             },
             source: wrap(source.clone()),
             inbox: Arc::new(Inbox::new(config.inbox.settings("hub"), &Handlers::new(), &TableCopier)),

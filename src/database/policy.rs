@@ -1,0 +1,57 @@
+//! The settings that differ between a file that stays open and one that is opened only while it has work.
+
+use std::time::Duration;
+
+/// How the actors treat their database file. It does not change while the file is open.
+#[derive(Clone, Copy, Debug)]
+pub struct FilePolicy {
+    /// Whether the writer leaves the sync of an election's transaction to the barrier of the next event.
+    pub(crate) defers_leadership_sync: bool,
+    /// The interval of the checkpointer's ticks. A database without a commit between two ticks is idle.
+    pub(crate) checkpoint_interval: Duration,
+    pub(crate) idle_checkpoint: IdleCheckpoint,
+    pub(crate) retention_rounds: RetentionRounds,
+    /// Whether the status keeps the parked aggregates and the state of the webhooks after their actors have stopped.
+    pub(crate) keeps_relay_status: bool,
+}
+
+/// What the checkpointer does with the WAL of an idle database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IdleCheckpoint {
+    /// Copies the WAL's frames to the database file.
+    CopyFrames,
+    /// Copies the frames and empties the WAL.
+    EmptyWal,
+}
+
+/// When the retention worker begins a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetentionRounds {
+    /// After a fixed pause.
+    Periodic,
+    /// When the schedule that is stored in the file calls for one.
+    Scheduled,
+}
+
+impl FilePolicy {
+    /// For the only database of a daemon.
+    pub const ALWAYS_OPEN: Self = Self {
+        defers_leadership_sync: false,
+        checkpoint_interval: Duration::from_secs(1),
+        idle_checkpoint: IdleCheckpoint::CopyFrames,
+        retention_rounds: RetentionRounds::Periodic,
+        keeps_relay_status: false,
+    };
+
+    /// For the file of a tenant, which is usually open for milliseconds.
+    pub(crate) const OPEN_ON_DEMAND: Self = Self {
+        // A takeover precedes nearly every event.
+        defers_leadership_sync: true,
+        // The file may be renamed or replaced while a slow request keeps it open, so its WAL is emptied early.
+        checkpoint_interval: Duration::from_millis(200),
+        idle_checkpoint: IdleCheckpoint::EmptyWal,
+        retention_rounds: RetentionRounds::Scheduled,
+        // The tenant's problems are still reported after its file is closed.
+        keeps_relay_status: true,
+    };
+}
