@@ -2,7 +2,7 @@
 //! randomness.
 //!
 //! The relay reaches the broker only through [`Broker`]. The `nats` module implements it for NATS, and the tests use a
-//! fake. Nothing here depends on NATS, SQLite or the actors.
+//! fake. Nothing here depends on the NATS client, a database connection or the actors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::publisher::batch_tuner::Tuning;
 use outboxd_core::rate_limiter::SharedRateLimiter;
+use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::state_machine::EndpointMemory;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 
@@ -84,20 +85,31 @@ pub trait PublishSender: Send + 'static {
     }
 }
 
-/// Removes the messages of aggregates from streams. An error is a message for the operator.
+/// Why a [`StreamEraser`] cannot search or delete. The text is that of the broker's error, and is meant for the operator.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum EraserError {
+    /// There is no connection to the broker.
+    #[error("{0}")]
+    Connect(Arc<dyn std::error::Error + Send + Sync>),
+    /// The broker has refused a request, or has not answered it.
+    #[error("{0}")]
+    Request(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+/// Removes the messages of aggregates from streams.
 pub(crate) trait StreamEraser: Send + Sync + 'static {
     /// Returns the name of the configured stream.
     fn stream(&self) -> String;
 
     /// Returns `None` if the stream does not exist.
-    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, String>>;
+    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, EraserError>>;
 
     /// Reads the payloads of a source's messages, and returns the rows whose events match the references.
     fn find_related(
         &self,
         search: MessageSearch,
         references: References,
-    ) -> BoxFuture<'static, Result<RelatedRows, String>>;
+    ) -> BoxFuture<'static, Result<RelatedRows, EraserError>>;
 
     fn delete(&self, found: FoundMessages) -> BoxFuture<'static, DeletedMessages>;
 }
@@ -130,7 +142,7 @@ pub(crate) struct FoundMessages {
     /// How many messages have not been acknowledged, by aggregate and durable consumer.
     pub unread: BTreeMap<(AggregateKey, String), u64>,
     /// Why the consumers could not be checked, if so.
-    pub unknown_consumers: Option<String>,
+    pub unknown_consumers: Option<EraserError>,
     /// The former sources, and those of recorded events, that have messages. Those are not among `messages`.
     pub other_sources: BTreeSet<String>,
     /// A few of the remaining sources that have messages with the same type and ID.
@@ -141,7 +153,7 @@ pub(crate) struct FoundMessages {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeletedMessages {
     pub count: u64,
-    pub error: Option<String>,
+    pub error: Option<EraserError>,
 }
 
 /// The HTTP endpoint of a webhook.
@@ -241,20 +253,29 @@ impl Drop for DeliveryReceipt {
     }
 }
 
+/// Why a [`DeliverySink`] cannot read or record the state of its inbox.
+#[derive(Debug, thiserror::Error)]
+pub enum SinkError {
+    #[error("the consumer has stopped")]
+    Stopped,
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
 /// The inbox, as seen by a [`MessageSource`].
 pub trait DeliverySink: Send + Sync + 'static {
     /// Returns the recorded position of the consumer. On error, report the message and try again.
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>>;
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>>;
 
     /// Records the position for a new consumer, or for a stream that was re-created or restored.
-    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>>;
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), SinkError>>;
 
     /// Returns the replay that is in progress.
-    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>>;
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, SinkError>>;
 
     /// Returns the replay at whose cursor a session starts. Interrupts it instead if the recorded position has changed,
     /// or if there is an `obstacle`.
-    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>>;
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, SinkError>>;
 
     /// Says that the inbox will never get some messages: the stream no longer has the one after the position, or the
     /// filter has new subjects.

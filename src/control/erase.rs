@@ -320,9 +320,11 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             match eraser.find(search).await {
                 Ok(Some(found)) => self.accept(found, &mut messages),
                 Ok(None) if !known.is_possible => {}
-                Err(why) if !known.is_possible => self.report.leave(Remainder::UnsearchedStream { stream, why }),
+                Err(error) if !known.is_possible => {
+                    self.report.leave(Remainder::UnsearchedStream { stream, why: error.to_string() })
+                }
                 Ok(None) => messages.missing_streams.push(stream),
-                Err(why) => messages.failures.push(Failure::Stream { stream, why }),
+                Err(error) => messages.failures.push(Failure::Stream { stream, why: error.to_string() }),
             }
         }
         let newer = last_seq + 1..=self.front.read(generation::highest_seq).await?;
@@ -341,8 +343,8 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             messages.failures.push(Failure::OtherSource { stream: found.stream.clone(), source });
         }
         match found.unknown_consumers.take() {
-            Some(why) if !self.order.force && !found.messages.is_empty() => {
-                messages.failures.push(Failure::UnknownConsumers { stream: found.stream, why });
+            Some(error) if !self.order.force && !found.messages.is_empty() => {
+                messages.failures.push(Failure::UnknownConsumers { stream: found.stream, why: error.to_string() });
             }
             Some(_) | None => messages.found.push(found),
         }
@@ -396,7 +398,7 @@ impl<F: EraseFrontEnd> Run<'_, F> {
             let stream = found.stream.clone();
             let deleted = eraser.delete(found).await;
             self.report.add_removed(STREAM, deleted.count);
-            failures.extend(deleted.error.map(|why| Failure::Stream { stream, why }));
+            failures.extend(deleted.error.map(|error| Failure::Stream { stream, why: error.to_string() }));
         }
         let is_complete = failures.is_empty();
         self.note(failures, missing_streams);

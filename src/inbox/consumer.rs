@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext, LeaderStatus, forward_changes};
 use crate::limits;
-use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource};
+use crate::ports::{Delivery, DeliveryReceipt, DeliverySink, InboxSubscription, MessageSource, SinkError};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::ConsumerStatus;
 use commit_log::CommitLog;
@@ -62,13 +62,13 @@ pub enum ConsumerMsg {
     /// The HTTP delivery of a row has finished.
     DeliveryFinished(i64, DeliveryAttempt),
     /// Reads the recorded position at the start of a session.
-    ReadPosition(RpcReplyPort<Result<Option<Progress>, String>>),
+    ReadPosition(RpcReplyPort<Result<Option<Progress>, SinkError>>),
     /// Overwrites the recorded position.
-    ResetPosition(Progress, RpcReplyPort<Result<(), String>>),
+    ResetPosition(Progress, RpcReplyPort<Result<(), SinkError>>),
     /// See [`DeliverySink::replay`].
-    ReadReplay(RpcReplyPort<Result<Option<Replay>, String>>),
+    ReadReplay(RpcReplyPort<Result<Option<Replay>, SinkError>>),
     /// See [`DeliverySink::resume_replay`].
-    ResumeReplay(Option<Interruption>, RpcReplyPort<Result<Option<Replay>, String>>),
+    ResumeReplay(Option<Interruption>, RpcReplyPort<Result<Option<Replay>, SinkError>>),
     /// A session is about to deliver the batches of a replay.
     ReplayResumed,
     /// See [`DeliverySink::report_loss`].
@@ -255,17 +255,17 @@ impl ConsumerState {
         }
     }
 
-    fn read_position(&self, reply: RpcReplyPort<Result<Option<Progress>, String>>) {
+    fn read_position(&self, reply: RpcReplyPort<Result<Option<Progress>, SinkError>>) {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
             let result = store.read(move |conn| position::read_progress(conn, &inbox.settings.durable)).await;
             // The session may have ended.
-            let _ = reply.send(result.map_err(|error| chain(&error)));
+            let _ = reply.send(result.map_err(SinkError::Store));
         });
     }
 
-    fn reset_position(&self, progress: Progress, reply: RpcReplyPort<Result<(), String>>) {
+    fn reset_position(&self, progress: Progress, reply: RpcReplyPort<Result<(), SinkError>>) {
         let writer = self.args.context.writer.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
@@ -285,7 +285,7 @@ impl ConsumerState {
                      records and dead letters beside other inboxes too"
                 );
             }
-            let _ = reply.send(written.map(drop).map_err(|error| chain(&error)));
+            let _ = reply.send(written.map(drop).map_err(SinkError::Store));
         });
     }
 
@@ -423,31 +423,29 @@ impl ConsumerState {
 /// which must not drop the last handle to the database.
 struct ConsumerSink(ActorRef<ConsumerMsg>);
 
-const STOPPED: &str = "the consumer has stopped";
-
 impl DeliverySink for ConsumerSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>> {
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>> {
         let actor = self.0.clone();
-        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadPosition).unwrap_or_else(|_| Err(STOPPED.into())) })
+        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadPosition).unwrap_or(Err(SinkError::Stopped)) })
     }
 
-    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>> {
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), SinkError>> {
         let actor = self.0.clone();
         Box::pin(async move {
-            ractor::call!(actor, ConsumerMsg::ResetPosition, progress).unwrap_or_else(|_| Err(STOPPED.into()))
+            ractor::call!(actor, ConsumerMsg::ResetPosition, progress).unwrap_or(Err(SinkError::Stopped))
         })
     }
 
-    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, SinkError>> {
         let actor = self.0.clone();
-        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadReplay).unwrap_or_else(|_| Err(STOPPED.into())) })
+        Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadReplay).unwrap_or(Err(SinkError::Stopped)) })
     }
 
-    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, SinkError>> {
         let actor = self.0.clone();
-        Box::pin(async move {
-            ractor::call!(actor, ConsumerMsg::ResumeReplay, obstacle).unwrap_or_else(|_| Err(STOPPED.into()))
-        })
+        Box::pin(
+            async move { ractor::call!(actor, ConsumerMsg::ResumeReplay, obstacle).unwrap_or(Err(SinkError::Stopped)) },
+        )
     }
 
     fn report_loss(&self) {

@@ -4,6 +4,7 @@
 //! of the aggregates, so a purge by subject is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -16,7 +17,7 @@ use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::Inspector;
 use crate::nats::read::{StreamEntry, StreamReader};
-use crate::ports::{DeletedMessages, FoundMessages, MessageSearch, StreamEraser};
+use crate::ports::{DeletedMessages, EraserError, FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::erase::deletions;
 use outboxd_core::erase::related::{References, RelatedRows};
 use outboxd_core::event::AggregateKey;
@@ -43,10 +44,14 @@ pub(crate) struct Eraser {
 
 impl Eraser {
     /// Returns `None` if the stream does not exist.
-    async fn open(&self, stream: &str) -> Result<Option<StreamReader>, String> {
-        let inspector = Inspector::connect(&self.nats).await.map_err(|error| error.to_string())?;
-        inspector.reader(stream, &self.stream.domain).await.map_err(|error| error.to_string())
+    async fn open(&self, stream: &str) -> Result<Option<StreamReader>, EraserError> {
+        let inspector = Inspector::connect(&self.nats).await.map_err(|error| EraserError::Connect(Arc::new(error)))?;
+        inspector.reader(stream, &self.stream.domain).await.map_err(request_failure)
     }
+}
+
+fn request_failure(error: impl std::error::Error + Send + Sync + 'static) -> EraserError {
+    EraserError::Request(Arc::new(error))
 }
 
 impl StreamEraser for Eraser {
@@ -54,11 +59,11 @@ impl StreamEraser for Eraser {
         self.stream.name.clone()
     }
 
-    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, String>> {
+    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, EraserError>> {
         let eraser = self.clone();
         Box::pin(async move {
             let Some(reader) = eraser.open(&search.stream).await? else { return Ok(None) };
-            find(&reader, &search).await.map(Some).map_err(|error| error.to_string())
+            find(&reader, &search).await.map(Some).map_err(request_failure)
         })
     }
 
@@ -66,11 +71,11 @@ impl StreamEraser for Eraser {
         &self,
         search: MessageSearch,
         references: References,
-    ) -> BoxFuture<'static, Result<RelatedRows, String>> {
+    ) -> BoxFuture<'static, Result<RelatedRows, EraserError>> {
         let eraser = self.clone();
         Box::pin(async move {
             let Some(reader) = eraser.open(&search.stream).await? else { return Ok(RelatedRows::default()) };
-            find_related(&reader, &search, &references).await.map_err(|error| error.to_string())
+            find_related(&reader, &search, &references).await.map_err(request_failure)
         })
     }
 
@@ -81,7 +86,7 @@ impl StreamEraser for Eraser {
                 Ok(Some(reader)) if reader.info.created == found.stream_created => delete(&reader, found).await,
                 // The messages have gone with their stream.
                 Ok(_) => DeletedMessages::default(),
-                Err(why) => DeletedMessages { count: 0, error: Some(why) },
+                Err(error) => DeletedMessages { count: 0, error: Some(error) },
             }
         })
     }
@@ -100,7 +105,7 @@ impl StreamEraser for JetStream {
         self.eraser().stream()
     }
 
-    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, String>> {
+    fn find(&self, search: MessageSearch) -> BoxFuture<'static, Result<Option<FoundMessages>, EraserError>> {
         self.eraser().find(search)
     }
 
@@ -108,7 +113,7 @@ impl StreamEraser for JetStream {
         &self,
         search: MessageSearch,
         references: References,
-    ) -> BoxFuture<'static, Result<RelatedRows, String>> {
+    ) -> BoxFuture<'static, Result<RelatedRows, EraserError>> {
         self.eraser().find_related(search, references)
     }
 
@@ -123,7 +128,7 @@ async fn find(reader: &StreamReader, search: &MessageSearch) -> Result<FoundMess
     let mut found = FoundMessages { stream, stream_created, ..FoundMessages::default() };
     let consumers = match durable_consumers(reader).await {
         Err(denied @ RequestError::Denied { .. }) => {
-            found.unknown_consumers = Some(denied.to_string());
+            found.unknown_consumers = Some(request_failure(denied));
             Vec::new()
         }
         listed => listed?,
@@ -313,7 +318,7 @@ async fn delete(reader: &StreamReader, found: FoundMessages) -> DeletedMessages 
     loop {
         match deletions.try_next().await {
             Ok(Some(())) => count += 1,
-            end => return DeletedMessages { count, error: end.err().map(|error| error.to_string()) },
+            end => return DeletedMessages { count, error: end.err().map(request_failure) },
         }
     }
 }

@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
-use crate::ports::MessageSearch;
+use crate::ports::{EraserError, MessageSearch};
 use outboxd_core::capture::external::erase::documents::QuotingDocuments;
 use outboxd_core::erase::custom::CustomAggregates;
 use outboxd_core::erase::reassigned::{self, ReassignedRow};
@@ -128,7 +128,7 @@ async fn follow_references<F: EraseFrontEnd>(
         if searches_streams && let Some(publishing) = publishing {
             match search_streams(publishing, &publications, &references).await {
                 Ok(in_streams) => rows.merge(in_streams),
-                Err(why) => report.fail(Failure::Related(why)),
+                Err(error) => report.fail(Failure::Related(error.to_string())),
             }
         }
         for table in references.unsearchable.union(&rows.unclear) {
@@ -159,7 +159,7 @@ async fn search_streams(
     Publishing { subjects, streams }: &Publishing,
     publications: &Publications,
     references: &References,
-) -> Result<RelatedRows, String> {
+) -> Result<RelatedRows, EraserError> {
     let mut found = RelatedRows::default();
     for stream in publications.streams.keys() {
         let search = MessageSearch {

@@ -23,14 +23,14 @@ pub(crate) async fn erase_removed_tenant(
     };
     let found = match streams.find(search).await {
         Ok(found) => found.filter(|found| !found.messages.is_empty())?,
-        Err(why) => {
-            report.fail(Failure::Stream { stream, why });
+        Err(error) => {
+            report.fail(Failure::Stream { stream, why: error.to_string() });
             return Some(report);
         }
     };
     if !order.force {
-        if let Some(why) = found.unknown_consumers {
-            report.fail(Failure::UnknownConsumers { stream, why });
+        if let Some(error) = found.unknown_consumers {
+            report.fail(Failure::UnknownConsumers { stream, why: error.to_string() });
             return Some(report);
         }
         let mut inventory = Inventory::default();
@@ -42,8 +42,8 @@ pub(crate) async fn erase_removed_tenant(
     } else {
         let deleted = streams.delete(found).await;
         report.add_removed(STREAM, deleted.count);
-        if let Some(why) = deleted.error {
-            report.fail(Failure::Stream { stream, why });
+        if let Some(error) = deleted.error {
+            report.fail(Failure::Stream { stream, why: error.to_string() });
         }
     }
     report.leave(Remainder::RemovedTenant(tenant.into()));

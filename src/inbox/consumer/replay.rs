@@ -6,11 +6,12 @@ use ractor::RpcReplyPort;
 
 use super::{ConsumerMsg, ConsumerState};
 use crate::database::writer::JobKind;
+use crate::ports::SinkError;
 use outboxd_core::inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
-use outboxd_core::sqlite::error::{Result, chain};
+use outboxd_core::sqlite::error::Result;
 use outboxd_core::suggest;
 
-type Reply = RpcReplyPort<Result<Option<Replay>, String>>;
+type Reply = RpcReplyPort<Result<Option<Replay>, SinkError>>;
 
 impl ConsumerState {
     /// Lets the session start anew if the replay has changed.
@@ -24,7 +25,7 @@ impl ConsumerState {
         let running = self.running_replay();
         tokio::spawn(async move {
             // The session may have ended.
-            let _ = reply.send(running.await.map_err(|error| chain(&error)));
+            let _ = reply.send(running.await.map_err(SinkError::Store));
         });
     }
 
@@ -53,7 +54,7 @@ impl ConsumerState {
                 // This precedes the reply, and therefore the session's first batch.
                 let _ = myself.cast(ConsumerMsg::ReplayResumed);
             }
-            let _ = reply.send(resumed.map_err(|error| chain(&error)));
+            let _ = reply.send(resumed.map_err(SinkError::Store));
         });
     }
 

@@ -28,12 +28,14 @@ use crate::nats::consume::pull::PullSession;
 use crate::nats::consume::{ConsumeContext, PullSettings};
 use crate::nats::read::{FailedReads, ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
+use crate::ports::SinkError;
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::consumer::deliveries::DeliveryTracker;
 use outboxd_core::inbox::rules::start::StreamReads;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{Backlog, MessageMarker};
 use outboxd_core::link;
+use outboxd_core::sqlite::error::chain;
 
 /// How long to wait for the results of open batches after the connection was lost.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -184,7 +186,8 @@ fn configuration_error(fault: RequestError) -> SessionEnd {
     }
 }
 
-fn position_error(reason: String) -> SessionEnd {
+fn position_error(error: SinkError) -> SessionEnd {
+    let reason = chain(&error);
     failed(format!("cannot read or record the inbox position in the database: {reason}"))
 }
 

@@ -15,7 +15,9 @@ use crate::proxy::Proxy;
 use fixture::*;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use outboxd::ports::{Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource};
+use outboxd::ports::{
+    Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource, SinkError,
+};
 use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use tokio::sync::mpsc;
@@ -107,19 +109,19 @@ impl MessageSource for AckDroppingSource {
 }
 
 impl DeliverySink for AckDroppingSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, String>> {
+    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>> {
         self.inner.position()
     }
 
-    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), String>> {
+    fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), SinkError>> {
         self.inner.set_position(progress)
     }
 
-    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+    fn replay(&self) -> BoxFuture<'static, Result<Option<Replay>, SinkError>> {
         self.inner.replay()
     }
 
-    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, String>> {
+    fn resume_replay(&self, obstacle: Option<Interruption>) -> BoxFuture<'static, Result<Option<Replay>, SinkError>> {
         self.inner.resume_replay(obstacle)
     }
 
