@@ -168,7 +168,7 @@ impl Inbox {
             own_source: source.to_owned(),
             own_events: self.own_events,
             unmatched: self.unmatched,
-            block_on_dead: self.on_failed == OnFailed::Hold,
+            hold: self.on_failed == OnFailed::Hold,
             retry: HandlerRetryPolicy::new(self.max_deliver),
             dedupe_retention: Duration::ZERO,
             handlers: self.handler.iter().map(|handler| (handler.event_type.clone(), action(handler))).collect(),

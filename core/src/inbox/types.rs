@@ -186,8 +186,8 @@ pub struct InboxSettings {
     pub own_source: String,
     pub own_events: OwnEventsPolicy,
     pub unmatched: UnmatchedPolicy,
-    /// Whether a dead letter blocks later events of its aggregate until it is retried or discarded.
-    pub block_on_dead: bool,
+    /// `inbox.on_failed = "hold"`: a dead letter blocks later events of its aggregate until it is retried or discarded.
+    pub hold: bool,
     pub retry: HandlerRetryPolicy,
     /// How long dedupe records are kept. Zero means forever.
     pub dedupe_retention: Duration,

@@ -264,7 +264,7 @@ impl ApplyJob<'_> {
         use Disposition::{Applied, Dead, Stale, Stored, Unchanged};
         let event = candidate.event;
         if let Dead(cause) = &disposition {
-            if self.inbox.settings.block_on_dead && candidate.aggregate.is_some() {
+            if self.inbox.settings.hold && candidate.aggregate.is_some() {
                 return self.hold(candidate, cause);
             }
             self.store_dead_letter(candidate.message, Some(event), cause)?;

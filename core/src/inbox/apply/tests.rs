@@ -51,7 +51,7 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
         own_source: "hub".into(),
         own_events: OwnEventsPolicy::Skip,
         unmatched: UnmatchedPolicy::Skip,
-        block_on_dead: false,
+        hold: false,
         retry: HandlerRetryPolicy::new(3),
         dedupe_retention: Duration::ZERO,
         handlers: handlers.iter().map(|(pattern, action)| ((*pattern).to_owned(), action.clone())).collect(),
@@ -470,7 +470,7 @@ fn failing_event_blocks_only_its_aggregate() {
 #[test]
 fn dead_letter_blocks_its_aggregate_until_resolved() {
     let mut holding = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
-    holding.block_on_dead = true;
+    holding.hold = true;
     holding.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(holding);
     let rest = |id: &'static str, from| (0..2u64).map(move |n| event(from + n, id, 1 + n.cast_signed()));
@@ -494,7 +494,7 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
         "e-a-100,e-a-1,e-a-2"
     );
     // Turning the setting off unblocks the remaining aggregate.
-    fixture.inbox.settings.block_on_dead = false;
+    fixture.inbox.settings.hold = false;
     assert_eq!(fixture.after(Duration::ZERO), [const { Disposition::Applied }; 2]);
     assert_eq!(fixture.int("SELECT count(*) FROM outboxd_inbox_waiting"), 0);
 }
@@ -747,7 +747,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
 #[test]
 fn resolving_a_dead_letter_does_not_retry_the_next_one() {
     let mut held = inbox_settings(&[("order.*", HandlerAction::Store)]);
-    held.block_on_dead = true;
+    held.hold = true;
     held.unmatched = UnmatchedPolicy::Dead;
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
@@ -761,7 +761,7 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
 #[test]
 fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
     let mut held = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
-    held.block_on_dead = true;
+    held.hold = true;
     held.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(held);
     let dispositions = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2)]);
@@ -815,11 +815,11 @@ fn full_database_counts_no_failure() {
 
 impl Fixture {
     /// Creates an inbox with an HTTP handler for asset events and `max_deliver = 2`.
-    fn posting(block_on_dead: bool) -> Self {
+    fn posting(hold: bool) -> Self {
         let target = HttpTarget { url: "http://127.0.0.1:3000".into(), ..HttpTarget::default() };
         let stock = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
         let inbox_settings = inbox_settings(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
-        Self::new(InboxSettings { block_on_dead, retry: HandlerRetryPolicy::new(2), ..inbox_settings })
+        Self::new(InboxSettings { hold, retry: HandlerRetryPolicy::new(2), ..inbox_settings })
     }
 
     /// Returns the row id and event id of each event that is ready for delivery.

@@ -69,7 +69,7 @@ impl ConsumerJob {
         let obstacles = Some(read_obstacles(tx, inbox)?);
         waiting::clamp_retry_times(tx, inbox.name(), now)?;
         if self.previous.is_none() {
-            waiting::unblock_resolved(tx, inbox.name(), inbox.settings.block_on_dead)?;
+            waiting::unblock_resolved(tx, inbox.name(), inbox.settings.hold)?;
         }
         // Suppressing capture is a write, and a retry that finds nothing to do must not write.
         let result = match retries::has_work(tx, inbox, request, now)? {

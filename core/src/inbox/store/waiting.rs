@@ -240,8 +240,8 @@ fn has_held(conn: &Connection) -> Result<bool> {
 }
 
 /// Unblocks the aggregates whose dead letter no longer exists, for example because it was deleted with SQL. If
-/// `block_on_dead` is false, unblocks all of them. This may read all rows of the inbox.
-pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead: bool) -> Result<()> {
+/// `hold` is false, unblocks all of them. This may read all rows of the inbox.
+pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, hold: bool) -> Result<()> {
     // The unary plus keeps SQLite from using the index on `letter`, which has the rows of the other inboxes too.
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND +letter IS NOT NULL
         AND NOT (?2 AND EXISTS (SELECT 1 FROM inbox_events WHERE inbox_events.id = letter AND state = 'dead'))";
@@ -249,7 +249,7 @@ pub(crate) fn unblock_resolved(tx: &Transaction<'_>, inbox: &str, block_on_dead:
         return Ok(());
     }
     let ids: Vec<i64> =
-        tx.fetch_all(SQL, (inbox, block_on_dead), |row| row.get(0)).step("read the dead letters that block events")?;
+        tx.fetch_all(SQL, (inbox, hold), |row| row.get(0)).step("read the dead letters that block events")?;
     for id in ids {
         remove(tx, id)?;
     }

@@ -178,7 +178,7 @@ impl Receiver {
             own_source: source.into(),
             own_events: OwnEventsPolicy::Skip,
             unmatched: UnmatchedPolicy::Skip,
-            block_on_dead: false,
+            hold: false,
             retry: HandlerRetryPolicy::new(1),
             dedupe_retention: Duration::ZERO,
             handlers,

@@ -85,7 +85,7 @@ impl Receiver {
             own_source: NAME.into(),
             own_events: OwnEventsPolicy::Skip,
             unmatched: settings.unmatched,
-            block_on_dead: settings.is_hold,
+            hold: settings.is_hold,
             retry: HandlerRetryPolicy::new(2),
             dedupe_retention: Duration::from_millis(settings.retention.unwrap_or(0).unsigned_abs()),
             handlers: vec![handler(HANDLED_TYPE)],

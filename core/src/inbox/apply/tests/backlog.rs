@@ -31,7 +31,7 @@ impl Rig {
     /// Starts an inbox whose failed events hold their aggregates at once.
     fn holding() -> Self {
         let settings = inbox_settings(&[("*", sql(STOCK))]);
-        Self::start(Fixture::new(InboxSettings { block_on_dead: true, retry: HandlerRetryPolicy::new(1), ..settings }))
+        Self::start(Fixture::new(InboxSettings { hold: true, retry: HandlerRetryPolicy::new(1), ..settings }))
     }
 
     fn monotonic(&self) -> Duration {

@@ -34,21 +34,21 @@ impl Fixture {
 }
 
 /// Returns an inbox in which the first failure makes a dead letter.
-fn failing(block_on_dead: bool) -> Fixture {
+fn failing(hold: bool) -> Fixture {
     let retry = HandlerRetryPolicy::new(1);
-    Fixture::new(InboxSettings { block_on_dead, retry, ..inbox_settings(&[("*", sql(FAIL))]) })
+    Fixture::new(InboxSettings { hold, retry, ..inbox_settings(&[("*", sql(FAIL))]) })
 }
 
 #[test]
 fn dead_letter_is_overtaken_only_if_it_has_an_aggregate_that_it_does_not_hold() {
-    for block_on_dead in [false, true] {
-        let mut fixture = failing(block_on_dead);
+    for hold in [false, true] {
+        let mut fixture = failing(hold);
         fixture.apply(vec![raw(1, b"noise"), event(2, "a", 1)]);
         assert_eq!(fixture.overtaken(), [false, false], "no later event has arrived");
         fixture.set_handler("*", RECORD);
         fixture.apply(vec![event(3, "a", 2)]);
-        assert_eq!(fixture.overtaken(), [false, !block_on_dead]);
-        assert_eq!(fixture.retry_dead_letter(2).contains(messages::OVERTAKEN), !block_on_dead);
+        assert_eq!(fixture.overtaken(), [false, !hold]);
+        assert_eq!(fixture.retry_dead_letter(2).contains(messages::OVERTAKEN), !hold);
     }
 }
 

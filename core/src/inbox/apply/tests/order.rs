@@ -8,9 +8,9 @@ const APPLIED: &str = "SELECT coalesce(group_concat(id, ' ' ORDER BY rowid), '')
 const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
 
 /// Returns an inbox in which `e-a-1` waits for a retry, `o-2` is dead letter 1, and `e-a-3` waits behind them.
-fn with_unmatched_dead_letter(block_on_dead: bool) -> Fixture {
+fn with_unmatched_dead_letter(hold: bool) -> Fixture {
     let settings = inbox_settings(&[("asset.*", sql(FAIL))]);
-    let mut fixture = Fixture::new(InboxSettings { block_on_dead, unmatched: UnmatchedPolicy::Dead, ..settings });
+    let mut fixture = Fixture::new(InboxSettings { hold, unmatched: UnmatchedPolicy::Dead, ..settings });
     fixture.apply(vec![event(1, "a", 1), named(2, "o-2", "order.placed", "a", 2), event(3, "a", 3)]);
     fixture
 }
@@ -72,7 +72,7 @@ fn second_inbox_retries_a_held_dead_letter_after_two_renames() {
         durable: durable.into(),
         name: "a".into(),
         has_unprefixed_keys: false,
-        block_on_dead: true,
+        hold: true,
         retry: HandlerRetryPolicy::new(1),
         ..inbox_settings(&[("*", sql(statements))])
     };

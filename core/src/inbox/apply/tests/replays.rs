@@ -175,9 +175,9 @@ fn event_that_is_in_the_stream_twice_runs_once_whatever_the_clock_says() {
 #[test]
 fn failing_event_keeps_a_single_dead_letter_and_its_place() {
     let stream = stream_of(&["a1", "a2", "a1"]);
-    for (max_deliver, block_on_dead) in [(1, false), (2, false), (1, true), (2, true)] {
+    for (max_deliver, hold) in [(1, false), (2, false), (1, true), (2, true)] {
         let mut fixture = having_read(&stream, "*", FAIL);
-        fixture.change(|settings| settings.block_on_dead = block_on_dead);
+        fixture.change(|settings| settings.hold = hold);
         fixture.change(|settings| settings.retry = HandlerRetryPolicy::new(max_deliver));
         fixture.set_handler("*", "INSERT INTO log VALUES (nullif(:event_id, 'a1'))");
         fixture.replay(&stream, again());
@@ -189,7 +189,7 @@ fn failing_event_keeps_a_single_dead_letter_and_its_place() {
         fixture.set_handler("*", RECORD);
         fixture.retry_dead_letter(fixture.int("SELECT id FROM inbox_events WHERE state = 'dead'"));
         fixture.after(MAX_RETRY_DELAY);
-        assert_eq!(fixture.take_log(), if block_on_dead { "a1 a2" } else { "a2 a1" });
+        assert_eq!(fixture.take_log(), if hold { "a1 a2" } else { "a2 a1" });
     }
 }
 

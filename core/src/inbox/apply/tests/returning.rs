@@ -615,9 +615,9 @@ fn waiting_event_is_applied_once() {
 
 #[test]
 fn dead_letters_are_recognized_by_source_and_id() {
-    for block_on_dead in [false, true] {
+    for hold in [false, true] {
         let mut site = having_passed("");
-        site.configure(InboxSettings { block_on_dead, ..site.db.inbox.settings.clone() });
+        site.configure(InboxSettings { hold, ..site.db.inbox.settings.clone() });
         site.publish("ABC");
         site.consume();
         site.operate(|tx, _| dead_letters::discard(tx, &TableCopier, 2));
@@ -635,7 +635,7 @@ fn dead_letters_are_recognized_by_source_and_id() {
         assert_eq!(site.consume(), "D");
         assert_eq!(site.db.after(MAX_RETRY_DELAY), []);
         assert_eq!(site.dead_letters(), 1);
-        let expected = if block_on_dead { "applied".into() } else { format!("applied; {}", messages::OVERTAKEN) };
+        let expected = if hold { "applied".into() } else { format!("applied; {}", messages::OVERTAKEN) };
         assert_eq!(site.operate(|tx, inboxes| dead_letters::retry(tx, inboxes, 1, NOW)).detail, expected);
         site.publish("B");
         assert_eq!(site.consume(), "B", "a replay applies a discarded event");
