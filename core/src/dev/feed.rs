@@ -18,7 +18,7 @@ const STEP: &str = "follow the outbox";
 
 /// What has happened to an event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Outcome {
+pub enum FeedItem {
     Published,
     /// An attempt has failed at this webhook or at the stream. Unless it `is_final`, the event will be retried.
     Error {
@@ -36,7 +36,7 @@ pub struct Feed {
     /// The events that were pending or failed then.
     unfinished: BTreeSet<Seq>,
     /// Their errors.
-    errors: BTreeSet<(Seq, Outcome)>,
+    errors: BTreeSet<(Seq, FeedItem)>,
 }
 
 impl Feed {
@@ -47,7 +47,7 @@ impl Feed {
     }
 
     /// Returns what has happened since the last call, in `seq` order. After an error, nothing is skipped.
-    pub fn poll(&mut self, conn: &Connection) -> Result<BTreeMap<Seq, Vec<Outcome>>> {
+    pub fn poll(&mut self, conn: &Connection) -> Result<BTreeMap<Seq, Vec<FeedItem>>> {
         const NEW: &str = "SELECT seq FROM outbox_events WHERE seq > ?1";
         let _snapshot = conn.unchecked_transaction().step(STEP)?;
         let highest = highest_seq(conn)?;
@@ -57,7 +57,7 @@ impl Feed {
         let after = if highest < self.after { 0 } else { self.after };
         let new: Vec<Seq> = conn.fetch_all(NEW, [after], |row| row.get(0)).step(STEP)?;
         let finished = self.unfinished.iter().chain(&new).filter(|seq| !unfinished.contains(seq));
-        let mut changes: BTreeMap<_, _> = finished.map(|seq| (*seq, vec![Outcome::Published])).collect();
+        let mut changes: BTreeMap<_, _> = finished.map(|seq| (*seq, vec![FeedItem::Published])).collect();
         for (seq, error) in errors.difference(&self.errors) {
             changes.entry(*seq).or_default().push(error.clone());
         }
@@ -72,7 +72,7 @@ fn unfinished(conn: &Connection) -> Result<BTreeSet<Seq>> {
     Ok(conn.fetch_all(SQL, [], |row| row.get::<_, Seq>(0)).step(STEP)?.into_iter().collect())
 }
 
-fn errors(conn: &Connection) -> Result<BTreeSet<(Seq, Outcome)>> {
+fn errors(conn: &Connection) -> Result<BTreeSet<(Seq, FeedItem)>> {
     const STREAM: &str = "SELECT seq, NULL, last_error, 0 FROM outbox_events
             WHERE status = 'pending' AND last_error IS NOT NULL AND stream IS NOT ?1
         UNION ALL SELECT seq, NULL, coalesce(last_error, ''), 1 FROM outbox_events
@@ -86,8 +86,8 @@ fn errors(conn: &Connection) -> Result<BTreeSet<(Seq, Outcome)>> {
     Ok(errors.into_iter().collect())
 }
 
-fn read_error(row: &Row<'_>) -> rusqlite::Result<(Seq, Outcome)> {
+fn read_error(row: &Row<'_>) -> rusqlite::Result<(Seq, FeedItem)> {
     let webhook = optional_text(row, 1)?;
     let reason = text(row, 2)?.into_owned();
-    Ok((row.get(0)?, Outcome::Error { webhook, reason, is_final: row.get(3)? }))
+    Ok((row.get(0)?, FeedItem::Error { webhook, reason, is_final: row.get(3)? }))
 }

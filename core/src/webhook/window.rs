@@ -15,7 +15,7 @@ use crate::webhook::batch;
 use crate::webhook::read::LastFailure;
 use crate::webhook::state_machine::Fingerprint;
 use crate::webhook::types::{Lane, WebhookRequest};
-use crate::webhook::write::{DeliveryResult, Outcome, Unfinished, WriteJob};
+use crate::webhook::write::{DeliveryResult, DeliveryUpdate, Unfinished, WriteJob};
 
 /// An active event.
 #[derive(Debug)]
@@ -248,12 +248,12 @@ impl Window {
     /// Hands the events beyond the first `keep` of a queue back to the database.
     pub(super) fn trim(&mut self, origin: Origin, keep: usize) {
         while let Some(delivery) = self.ready[origin.index()].remove(keep) {
-            self.finish(delivery.seq, delivery.key, Outcome::Requeued);
+            self.finish(delivery.seq, delivery.key, DeliveryUpdate::Requeued);
         }
     }
 
     /// Sets the result of an active event. Its aggregate stays blocked until the result is committed.
-    pub(super) fn finish(&mut self, seq: Seq, key: AggregateKey, outcome: Outcome) {
+    pub(super) fn finish(&mut self, seq: Seq, key: AggregateKey, outcome: DeliveryUpdate) {
         self.unrecorded.remove(&seq);
         self.results.push(DeliveryResult { seq, key, outcome });
     }
@@ -262,7 +262,7 @@ impl Window {
     pub(super) fn requeue(&mut self, is_affected: impl Fn(&AggregateKey) -> bool) {
         for delivery in std::mem::take(&mut self.ready).into_iter().flat_map(|queue| queue.events) {
             if is_affected(&delivery.key) {
-                self.finish(delivery.seq, delivery.key, Outcome::Requeued);
+                self.finish(delivery.seq, delivery.key, DeliveryUpdate::Requeued);
             } else {
                 self.push(delivery);
             }

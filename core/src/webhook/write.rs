@@ -53,11 +53,12 @@ pub struct Unfinished {
 pub struct DeliveryResult {
     pub seq: Seq,
     pub key: AggregateKey,
-    pub outcome: Outcome,
+    pub outcome: DeliveryUpdate,
 }
 
+/// What to record about an event at a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum DeliveryUpdate {
     /// The event was delivered.
     Finished,
     /// The event does not match the webhook. A new event that does not match needs no result.
@@ -140,9 +141,9 @@ impl WriteJob {
     /// request that was in flight may have succeeded since.
     fn outcomes(&self, discarded: Vec<Seq>) -> Changes {
         let finished = self.results.iter().filter_map(|result| match result.outcome {
-            Outcome::Finished => Some((result.seq, Some(Entry::delivered(self.now)))),
-            Outcome::Skipped => Some((result.seq, Some(Entry::filtered(self.now)))),
-            Outcome::Requeued | Outcome::Retry { .. } | Outcome::Failed { .. } => None,
+            DeliveryUpdate::Finished => Some((result.seq, Some(Entry::delivered(self.now)))),
+            DeliveryUpdate::Skipped => Some((result.seq, Some(Entry::filtered(self.now)))),
+            DeliveryUpdate::Requeued | DeliveryUpdate::Retry { .. } | DeliveryUpdate::Failed { .. } => None,
         });
         let mut named = BTreeMap::from_iter(finished);
         for seq in discarded {
@@ -158,7 +159,7 @@ impl WriteJob {
 
     /// Returns false in the usual case, in which an event is finished before the position reaches it.
     fn has_row(&self, result: &DeliveryResult) -> bool {
-        result.seq <= self.from || !matches!(result.outcome, Outcome::Finished | Outcome::Skipped)
+        result.seq <= self.from || !matches!(result.outcome, DeliveryUpdate::Finished | DeliveryUpdate::Skipped)
     }
 
     fn write_result(&self, tx: &Transaction<'_>, result: &DeliveryResult) -> Result<()> {
@@ -168,15 +169,15 @@ impl WriteJob {
         let webhook = &*self.fence.webhook;
         let seq = result.seq;
         let values = match &result.outcome {
-            Outcome::Requeued => return Ok(()),
-            Outcome::Retry { attempts, reason, failed_at, due_at } => {
+            DeliveryUpdate::Requeued => return Ok(()),
+            DeliveryUpdate::Retry { attempts, reason, failed_at, due_at } => {
                 (webhook, seq, "pending", true, Some(*due_at), attempts, reason, *failed_at)
             }
             // An event that was deleted in the meantime must not block its aggregate.
-            Outcome::Failed { attempts, reason, blocks } if sweep::event_facts(tx, seq, self.now)?.is_some() => {
+            DeliveryUpdate::Failed { attempts, reason, blocks } if sweep::event_facts(tx, seq, self.now)?.is_some() => {
                 (webhook, seq, "failed", *blocks, None, attempts, reason, self.now)
             }
-            Outcome::Finished | Outcome::Skipped | Outcome::Failed { .. } => {
+            DeliveryUpdate::Finished | DeliveryUpdate::Skipped | DeliveryUpdate::Failed { .. } => {
                 return deliveries::delete(tx, webhook, seq).map(drop);
             }
         };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::cli::{CliError, Exit, context, event_data, render};
-use outboxd_core::dev::feed::{Feed, Outcome};
+use outboxd_core::dev::feed::{Feed, FeedItem};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::reports::browse::{self, EventDetails, EventSummary};
@@ -113,13 +113,13 @@ fn poll(database: &Path, reader: &mut Option<(Connection, SharedLock)>, feed: &m
     Ok(())
 }
 
-fn format_line(event: &EventDetails, outcome: &Outcome) -> String {
+fn format_line(event: &EventDetails, outcome: &FeedItem) -> String {
     let EventSummary { event_id, event_type, aggregate_type, aggregate_id, aggregate_version, .. } = &event.line;
     let name = render::escape_control(&format!("{event_type} {aggregate_type}/{aggregate_id} v{aggregate_version}"));
     let data = event_data::preview(&event.payload_json);
     match outcome {
-        Outcome::Published => format!("published  {name}  {data}\n"),
-        Outcome::Error { webhook, reason, is_final } => {
+        FeedItem::Published => format!("published  {name}  {data}\n"),
+        FeedItem::Error { webhook, reason, is_final } => {
             let place = webhook.as_ref().map_or(String::new(), |name| format!(" at webhook {name}"));
             let why = render::escape_control(&format!("event {event_id}{place}: {reason}"));
             format!("{:<10} {name}  {data}\n{:<10} {why}\n", if *is_final { "failed" } else { "retrying" }, "")

@@ -76,7 +76,7 @@ impl<'a> Sweep<'a> {
 }
 
 /// How a sweep has ended.
-enum Outcome {
+enum SweepOutcome {
     Swept,
     /// The table has several sources.
     Shared,
@@ -134,7 +134,7 @@ impl Sweeper<'_> {
         target: &TableTarget,
         progress: &mut Progress,
         deadline: Instant,
-    ) -> Result<Option<Outcome>> {
+    ) -> Result<Option<SweepOutcome>> {
         self.enforcement.set(Enforcement { foreign_keys: false, triggers: target.fires_triggers })?;
         self.tx.execute_batch("SAVEPOINT outboxd_sweep").step(WRITE)?;
         let mark = self.session.mark();
@@ -159,23 +159,27 @@ impl Sweeper<'_> {
         target: &TableTarget,
         progress: &mut Progress,
         deadline: Instant,
-    ) -> std::result::Result<Option<Outcome>, HandlerError> {
+    ) -> std::result::Result<Option<SweepOutcome>, HandlerError> {
         // A change after the scan began follows the first marker in the stream, unless that was published again.
         const IS_OVERTAKEN: &str = "SELECT 1 FROM outboxd_copy_rows WHERE copy = ?1 AND generation < ?2 AND at > ?3";
         let tx = self.tx;
         let is_first = progress.cursor.is_empty();
         let rivals = copy.rivals(tx)?;
         if target.table.is_none() && copy.is_replaced(&rivals) {
-            return Ok(Some(Outcome::Abandoned(Divergence::ReplacedTable)));
+            return Ok(Some(SweepOutcome::Abandoned(Divergence::ReplacedTable)));
         }
         if !rivals.is_empty() {
             // Other sources are reported as a conflict, but two nodes that copy each other are not.
             let is_reported = rivals.iter().any(|rival| rival.aggregate_type != OWN_CHANGES);
             let is_in_doubt = !is_reported && copy.divergence.as_ref().is_some_and(Divergence::may_lack_deletions);
-            return Ok(Some(if is_in_doubt { Outcome::Abandoned(Divergence::Unswept) } else { Outcome::Shared }));
+            return Ok(Some(if is_in_doubt {
+                SweepOutcome::Abandoned(Divergence::Unswept)
+            } else {
+                SweepOutcome::Shared
+            }));
         }
         if is_first && tx.exists(IS_OVERTAKEN, (copy.id, copy.generation, end.scanned_at))? {
-            return Ok(Some(Outcome::Abandoned(Divergence::ResyncOvertaken)));
+            return Ok(Some(SweepOutcome::Abandoned(Divergence::ResyncOvertaken)));
         }
         let label = target.source_column.as_deref().map(|column| (column, copy.label.as_str()));
         let scan = KeyScan::new(tx, &copy.table, &resync.key, label)?;
@@ -190,7 +194,7 @@ impl Sweeper<'_> {
             loop {
                 let page = scan.page(tx, &mut progress.cursor)?;
                 if page.is_empty() {
-                    return Ok(Some(Outcome::Swept));
+                    return Ok(Some(SweepOutcome::Swept));
                 }
                 for (row, key) in &page {
                     if is_extra(key)? {
@@ -205,11 +209,11 @@ impl Sweeper<'_> {
         })
     }
 
-    fn end(&self, Sweep { copy, resync, end }: Sweep<'_>, outcome: Outcome, removed: u64) -> Result<()> {
+    fn end(&self, Sweep { copy, resync, end }: Sweep<'_>, outcome: SweepOutcome, removed: u64) -> Result<()> {
         let is_swept = match outcome {
-            Outcome::Swept => true,
-            Outcome::Shared => false,
-            Outcome::Abandoned(divergence) => {
+            SweepOutcome::Swept => true,
+            SweepOutcome::Shared => false,
+            SweepOutcome::Abandoned(divergence) => {
                 copy.abandon_resync(self.tx)?;
                 return self.session.diverge(self.tx, &CopiedTable { is_recent: false, ..copy.clone() }, divergence);
             }
@@ -226,6 +230,6 @@ impl Sweeper<'_> {
     }
 }
 
-fn failed(reason: &str) -> Outcome {
-    Outcome::Abandoned(Divergence::SweepFailed { reason: text::sanitize_reason(reason) })
+fn failed(reason: &str) -> SweepOutcome {
+    SweepOutcome::Abandoned(Divergence::SweepFailed { reason: text::sanitize_reason(reason) })
 }

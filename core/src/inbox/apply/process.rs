@@ -84,7 +84,7 @@ impl<'a> Candidate<'a> {
 }
 
 /// What has to be stored after an attempt.
-enum Outcome {
+enum AttemptOutcome {
     Done(Disposition),
     Wait(Wait),
     /// The event waits, and has used up an attempt.
@@ -116,9 +116,9 @@ impl ApplyJob<'_> {
         let outbox_end = self.outbox_end(candidate.origin)?;
         let failures = candidate.origin.failures();
         let disposition = match self.try_event(&candidate, attempt)? {
-            Outcome::Done(disposition) => self.conclude(&mut candidate, disposition)?,
-            Outcome::Wait(wait) => self.defer(&candidate, failures, wait)?,
-            Outcome::Failed(wait) => self.defer(&candidate, failures + 1, wait)?,
+            AttemptOutcome::Done(disposition) => self.conclude(&mut candidate, disposition)?,
+            AttemptOutcome::Wait(wait) => self.defer(&candidate, failures, wait)?,
+            AttemptOutcome::Failed(wait) => self.defer(&candidate, failures + 1, wait)?,
         };
         self.mark_repeats(&candidate, outbox_end)?;
         self.trace(candidate.message, &disposition);
@@ -135,7 +135,7 @@ impl ApplyJob<'_> {
         Ok(Disposition::Dead(cause.clone()))
     }
 
-    fn try_event(&mut self, candidate: &Candidate<'_>, attempt: Attempt<'_>) -> Result<Outcome> {
+    fn try_event(&mut self, candidate: &Candidate<'_>, attempt: Attempt<'_>) -> Result<AttemptOutcome> {
         let Candidate { message, event, origin, .. } = *candidate;
         if attempt == Attempt::Delivered {
             // The application has the event, whatever has become of its handler since.
@@ -143,28 +143,32 @@ impl ApplyJob<'_> {
             return self.judge(result, origin);
         }
         if matches!(origin, Origin::Waiting { .. }) && self.is_unreached(message.stream_seq) {
-            return Ok(Outcome::Wait(Wait::blocked("a replay has yet to reach this event")));
+            return Ok(AttemptOutcome::Wait(Wait::blocked("a replay has yet to reach this event")));
         }
         let is_waiting = origin.row().is_some();
         // The original of a refilled event may have been given up while the refill was waiting behind it.
         if is_waiting && self.is_refill_given_up(message, event)? {
-            return Ok(Outcome::Done(Disposition::Duplicate));
+            return Ok(AttemptOutcome::Done(Disposition::Duplicate));
         }
         let handler = match self.route(event, message, is_waiting)? {
             Route::Run(handler) => handler,
-            Route::Done(disposition) => return Ok(Outcome::Done(disposition)),
+            Route::Done(disposition) => return Ok(AttemptOutcome::Done(disposition)),
             Route::AwaitHandler => {
                 let reason = format!(
                     "no handler for type {:?} any more, so new events of this type are skipped; restore the handler, \
                      or discard the event",
                     event.event_type
                 );
-                return Ok(Outcome::Wait(Wait::blocked(&reason)));
+                return Ok(AttemptOutcome::Wait(Wait::blocked(&reason)));
             }
         };
         if self.is_behind(candidate)? {
             let is_duplicate = self.is_duplicate(event)?;
-            return Ok(if is_duplicate { Outcome::Done(Disposition::Duplicate) } else { Outcome::Wait(Wait::Behind) });
+            return Ok(if is_duplicate {
+                AttemptOutcome::Done(Disposition::Duplicate)
+            } else {
+                AttemptOutcome::Wait(Wait::Behind)
+            });
         }
         let result = match attempt {
             Attempt::Failed(reason) => Err(HandlerError::failed(reason)),
@@ -203,26 +207,26 @@ impl ApplyJob<'_> {
     }
 
     /// Decides what follows from a handler's result. Failures are counted only here.
-    fn judge(&mut self, result: HandlerResult, origin: Origin) -> Result<Outcome> {
+    fn judge(&mut self, result: HandlerResult, origin: Origin) -> Result<AttemptOutcome> {
         Ok(match result {
             Ok(disposition) => {
                 // A table handler skips the echo of a change that this database has passed on.
                 self.result.skipped.own += u64::from(disposition == Disposition::Skipped);
-                Outcome::Done(disposition)
+                AttemptOutcome::Done(disposition)
             }
-            Err(HandlerError::Blocked(reason)) => Outcome::Wait(Wait::blocked(&reason)),
-            Err(HandlerError::Failed(reason)) if !self.counts_failures => Outcome::Wait(self.recheck(&reason)),
+            Err(HandlerError::Blocked(reason)) => AttemptOutcome::Wait(Wait::blocked(&reason)),
+            Err(HandlerError::Failed(reason)) if !self.counts_failures => AttemptOutcome::Wait(self.recheck(&reason)),
             Err(HandlerError::Failed(reason)) => {
                 match self.inbox.settings.retry.after_failure(origin.failures(), &reason) {
-                    Ok(delay) => Outcome::Failed(Wait::retry(self.now, delay, &reason)),
-                    Err(cause) => Outcome::Done(Disposition::Dead(cause)),
+                    Ok(delay) => AttemptOutcome::Failed(Wait::retry(self.now, delay, &reason)),
+                    Err(cause) => AttemptOutcome::Done(Disposition::Dead(cause)),
                 }
             }
-            Err(HandlerError::NeedsHttpDelivery) => Outcome::Wait(Wait::Delivery),
+            Err(HandlerError::NeedsHttpDelivery) => AttemptOutcome::Wait(Wait::Delivery),
             Err(HandlerError::LeftOut) => {
                 self.result.unmatched += 1;
                 self.result.skipped.unmatched += 1;
-                Outcome::Done(Disposition::Skipped)
+                AttemptOutcome::Done(Disposition::Skipped)
             }
             Err(HandlerError::Store(error)) => return Err(error),
         })

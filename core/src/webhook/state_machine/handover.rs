@@ -14,7 +14,7 @@ use crate::event::{AggregateKey, Millis, Seq};
 use crate::limits;
 use crate::webhook::types::WebhookRequest;
 use crate::webhook::window::Delivery;
-use crate::webhook::write::Outcome;
+use crate::webhook::write::DeliveryUpdate;
 
 /// Identifies the request for an event, even if the outbox has been reset and has reused the `seq` and the ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Fingerprint {
 }
 
 /// The inherited results, by aggregate.
-pub(super) type InheritedResults = HashMap<AggregateKey, (Fingerprint, Outcome)>;
+pub(super) type InheritedResults = HashMap<AggregateKey, (Fingerprint, DeliveryUpdate)>;
 
 /// The relation of an event in flight to the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,8 +100,8 @@ impl WebhookStateMachine {
         self.confirmed_until = 0;
     }
 
-    pub(super) fn inherit(&mut self, key: AggregateKey, fingerprint: Fingerprint, outcome: Outcome) {
-        if outcome != Outcome::Requeued {
+    pub(super) fn inherit(&mut self, key: AggregateKey, fingerprint: Fingerprint, outcome: DeliveryUpdate) {
+        if outcome != DeliveryUpdate::Requeued {
             self.inherited.insert(key, (fingerprint, outcome));
         }
     }

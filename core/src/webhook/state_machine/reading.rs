@@ -20,7 +20,7 @@ use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, R
 use crate::webhook::sweep::SweepCursor;
 use crate::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use crate::webhook::window::{Delivery, Origin};
-use crate::webhook::write::{Outcome, Unfinished};
+use crate::webhook::write::{DeliveryUpdate, Unfinished};
 
 /// More events are read when fewer than this are ready, or fewer than the concurrency or a batch if that is higher.
 const LOW_WATER: usize = 128;
@@ -346,8 +346,8 @@ impl WebhookStateMachine {
     fn activate(&mut self, event: ReadEvent, origin: Origin, read: &OutstandingRead, step: &mut Step<'_>) {
         let ReadEvent { seq, key, event_id, created, attempts, failure, content, .. } = event;
         let outcome = match content {
-            _ if read.modified.contains(&key) => Outcome::Requeued,
-            Prepared::Skip => Outcome::Skipped,
+            _ if read.modified.contains(&key) => DeliveryUpdate::Requeued,
+            Prepared::Skip => DeliveryUpdate::Skipped,
             Prepared::Invalid(reason) => {
                 self.fail(seq, event_id, attempts.saturating_add(1), PostResult::Invalid(reason), step)
             }

@@ -17,7 +17,7 @@ use crate::webhook::batch;
 use crate::webhook::health::{self, Attempt, Demand, EndpointHealth, MAX_BACKOFF, SLOW_PACE};
 use crate::webhook::types::{Lane, PostResult, RequestKind, ResultClass};
 use crate::webhook::window::{Delivery, Origin};
-use crate::webhook::write::Outcome;
+use crate::webhook::write::DeliveryUpdate;
 
 /// The least delay before an event is sent again after a failure that did not count.
 const UNCOUNTED_RETRY_DELAY: Millis = 200;
@@ -195,7 +195,7 @@ impl WebhookStateMachine {
             *last_success = (*last_success).max(Some(step.now - elapsed));
             batch_limits.record_success(events.len());
             for sent in events {
-                self.settle(sent, Some(Outcome::Finished));
+                self.settle(sent, Some(DeliveryUpdate::Finished));
             }
         } else if let Some(sent) = events.pop_if(|_| is_alone) {
             let outcome = self.on_failure(&sent.delivery, &result, counts, others_succeed, step);
@@ -231,13 +231,15 @@ impl WebhookStateMachine {
     }
 
     /// Passes on the outcome of an event whose request has ended. Without one, the event is sent again.
-    fn settle(&mut self, SentEvent { delivery, is_outdated, ownership }: SentEvent, outcome: Option<Outcome>) {
+    fn settle(&mut self, SentEvent { delivery, is_outdated, ownership }: SentEvent, outcome: Option<DeliveryUpdate>) {
         if outcome.is_some() {
             self.sender.batch_limits.forget(delivery.seq);
         }
         match (ownership, outcome) {
             (Ownership::Own, Some(outcome)) => self.window.finish(delivery.seq, delivery.key, outcome),
-            (Ownership::Own, None) if is_outdated => self.window.finish(delivery.seq, delivery.key, Outcome::Requeued),
+            (Ownership::Own, None) if is_outdated => {
+                self.window.finish(delivery.seq, delivery.key, DeliveryUpdate::Requeued)
+            }
             (Ownership::Own, None) => self.window.push(delivery),
             (Ownership::Inherited, Some(outcome)) => self.inherit(delivery.key, delivery.fingerprint, outcome),
             (Ownership::Inherited, None) | (Ownership::Superseded, _) => {}
@@ -254,7 +256,7 @@ impl WebhookStateMachine {
         counts: bool,
         others_succeed: bool,
         step: &mut Step<'_>,
-    ) -> Option<Outcome> {
+    ) -> Option<DeliveryUpdate> {
         if matches!(result, PostResult::NotSent(_)) {
             return None;
         }
@@ -276,7 +278,7 @@ impl WebhookStateMachine {
             step.report(WebhookReport::EventRejected { event_id: delivery.event_id.clone(), result: result.clone() });
         }
         let wait = wait.max(result.event_delay().map_or(0, health::limited));
-        Some(Outcome::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) })
+        Some(DeliveryUpdate::Retry { attempts, reason, failed_at: step.now, due_at: step.now.saturating_add(wait) })
     }
 
     /// Returns the wait after a failure that does not count. It doubles while the event is singled out, and not during
@@ -294,10 +296,10 @@ impl WebhookStateMachine {
         attempts: u32,
         result: PostResult,
         step: &mut Step<'_>,
-    ) -> Outcome {
+    ) -> DeliveryUpdate {
         let reason = sanitize_reason(&result.describe());
         step.report(WebhookReport::EventFailed { seq, event_id, result });
-        Outcome::Failed { attempts, reason, blocks: self.settings.block_on_failure }
+        DeliveryUpdate::Failed { attempts, reason, blocks: self.settings.block_on_failure }
     }
 
     /// Ends an outage when no event is left to probe with, for example after a discard.

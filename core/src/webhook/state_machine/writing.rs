@@ -11,7 +11,7 @@ use crate::sqlite::error::Result;
 use crate::webhook::fence::Control;
 use crate::webhook::read::DueTimes;
 use crate::webhook::window::Origin;
-use crate::webhook::write::{DeliveryResult, Outcome, WriteJob, WriteOutput};
+use crate::webhook::write::{DeliveryResult, DeliveryUpdate, WriteJob, WriteOutput};
 
 /// How long results are collected.
 const RESULT_DELAY: Millis = 10;
@@ -177,7 +177,7 @@ impl WebhookStateMachine {
         self.reader.expect_due(if is_overtaken { DueTimes::NOW } else { output.next_due });
         self.reader.expect_scheduled(job.now);
         // If the clock was set back, the sweep for that may have run before these retries were written.
-        let is_ahead = |outcome: &Outcome| matches!(outcome, Outcome::Retry { failed_at, .. } if *failed_at > step.now);
+        let is_ahead = |outcome: &DeliveryUpdate| matches!(outcome, DeliveryUpdate::Retry { failed_at, .. } if *failed_at > step.now);
         if job.results.iter().any(|result| is_ahead(&result.outcome)) {
             self.reader.request_sweep();
         }

@@ -15,7 +15,7 @@ use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
 use outboxd_core::webhook::types::{Lane, PostResult, Prepared, RequestKind};
-use outboxd_core::webhook::write::{Outcome, WriteJob, WriteOutput};
+use outboxd_core::webhook::write::{DeliveryUpdate, WriteJob, WriteOutput};
 
 use super::oracle::Invariant;
 use super::receiver::DELIVERED_STATUS;
@@ -224,16 +224,20 @@ impl Simulator {
         job.unfinished.retain(|event| bug != InjectedBug::ForgetsScheduledEvents || !event.is_scheduled);
         for result in &mut job.results {
             match (bug, &mut result.outcome) {
-                (InjectedBug::CountsEveryFailure, Outcome::Retry { attempts: attempts @ 0, .. }) => *attempts = 1,
+                (InjectedBug::CountsEveryFailure, DeliveryUpdate::Retry { attempts: attempts @ 0, .. }) => {
+                    *attempts = 1
+                }
                 (
                     InjectedBug::CountsBatchRejection,
-                    Outcome::Retry { attempts, .. } | Outcome::Failed { attempts, .. },
+                    DeliveryUpdate::Retry { attempts, .. } | DeliveryUpdate::Failed { attempts, .. },
                 ) => {
                     *attempts += u32::from(self.blamed.contains(&result.seq));
                 }
-                (InjectedBug::MisrecordsOutcome, outcome @ Outcome::Finished) => *outcome = Outcome::Skipped,
-                (InjectedBug::RetriesAtOnce, Outcome::Retry { failed_at, due_at, .. }) => *due_at = *failed_at,
-                (InjectedBug::PublishesEarly, Outcome::Finished) if !self.configuration.has_stream => {
+                (InjectedBug::MisrecordsOutcome, outcome @ DeliveryUpdate::Finished) => {
+                    *outcome = DeliveryUpdate::Skipped
+                }
+                (InjectedBug::RetriesAtOnce, DeliveryUpdate::Retry { failed_at, due_at, .. }) => *due_at = *failed_at,
+                (InjectedBug::PublishesEarly, DeliveryUpdate::Finished) if !self.configuration.has_stream => {
                     published.push(result.seq);
                 }
                 _ => {}

@@ -7,7 +7,7 @@ use rusqlite::Connection;
 
 use super::prune::read_if_owned;
 use crate::capture::external::emit::report::RejectedRow;
-use crate::capture::external::emit::store::{self, Outcome, READ};
+use crate::capture::external::emit::store::{self, IntakeOutcome, READ};
 use crate::capture::external::log::emit_table::{EmitRow, EmitTable, STEP};
 use crate::capture::external::store::CapturedFile;
 use crate::sqlite::error::{Result, Step};
@@ -85,9 +85,9 @@ fn find_cause(own: &Connection, row: &EmitRow) -> Result<Option<Cause>> {
     let entry = if store::exists(own)? { store::entry(own, row.number)? } else { None };
     let Some(entry) = entry.filter(|entry| entry.hash == row.hash) else { return Ok(Some(Cause::Unread)) };
     match entry.outcome {
-        Outcome::Taken(_) => Ok(None),
-        Outcome::Rejected(reason) => Ok(Some(Cause::Invalid(reason))),
-        Outcome::Blocked => {
+        IntakeOutcome::Taken(_) => Ok(None),
+        IntakeOutcome::Rejected(reason) => Ok(Some(Cause::Invalid(reason))),
+        IntakeOutcome::Blocked => {
             let place = (row.aggregate().to_string(), row.number);
             let earlier = own.fetch_optional(FIRST_REJECTED, place, RejectedRow::read).step(READ)?;
             Ok(Some(earlier.map_or(Cause::Unread, Cause::Behind)))

@@ -13,7 +13,7 @@ use super::range_source::{Listing, RangeComparer};
 use super::stale::StaleDocuments;
 use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
-use crate::capture::external::query::evaluate::{Evaluator, Outcome};
+use crate::capture::external::query::evaluate::{Evaluation, Evaluator};
 use crate::capture::external::query::read_set::{DocumentKey, Read};
 use crate::capture::external::store::comparison::{Comparison, Pass, Priority};
 use crate::capture::external::store::read_sets::{self, Stale};
@@ -227,15 +227,15 @@ impl<'a> DocumentReader<'a> {
         let (outcome, trace) = self.evaluator.evaluate(self.application, key)?;
         let outcome = self.resolve_shared_id(key, outcome, hashed.as_ref())?;
         let rival = self.record_fault(key, &outcome)?;
-        self.chunk.examined += usize::from(matches!(outcome, Outcome::Document(_)));
+        self.chunk.examined += usize::from(matches!(outcome, Evaluation::Document(_)));
         self.list(key, &id, &outcome, hashed.as_ref());
         let is_nominated = match (outcome, hashed) {
-            (Outcome::Document(document), hashed) => self.nominate(document, hashed.map(|hashed| hashed.hash)),
-            (Outcome::Absent, Some(hashed)) => {
+            (Evaluation::Document(document), hashed) => self.nominate(document, hashed.map(|hashed| hashed.hash)),
+            (Evaluation::Absent, Some(hashed)) => {
                 self.add_deletion(hashed);
                 false
             }
-            (Outcome::Absent, None) | (Outcome::Failed(_), _) => false,
+            (Evaluation::Absent, None) | (Evaluation::Failed(_), _) => false,
         };
         // A read-only capture needs read sets only to erase the documents that it has sent.
         if is_nominated || !self.chunk.is_read_only {
@@ -249,45 +249,45 @@ impl<'a> DocumentReader<'a> {
     }
 
     /// Adds a document that has a hash or a fault to the listing of its range.
-    fn list(&mut self, key: &DocumentKey, id: &[u8], outcome: &Outcome, hashed: Option<&Hashed>) {
+    fn list(&mut self, key: &DocumentKey, id: &[u8], outcome: &Evaluation, hashed: Option<&Hashed>) {
         let Some(listing) = &mut self.listing else { return };
         let has_hash = match (outcome, hashed) {
-            (Outcome::Absent, _) => return,
+            (Evaluation::Absent, _) => return,
             (_, Some(hashed)) => hashed.key == *key,
-            (Outcome::Document(_), None) => true,
-            (Outcome::Failed(_), None) => false,
+            (Evaluation::Document(_), None) => true,
+            (Evaluation::Failed(_), None) => false,
         };
         listing.ids.push(id);
         listing.counts.hashed += u32::from(has_hash);
-        listing.counts.has_shared_id |= matches!(outcome, Outcome::Failed(reason) if reason == SHARED_ID);
+        listing.counts.has_shared_id |= matches!(outcome, Evaluation::Failed(reason) if reason == SHARED_ID);
     }
 
     /// In a column without a type, `1` and `'1'` are two keys with one id. The key that has had an event keeps the id.
-    fn resolve_shared_id(&self, key: &DocumentKey, outcome: Outcome, hashed: Option<&Hashed>) -> Result<Outcome> {
+    fn resolve_shared_id(&self, key: &DocumentKey, outcome: Evaluation, hashed: Option<&Hashed>) -> Result<Evaluation> {
         let owner = match hashed {
             Some(hashed) if hashed.key != *key => self.evaluator.evaluate(self.application, &hashed.key)?.0,
-            _ => Outcome::Absent,
+            _ => Evaluation::Absent,
         };
         let document = match outcome {
-            Outcome::Document(document) => document,
-            Outcome::Absent => return Ok(owner),
-            Outcome::Failed(_) => return Ok(outcome),
+            Evaluation::Document(document) => document,
+            Evaluation::Absent => return Ok(owner),
+            Evaluation::Failed(_) => return Ok(outcome),
         };
         let other =
-            if let Outcome::Document(other) = &owner { Some(&other.hash) } else { self.nominated.get(&document.id) };
+            if let Evaluation::Document(other) = &owner { Some(&other.hash) } else { self.nominated.get(&document.id) };
         if other.is_some_and(|hash| *hash != document.hash) {
-            return Ok(Outcome::Failed(SHARED_ID.into()));
+            return Ok(Evaluation::Failed(SHARED_ID.into()));
         }
-        Ok(Outcome::Document(document))
+        Ok(Evaluation::Document(document))
     }
 
     /// If the fault of this id belongs to another key, returns that key. Its document may have been waiting for the id,
     /// which no read set shows.
-    fn record_fault(&mut self, key: &DocumentKey, outcome: &Outcome) -> Result<Option<DocumentKey>> {
+    fn record_fault(&mut self, key: &DocumentKey, outcome: &Evaluation) -> Result<Option<DocumentKey>> {
         let known = if self.has_faults { read_sets::fault(self.own, self.chunk.capture, &key.id())? } else { None };
         let (known_key, known_reason) = known.unzip();
         let rival = known_key.filter(|known| known != key);
-        let reason = if let Outcome::Failed(reason) = outcome { Some(reason.clone()) } else { None };
+        let reason = if let Evaluation::Failed(reason) = outcome { Some(reason.clone()) } else { None };
         if reason.is_none() && rival.is_some() {
             return Ok(rival);
         }

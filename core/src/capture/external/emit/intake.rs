@@ -8,7 +8,7 @@ use rusqlite::Transaction;
 use super::event::CustomEvent;
 use super::report::RejectedRow;
 use super::scan::{self, Emitted, PlacedRow};
-use super::store::{self, Outcome, READ, Remembered, WRITE};
+use super::store::{self, IntakeOutcome, READ, Remembered, WRITE};
 use crate::capture::external::log::emit_table::EmitRow;
 use crate::event::Millis;
 use crate::outbox::commit_times;
@@ -77,7 +77,7 @@ impl<'a> Intake<'a> {
         }
         let entry = store::entry(self.tx, row.number)?;
         let previous = entry.as_ref().filter(|entry| entry.hash == row.hash).map(|entry| &entry.outcome);
-        if matches!(previous, Some(Outcome::Taken(_))) {
+        if matches!(previous, Some(IntakeOutcome::Taken(_))) {
             return Ok(());
         }
         if entry.is_some() {
@@ -85,9 +85,9 @@ impl<'a> Intake<'a> {
         }
         let outcome = match CustomEvent::of(row) {
             Ok(event) => self.admit(row, &event, *logged_at)?,
-            Err(reason) => Outcome::Rejected(reason),
+            Err(reason) => IntakeOutcome::Rejected(reason),
         };
-        if let Outcome::Rejected(reason) = &outcome
+        if let IntakeOutcome::Rejected(reason) = &outcome
             && previous != Some(&outcome)
         {
             let aggregate = row.aggregate().to_string();
@@ -97,7 +97,7 @@ impl<'a> Intake<'a> {
     }
 
     /// Writes the event of a valid row, unless the row repeats an event, reuses an id, or must wait for an earlier row.
-    fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>, logged_at: Option<Millis>) -> Result<Outcome> {
+    fn admit(&mut self, row: &EmitRow, event: &CustomEvent<'_>, logged_at: Option<Millis>) -> Result<IntakeOutcome> {
         let content = event.content();
         let is_repeat = match store::remembered(self.tx, event.event_id)? {
             Some(Remembered::Content(known)) => Some(known == content),
@@ -105,12 +105,12 @@ impl<'a> Intake<'a> {
             None => self.equals_stored_event(event)?,
         };
         let outcome = match is_repeat {
-            Some(true) => Outcome::Taken(event.event_id.into()),
-            Some(false) => Outcome::Rejected(REUSED_ID.into()),
-            None if store::is_blocked(self.tx, row)? => Outcome::Blocked,
+            Some(true) => IntakeOutcome::Taken(event.event_id.into()),
+            Some(false) => IntakeOutcome::Rejected(REUSED_ID.into()),
+            None if store::is_blocked(self.tx, row)? => IntakeOutcome::Blocked,
             None => self.insert(event)?,
         };
-        if matches!(outcome, Outcome::Taken(_)) {
+        if matches!(outcome, IntakeOutcome::Taken(_)) {
             store::remember(self.tx, event.event_id, content)?;
             let committed_at = logged_at.unwrap_or(self.now).min(self.now);
             commit_times::record(self.tx, event.event_id, event.occurred_at, committed_at)?;
@@ -130,7 +130,7 @@ impl<'a> Intake<'a> {
         self.tx.fetch_optional(SQL, values, |row| row.get(0)).step(READ)
     }
 
-    fn insert(&mut self, event: &CustomEvent<'_>) -> Result<Outcome> {
+    fn insert(&mut self, event: &CustomEvent<'_>) -> Result<IntakeOutcome> {
         let stored = self.repeats.find_stored(self.tx, event.event_id, event.aggregate_type, &event.aggregate_id)?;
         let version = match &stored {
             Some(stored) => stored.version,
@@ -138,13 +138,13 @@ impl<'a> Intake<'a> {
         };
         let envelope = match event.envelope(version) {
             Ok(envelope) => envelope,
-            Err(reason) => return Ok(Outcome::Rejected(reason)),
+            Err(reason) => return Ok(IntakeOutcome::Rejected(reason)),
         };
         match insert::enqueue_dated(self.tx, &envelope, event.headers_json, event.occurred_at)? {
             InsertResult::Created | InsertResult::Exists => {}
             InsertResult::IdConflict { what }
             | InsertResult::VersionConflict { what }
-            | InsertResult::Rejected { what } => return Ok(Outcome::Rejected(what)),
+            | InsertResult::Rejected { what } => return Ok(IntakeOutcome::Rejected(what)),
         }
         if let Some(stored) = stored {
             stored.mark_published(self.tx, event.event_id)?;
@@ -152,6 +152,6 @@ impl<'a> Intake<'a> {
             self.versions.set(event.aggregate_type, &event.aggregate_id, version).step(WRITE)?;
             self.repeats.mark_if_older(self.tx, event.event_id, event.occurred_at)?;
         }
-        Ok(Outcome::Taken(envelope.event_id))
+        Ok(IntakeOutcome::Taken(envelope.event_id))
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
 
 /// What has become of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum IntakeOutcome {
     /// The row got the event with this id. The event may have left the outbox since.
     Taken(String),
     /// The row is invalid for this reason.
@@ -48,29 +48,29 @@ pub(crate) enum Outcome {
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) hash: i64,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: IntakeOutcome,
 }
 
 pub(crate) fn entry(conn: &Connection, number: i64) -> Result<Option<Entry>> {
     const SQL: &str = "SELECT hash, event_id, reason FROM outboxd_emit_rows WHERE number = ?1";
     let read = |row: &rusqlite::Row<'_>| {
         let outcome = match (row.get(1)?, row.get(2)?) {
-            (Some(event_id), _) => Outcome::Taken(event_id),
-            (None, Some(reason)) => Outcome::Rejected(reason),
-            (None, None) => Outcome::Blocked,
+            (Some(event_id), _) => IntakeOutcome::Taken(event_id),
+            (None, Some(reason)) => IntakeOutcome::Rejected(reason),
+            (None, None) => IntakeOutcome::Blocked,
         };
         Ok(Entry { hash: row.get(0)?, outcome })
     };
     conn.fetch_optional(SQL, [number], read).step(READ)
 }
 
-pub(super) fn add_entry(tx: &Transaction<'_>, row: &EmitRow, outcome: &Outcome) -> Result<()> {
+pub(super) fn add_entry(tx: &Transaction<'_>, row: &EmitRow, outcome: &IntakeOutcome) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_emit_rows (number, hash, bytes, event_id, aggregate, reason)
         VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
     let (event_id, aggregate, reason) = match outcome {
-        Outcome::Taken(event_id) => (Some(event_id), None, None),
-        Outcome::Rejected(reason) => (None, Some(row.aggregate().to_string()), Some(reason)),
-        Outcome::Blocked => (None, Some(row.aggregate().to_string()), None),
+        IntakeOutcome::Taken(event_id) => (Some(event_id), None, None),
+        IntakeOutcome::Rejected(reason) => (None, Some(row.aggregate().to_string()), Some(reason)),
+        IntakeOutcome::Blocked => (None, Some(row.aggregate().to_string()), None),
     };
     tx.execute_cached(SQL, (row.number, row.hash, row.bytes as i64, event_id, aggregate, reason)).step(WRITE).map(drop)
 }

@@ -7,7 +7,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::admin::prune::{read_if_owned, writer_if_owned};
 use crate::capture::external::emit::removal::delete_rows;
-use crate::capture::external::emit::store::{self, Outcome, READ};
+use crate::capture::external::emit::store::{self, IntakeOutcome, READ};
 use crate::capture::external::log::emit_table::{EmitTable, Mark, STEP};
 use crate::capture::external::store::CapturedFile;
 use crate::event::AggregateKey;
@@ -59,7 +59,7 @@ impl EmittedRows {
             let Some(row) = emit_table.row(snapshot, key.get(0).step(STEP)?)? else { continue };
             self.rows.push(Mark { number: row.number, hash: row.hash });
             let entry = if has_entries { store::entry(own, row.number)? } else { None };
-            if !entry.is_some_and(|entry| entry.hash == row.hash && matches!(entry.outcome, Outcome::Taken(_))) {
+            if !entry.is_some_and(|entry| entry.hash == row.hash && matches!(entry.outcome, IntakeOutcome::Taken(_))) {
                 *self.unsent.entry(aggregate).or_default() += 1;
                 self.unsent_ids.extend(row.event_id.as_value().as_str().ok().map(String::from));
             }

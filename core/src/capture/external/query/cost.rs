@@ -5,7 +5,7 @@ use rusqlite::{Connection, ErrorCode, params_from_iter};
 use super::STEP;
 use super::admission::TableScan;
 use super::compile::CompiledQuery;
-use super::evaluate::{Evaluator, Outcome};
+use super::evaluate::{Evaluation, Evaluator};
 use super::lookup::Lookup;
 use super::read_set::DocumentKey;
 use super::record::QueryRecord;
@@ -64,7 +64,7 @@ fn measure(application: &Connection, record: &QueryRecord) -> Result<Option<Colu
             return Ok(describe_extra_rows(&query, &trace));
         }
         if trace.exceeds_limit
-            && let Outcome::Failed(reason) = outcome
+            && let Evaluation::Failed(reason) = outcome
         {
             return Ok(Some(ColumnWarning::new(format!("a document cannot be sent: {reason}"), None)));
         }

@@ -39,7 +39,7 @@ pub(crate) struct Evaluator {
 
 /// The result of running the query for one key.
 #[derive(Debug)]
-pub(crate) enum Outcome {
+pub(crate) enum Evaluation {
     Document(Row),
     /// The query has no row with this key.
     Absent,
@@ -67,10 +67,10 @@ impl Evaluator {
         })
     }
 
-    pub(crate) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Outcome, Trace)> {
+    pub(crate) fn evaluate(&self, application: &Connection, key: &DocumentKey) -> Result<(Evaluation, Trace)> {
         // The key may come from an earlier version of the query, whose key had a different number of columns.
         if key.0.len() != self.layout.key_len() {
-            return Ok((Outcome::Absent, Trace::default()));
+            return Ok((Evaluation::Absent, Trace::default()));
         }
         let sandbox = self.sandbox.lock();
         limit_steps(&sandbox).step(STEP)?;
@@ -83,18 +83,18 @@ impl Evaluator {
         let outcome = match result {
             Ok(outcome) => outcome,
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {
-                Outcome::Failed("it takes too long to compute; check that its recursion ends".into())
+                Evaluation::Failed("it takes too long to compute; check that its recursion ends".into())
             }
-            Err(error) if is_caused_by_values(&error) => Outcome::Failed(describe(&error)),
+            Err(error) if is_caused_by_values(&error) => Evaluation::Failed(describe(&error)),
             Err(error) => return Err(error).step(STEP),
         };
         Ok((outcome, trace))
     }
 
-    fn run(&self, statement: &mut Statement<'_>, key: &DocumentKey) -> rusqlite::Result<Outcome> {
+    fn run(&self, statement: &mut Statement<'_>, key: &DocumentKey) -> rusqlite::Result<Evaluation> {
         let mut rows = statement.query(params_from_iter(&key.0))?;
         let id = key.id();
-        let mut outcome = Outcome::Absent;
+        let mut outcome = Evaluation::Absent;
         while let Some(found) = rows.next()? {
             let mut values = vec![OwnedValue::Null; self.layout.width()];
             for (position, index) in self.layout.order().iter().enumerate() {
@@ -102,8 +102,8 @@ impl Evaluator {
             }
             // Under a collation such as NOCASE, the query can also return documents with other ids.
             let Some(document) = Row::new(&self.layout, values).filter(|document| document.id == id) else { continue };
-            if !matches!(outcome, Outcome::Absent) {
-                return Ok(Outcome::Failed(
+            if !matches!(outcome, Evaluation::Absent) {
+                return Ok(Evaluation::Failed(
                     "the query has several rows with this key; aggregate the joined rows in a subquery, or choose another \
                      key"
                     .into(),
@@ -116,16 +116,16 @@ impl Evaluator {
 
     /// Fails a document if one of its nested values is not valid JSON. A nested value is copied into the event
     /// unchanged, so it would make the whole event invalid.
-    fn check_json(&self, document: Row) -> Outcome {
+    fn check_json(&self, document: Row) -> Evaluation {
         for (index, value) in document.values.iter().enumerate() {
             if let ValueRef::Text(json) = value.as_value()
                 && self.layout.is_nested(index)
                 && serde_json::from_slice::<IgnoredAny>(json).is_err()
             {
-                return Outcome::Failed(format!("{} is malformed JSON; correct the row", self.layout.label(index)));
+                return Evaluation::Failed(format!("{} is malformed JSON; correct the row", self.layout.label(index)));
             }
         }
-        Outcome::Document(document)
+        Evaluation::Document(document)
     }
 }
 
