@@ -32,7 +32,7 @@ struct Checked {
     /// The connection on which the last check has finished.
     generation: Option<u64>,
     /// Whether events may be lost although no loss is reported.
-    is_doubtful: bool,
+    may_have_unreported_loss: bool,
     /// Why the last comparison with the stream, which looks for a restore, was skipped.
     restore_refusal: Option<String>,
     /// Why the last check for lost events was skipped.
@@ -54,7 +54,7 @@ impl LossMemory {
 
     fn has_passed_on(&self, generation: u64) -> bool {
         let checked = self.0.lock();
-        checked.generation == Some(generation) && !checked.is_doubtful && checked.loss.is_none()
+        checked.generation == Some(generation) && !checked.may_have_unreported_loss && checked.loss.is_none()
     }
 
     fn lost_ack(&self) -> Option<Ack> {
@@ -122,7 +122,7 @@ impl<'a> LossMonitor<'a> {
             && !self.is_recorded(ack).await
         {
             // Other events may still be lost.
-            self.memory.0.lock().is_doubtful = true;
+            self.memory.0.lock().may_have_unreported_loss = true;
             self.set_loss(None);
         }
     }
@@ -162,7 +162,7 @@ impl<'a> LossMonitor<'a> {
         self.report(capabilities, report).await;
         let mut checked = self.memory.0.lock();
         checked.generation = Some(generation);
-        checked.is_doubtful = has_failed;
+        checked.may_have_unreported_loss = has_failed;
         Ok(())
     }
 

@@ -24,14 +24,14 @@ pub struct Departure {
 /// The files as they were last seen, and those that have come or gone recently.
 #[derive(Debug, Default)]
 pub struct Departures {
-    present: BTreeMap<TenantName, Sighting>,
+    present: BTreeMap<TenantName, LastSeen>,
     /// Both are ordered by their time.
     arrived: VecDeque<(Millis, TenantName, OutboxEnd)>,
     departed: VecDeque<(Millis, OutboxEnd, Departure)>,
 }
 
 #[derive(Debug)]
-struct Sighting {
+struct LastSeen {
     end: OutboxEnd,
     pending: u64,
     has_tasks: bool,
@@ -86,10 +86,10 @@ impl Departures {
         // Paused and blocked events cause no task, so their count stands unless tasks have just been finished.
         let estimate = previous.filter(|seen| has_tasks || !seen.has_tasks).map_or(0, |seen| seen.pending);
         let pending = backlog.unwrap_or(estimate.max(has_tasks.into()));
-        self.present.insert(name.clone(), Sighting { end, pending, has_tasks });
+        self.present.insert(name.clone(), LastSeen { end, pending, has_tasks });
     }
 
-    fn depart(&mut self, name: &TenantName, Sighting { end, pending, .. }: Sighting, now: Millis) {
+    fn depart(&mut self, name: &TenantName, LastSeen { end, pending, .. }: LastSeen, now: Millis) {
         // A file that was found only a moment ago has an arrival of its own.
         let has_arrived = || self.arrived.iter().any(|(_, tenant, other)| tenant != name && other.includes(&end));
         if pending > 0 && !has_arrived() {

@@ -101,7 +101,7 @@ pub(super) fn tables_skipped(tables: &[SkippedTable]) -> Description {
 pub(super) fn tables_unverified(tables: &[TableVerification]) -> Description {
     let problems = tables.iter().filter_map(|table| Some(format!("{}: {}", table.table, table.problem()?)));
     let problems = Vec::from_iter(problems);
-    let queries = tables.iter().filter(|table| table.is_query && table.is_doubtful()).count() as u64;
+    let queries = tables.iter().filter(|table| table.is_query && table.has_problem()).count() as u64;
     let captures = count_captures(problems.len() as u64 - queries, queries);
     let headline = format!("The events of {captures} may be incomplete");
     Description::with_report(&headline, &shortlist(problems.iter()).join(". "), CORRECT_TABLE)

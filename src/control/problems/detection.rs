@@ -292,7 +292,7 @@ fn find_in_captures<'a>(facts: &'a Facts<'a>, found: &mut Found<'a>) {
         found.add(TablesSkipped, || capture::tables_skipped(facts.skipped));
     }
     if let Some(external) = facts.status.and_then(|status| status.capture.external.as_deref()) {
-        if external.verified.iter().any(TableVerification::is_doubtful) {
+        if external.verified.iter().any(TableVerification::has_problem) {
             found.add(TablesUnverified, || capture::tables_unverified(&external.verified));
         }
         found.add_if(ReceiversAhead, any(&external.receivers_ahead), capture::receivers_ahead);

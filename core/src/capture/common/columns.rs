@@ -75,7 +75,8 @@ pub(crate) fn follow(
     let has_secret_name = if spec.declared.is_some() { may_be_secret } else { suggests_secret };
     let looks_secret = |column: &str| has_secret_name(table, column) && !contains(policy.harmless, column);
     let is_secret = |column: &str| policy.withholds_secrets && (looks_secret(column) || resembles_hidden(column));
-    let is_doubtful = |column: &str| is_secret(column) || policy.withholds_secrets && contains(policy.suspects, column);
+    let should_withhold =
+        |column: &str| is_secret(column) || policy.withholds_secrets && contains(policy.suspects, column);
 
     let last_name = |name: &String| {
         let last = known.iter().find(|column| column.name == name).map_or(name.as_str(), |column| column.last_name);
@@ -100,7 +101,7 @@ pub(crate) fn follow(
         let before = inherited_role(spec, &known, current, column, is_key);
         let role = match before.clone() {
             ColumnRole::New if hidden_has_vanished => ColumnRole::Withheld,
-            ColumnRole::New if policy.publishes_changes && spec.allow_list.is_none() && is_doubtful(column) => {
+            ColumnRole::New if policy.publishes_changes && spec.allow_list.is_none() && should_withhold(column) => {
                 ColumnRole::Withheld
             }
             ColumnRole::New if policy.publishes_changes => {

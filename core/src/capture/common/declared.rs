@@ -302,14 +302,14 @@ impl Declarations {
             };
             former.is_some_and(is_by_default) && previous.allow_list.is_none() && previous.publishes(column)
         };
-        let is_doubtful = |column: &&String| {
+        let should_withhold = |column: &&String| {
             secret_names.contains(column) && !was_screened(column)
                 || contains(&hidden, column)
                 || contains(&previous.withheld, column)
                 || was_renamed(column)
         };
         if options.columns.is_none() {
-            spec.withheld = spec.columns.iter().filter(is_doubtful).cloned().collect();
+            spec.withheld = spec.columns.iter().filter(should_withhold).cloned().collect();
         } else {
             spec.allow_list.clone_from(&previous.allow_list);
         }

@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction, params_from_iter};
 use super::salvage::{self, SalvagedEvent};
 use crate::capture::external::emit;
 use crate::capture::external::restore::restored;
-use crate::capture::external::restore::succession::{self, Kinship};
+use crate::capture::external::restore::succession::{self, BackupRelation};
 use crate::outbox::{generation, status, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -20,7 +20,7 @@ const STEP: &str = "carry over the undelivered events of the previous file";
 const CREATED_AT: usize = 9;
 
 /// Returns the number of the events that were added.
-pub(super) fn run(tx: &Transaction<'_>, replaced: &Connection, kinship: Kinship) -> Result<u64> {
+pub(super) fn run(tx: &Transaction<'_>, replaced: &Connection, relation: BackupRelation) -> Result<u64> {
     const NEWEST: &str = "SELECT coalesce(max(min(created_at, published_at)), '') FROM outbox_events";
     const IS_KNOWN: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
     // An older state of the outbox has events that the backup has delivered and removed.
@@ -38,7 +38,7 @@ pub(super) fn run(tx: &Transaction<'_>, replaced: &Connection, kinship: Kinship)
         }
         Ok(())
     })?;
-    if added > 0 && kinship == Kinship::SameOutbox {
+    if added > 0 && relation == BackupRelation::SameOutbox {
         succession::take_position(tx, replaced)?;
     }
     Ok(added)

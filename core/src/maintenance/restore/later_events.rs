@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::merge::{self, Merged};
 use super::{append, salvage};
 use crate::capture;
-use crate::capture::external::restore::succession::Kinship;
+use crate::capture::external::restore::succession::BackupRelation;
 use crate::maintenance::direct;
 use crate::outbox::generation;
 use crate::schema::{ddl, meta};
@@ -49,13 +49,13 @@ impl LaterEvents {
         let Some(replaced) = replaced else { return Ok(Self::Unknown) };
         // The schema is newer than ours during a downgrade.
         let Ok(Some(ddl::VERSION)) = meta::SCHEMA_VERSION.get(replaced) else { return Ok(Self::Unknown) };
-        let Ok(Some(kinship)) = Kinship::read(&backup, replaced) else { return Ok(Self::Unknown) };
-        if kinship == Kinship::SameOutbox
+        let Ok(Some(relation)) = BackupRelation::read(&backup, replaced) else { return Ok(Self::Unknown) };
+        if relation == BackupRelation::SameOutbox
             && let Some(merged) = unless_unusable(merge::run(file, replaced))?
         {
             return Ok(Self::Merged(merged));
         }
-        let appended = unless_unusable(direct::write(file, |tx| append::run(tx, replaced, kinship)))?;
+        let appended = unless_unusable(direct::write(file, |tx| append::run(tx, replaced, relation)))?;
         Ok(appended.map_or(Self::Unknown, Self::Appended))
     }
 

@@ -94,7 +94,7 @@ fn row_is_never_reported_while_its_key_is_replaced() {
             daemon.step(step == 0).unwrap();
             daemon.advance(1);
             let verified = daemon.report().summary(&daemon.conn).unwrap().verified;
-            assert!(verified.iter().all(|table| !table.is_doubtful()), "{step}: {verified:?}");
+            assert!(verified.iter().all(|table| !table.has_problem()), "{step}: {verified:?}");
         }
         assert_eq!(file.history().len(), 1);
     }

@@ -45,7 +45,7 @@ fn changes_that_fire_no_trigger_get_their_events() {
     file.daemon().idle_for(10);
     assert_eq!(file.history(), ["t.updated 1 2", "t.updated 3 2", "t.created 5 1", "t.deleted 2 2"]);
     let after = file.verification("t");
-    assert!(after.unlogged == 4 && after.verified_at > before && !after.is_doubtful(), "{after:?}");
+    assert!(after.unlogged == 4 && after.verified_at > before && !after.has_problem(), "{after:?}");
     assert!(matches!(file.daemon().notices().pop(), Some(Notice::Unlogged { table, .. }) if table == "t"));
 }
 
@@ -205,7 +205,7 @@ fn table_that_cannot_be_read_is_reported_and_stops_no_other() {
     assert!(failure.contains("integer overflow") && failure.contains("exclude the generated column"), "{failure}");
 
     file.capture(&CaptureOptions { exclude: names(&["size"]), ..of("odd") });
-    assert!(!file.verification("odd").is_doubtful());
+    assert!(!file.verification("odd").has_problem());
 }
 
 #[test]

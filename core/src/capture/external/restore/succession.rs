@@ -16,14 +16,14 @@ use crate::sqlite::transfer;
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kinship {
+pub(crate) enum BackupRelation {
     /// Both databases are states of the same outbox.
     SameOutbox,
     /// The replaced database was created anew, for the same application.
     SameApplication,
 }
 
-impl Kinship {
+impl BackupRelation {
     /// Returns `None` unless both databases capture the same application's file.
     pub(crate) fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
         let (Some(older), Some(newer)) = (CapturedFile::read(backup)?, CapturedFile::read(replaced)?) else {

@@ -101,7 +101,7 @@ pub struct TableVerification {
 impl TableVerification {
     /// Returns why the events may not reflect the table, and what to do. Returns `None` if there is no problem.
     pub fn problem(&self) -> Option<String> {
-        if !self.is_doubtful() {
+        if !self.has_problem() {
             return None;
         }
         if !self.failure.is_empty() {
@@ -115,7 +115,7 @@ impl TableVerification {
         ))
     }
 
-    pub fn is_doubtful(&self) -> bool {
+    pub fn has_problem(&self) -> bool {
         self.without_key > 0 || !self.failure.is_empty()
     }
 }

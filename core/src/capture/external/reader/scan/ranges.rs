@@ -30,7 +30,7 @@ enum Freshness {
     /// Fresh, but the current verification has not read the range.
     Unverified,
     /// Stale, and compared in the background.
-    Doubtful(Since),
+    PossiblyChanged(Since),
     /// Stale, and urgent.
     Changed(Since),
 }
@@ -40,7 +40,7 @@ impl Freshness {
         match self {
             Self::Fresh => None,
             Self::Unverified => Some(Lane::Verification),
-            Self::Doubtful(_) => Some(Lane::Background),
+            Self::PossiblyChanged(_) => Some(Lane::Background),
             Self::Changed(_) => Some(Lane::Urgent),
         }
     }
@@ -48,7 +48,7 @@ impl Freshness {
     fn stale_since(self) -> Option<Since> {
         match self {
             Self::Fresh | Self::Unverified => None,
-            Self::Doubtful(since) | Self::Changed(since) => Some(since),
+            Self::PossiblyChanged(since) | Self::Changed(since) => Some(since),
         }
     }
 
@@ -57,7 +57,7 @@ impl Freshness {
         let has_lane = |lane| [self, other].iter().any(|state| state.lane() == Some(lane));
         match earliest(self.stale_since(), other.stale_since()) {
             Some(since) if has_lane(Lane::Urgent) => Self::Changed(since),
-            Some(since) => Self::Doubtful(since),
+            Some(since) => Self::PossiblyChanged(since),
             None if has_lane(Lane::Verification) => Self::Unverified,
             None => Self::Fresh,
         }
@@ -141,7 +141,7 @@ impl Ranges {
     pub(super) fn new(max_cost: usize, since: Since) -> Self {
         let all = Range {
             last: Place::new(),
-            freshness: Freshness::Doubtful(since),
+            freshness: Freshness::PossiblyChanged(since),
             pages: Box::default(),
             ids: Slot::default(),
             counts: Counts::default(),
@@ -200,7 +200,7 @@ impl Ranges {
             match range.freshness {
                 Freshness::Fresh => {}
                 Freshness::Unverified => summary.has_unverified = true,
-                Freshness::Doubtful(since) => {
+                Freshness::PossiblyChanged(since) => {
                     summary.stale.background = earliest(summary.stale.background, Some(since))
                 }
                 Freshness::Changed(since) => summary.stale.urgent = earliest(summary.stale.urgent, Some(since)),
@@ -243,7 +243,8 @@ impl Ranges {
     fn mark(&mut self, index: usize, is_likely: bool, since: Since) {
         let range = &mut self.list[index];
         let is_cheap = range.cost + range.pages.len() * ROWS_PER_PAGE <= MAX_URGENT_COST;
-        let freshness = if is_likely && is_cheap { Freshness::Changed(since) } else { Freshness::Doubtful(since) };
+        let freshness =
+            if is_likely && is_cheap { Freshness::Changed(since) } else { Freshness::PossiblyChanged(since) };
         range.freshness = range.freshness.combine(freshness);
     }
 

@@ -72,8 +72,8 @@ impl Placement {
     /// Counts the affected aggregates that cannot be ordered. Unless the inbox `has_seen_loss`, a message that was not
     /// read has merely been removed.
     pub(super) fn count_unplaced(&self, has_seen_loss: bool) -> u64 {
-        let doubtful = self.unconfirmed.values().flatten().filter(|_| has_seen_loss).filter_map(|row| row.aggregate);
-        let unplaced = HashSet::from_iter(self.unplaced.iter().copied().chain(doubtful));
+        let maybe_lost = self.unconfirmed.values().flatten().filter(|_| has_seen_loss).filter_map(|row| row.aggregate);
+        let unplaced = HashSet::from_iter(self.unplaced.iter().copied().chain(maybe_lost));
         self.affected.intersection(&unplaced).count() as u64
     }
 }
