@@ -1,22 +1,22 @@
 //! Recognizes a program that uses a database with a WAL that this process cannot see.
 //!
 //! A container that mounts only the database file keeps the -wal and -shm files in its own file system. If both WALs are
-//! checkpointed, the database is corrupt. The *sign* of such a program is a shared lock on a database in WAL mode, while
-//! no other process has a lock on our -shm file. Every connection shows the sign briefly while it opens or closes, so
-//! the sign counts only once it has lasted.
+//! checkpointed, the database is corrupt. Such a program shows a *lock pattern*: it has a shared lock on a database in
+//! WAL mode, while no other process has a lock on our -shm file. Every connection shows the pattern briefly while it
+//! opens or closes, so the pattern counts only once it has lasted for [`LASTING`].
 //!
-//! This process then remembers a *sighting* of the file, because the end of the lock proves nothing. A program that was
-//! killed still has its WAL, and applies it when its container starts again. A marker file passes the sighting on to
-//! commands and to the next daemon.
+//! The file is then suspected of having a separate WAL. The suspicion outlasts the lock, because a program that was
+//! killed still has its WAL, and applies that WAL when its container starts again. A marker file passes the suspicion on
+//! to commands and to the next daemon.
 //!
-//! A reader that may not write our -shm file shows the sign too, if it connects while no other process uses that file.
-//! SQLite then keeps the reader's index in memory. A sighting is therefore no proof of a separate WAL, and our WAL is
-//! stale only once the contents of the database have changed.
+//! A reader that may not write our -shm file shows the pattern too, if it connects while no other process uses that
+//! file. SQLite then keeps the reader's index in memory. The pattern therefore does not prove a separate WAL, and our
+//! WAL is stale only once the contents of the database have changed.
 
 mod baseline;
 mod contents;
-mod sighted_file;
-mod sighting;
+mod suspect_file;
+mod suspicion;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,9 +34,9 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::wal::index::WalIndexHeader;
 use crate::sqlite::{descriptors, orphaned_wal};
-use sighted_file::SightedFile;
-pub(crate) use sighted_file::marker_path;
-use sighting::{Holders, Presence};
+use suspect_file::SuspectFile;
+pub(crate) use suspect_file::marker_path;
+use suspicion::{Holders, Presence};
 
 /// What is wrong with the database, and the remedy.
 pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
@@ -46,24 +46,24 @@ pub(super) const EXPLANATION: &str = "another program has used the database with
     it connects first. outboxd then continues once the application has stayed connected for two seconds and has \
     committed. To avoid that wait, run outboxd as the owner of the database";
 
-/// How long the sign must last, and in how many samples. The number matters if this process was suspended meanwhile.
+/// How long the lock pattern must last, and in how many samples. The number matters if this process is suspended.
 const LASTING: Duration = Duration::from_secs(2);
 const MIN_SAMPLES: u32 = 100;
 
-/// The limits of the interval between two samples, which grows while the sign lasts.
+/// The limits of the interval between two samples, which grows while the lock pattern lasts.
 const MIN_INTERVAL: Duration = Duration::from_micros(50);
 const MAX_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The sample at which the descriptors of the lock's holder are listed. That is too slow for every sample.
 const LISTING_SAMPLE: u32 = 16;
 
-/// The interval between two checks of a sighting that is [undecided](Presence::Undecided).
+/// The interval between two checks of a suspicion that is [undecided](Presence::Undecided).
 const UNDECIDED_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A sighting, or `None` once it has ended. Each has its own lock, because a check may read the whole database.
-type SharedSighting = Arc<Mutex<Option<SightedFile>>>;
+/// A suspicion, or `None` once it has ended. Each has its own lock, because a check may read the whole database.
+type SharedSuspicion = Arc<Mutex<Option<SuspectFile>>>;
 
-static SIGHTED: Mutex<BTreeMap<PathBuf, SharedSighting>> = Mutex::new(BTreeMap::new());
+static SUSPECT_FILES: Mutex<BTreeMap<PathBuf, SharedSuspicion>> = Mutex::new(BTreeMap::new());
 
 /// Whether a check may change the files beside the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,8 +90,8 @@ fn check(database: &Path, sidecars: Sidecars) -> Result<()> {
     if exists(database, sidecars) { Err(StoreError::SeparateWal { path: database.into() }) } else { Ok(()) }
 }
 
-/// Returns whether another program may have commits in a separate WAL. The first call that finds the sign blocks until
-/// the sign has ended or has lasted. A call also blocks while a sighting is about to end.
+/// Returns whether another program may have commits in a separate WAL. The first call that finds the lock pattern
+/// blocks until the pattern has ended or has lasted for [`LASTING`]. A call also blocks while a suspicion is about to end.
 pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
     let Ok(path) = database.canonicalize() else { return false };
     let presence = await_decision(&path, sidecars);
@@ -100,18 +100,18 @@ pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
         Presence::Reading => return false,
         Presence::Interrupted | Presence::Ended => {}
     }
-    let Some(holder) = await_lasting_sign(&path) else { return presence == Presence::Interrupted };
-    let sighting = Arc::new(Mutex::new(SightedFile::new(&path, holder)));
-    SIGHTED.lock().insert(path.clone(), sighting);
+    let Some(holder) = await_lasting_lock_pattern(&path) else { return presence == Presence::Interrupted };
+    let suspicion = Arc::new(Mutex::new(SuspectFile::new(&path, holder)));
+    SUSPECT_FILES.lock().insert(path.clone(), suspicion);
     follow(&path, sidecars).forbids_writes()
 }
 
-/// Takes one sample of the sign, without opening a file. Only [`exists`] can decide whether the sign means anything.
-pub fn is_suspected(database: &LockInspector, index: &LockInspector) -> bool {
+/// Samples the lock pattern once, without opening a file. Only [`exists`] can decide whether there is a separate WAL.
+pub fn has_lock_pattern(database: &LockInspector, index: &LockInspector) -> bool {
     index.index_user().is_none() && database.shared_holder().is_some()
 }
 
-/// Follows a sighting until it is decided, for at most [`LASTING`]. A command has no later check that could end it.
+/// Updates a suspicion until it is decided, for at most [`LASTING`]. A command checks only once, so it must wait here.
 fn await_decision(path: &Path, sidecars: Sidecars) -> Presence {
     let mut presence = follow(path, sidecars);
     let deadline = Instant::now() + LASTING;
@@ -124,26 +124,26 @@ fn await_decision(path: &Path, sidecars: Sidecars) -> Presence {
     presence
 }
 
-/// Updates the sighting of a file, if this process or the marker has one.
+/// Updates the suspicion of a file, if this process or the marker has one.
 fn follow(path: &Path, sidecars: Sidecars) -> Presence {
-    let Some(shared) = find_sighting(path) else { return Presence::Ended };
-    let mut sighting = shared.lock();
-    let presence = sighting.as_mut().map_or(Presence::Ended, |file| file.update(sidecars));
+    let Some(shared) = find_suspicion(path) else { return Presence::Ended };
+    let mut suspicion = shared.lock();
+    let presence = suspicion.as_mut().map_or(Presence::Ended, |file| file.update(sidecars));
     if presence == Presence::Ended {
-        *sighting = None;
-        SIGHTED.lock().retain(|_, other| !Arc::ptr_eq(other, &shared));
+        *suspicion = None;
+        SUSPECT_FILES.lock().retain(|_, other| !Arc::ptr_eq(other, &shared));
     }
     presence
 }
 
-fn find_sighting(path: &Path) -> Option<SharedSighting> {
-    let mut sighted = SIGHTED.lock();
-    if let Some(shared) = sighted.get(path) {
+fn find_suspicion(path: &Path) -> Option<SharedSuspicion> {
+    let mut files = SUSPECT_FILES.lock();
+    if let Some(shared) = files.get(path) {
         return Some(shared.clone());
     }
-    let file = SightedFile::from_marker(path)?;
+    let file = SuspectFile::from_marker(path)?;
     let shared = Arc::new(Mutex::new(Some(file)));
-    sighted.insert(path.into(), shared.clone());
+    files.insert(path.into(), shared.clone());
     Some(shared)
 }
 
@@ -168,23 +168,23 @@ fn read_holders(path: &Path) -> Holders {
     }
 }
 
-/// Returns the holder of the shared lock if the sign lasts, and `None` as soon as the sign has ended.
-fn await_lasting_sign(path: &Path) -> Option<i32> {
+/// Returns the holder of the shared lock if the lock pattern lasts, and `None` as soon as the pattern has ended.
+fn await_lasting_lock_pattern(path: &Path) -> Option<i32> {
     let started = Instant::now();
     let mut samples = 0;
-    let mut last_sign = None;
+    let mut last_lock_pattern = None;
     loop {
         let holders = read_holders(path);
         let holder = holders.database?;
         if let Some(index_user) = holders.index {
-            // A brief command on our side of the mount must not hide a program that has shown the sign for a while.
-            let (previous, seen_at): (i32, Instant) = last_sign?;
+            // A brief command on our side of the mount must not hide a program with a lasting lock pattern.
+            let (previous, seen_at): (i32, Instant) = last_lock_pattern?;
             let is_hidden = holder == previous && index_user != holder;
             if !is_hidden || samples < MIN_SAMPLES || seen_at.elapsed() >= LASTING {
                 return None;
             }
         } else {
-            last_sign = Some((holder, Instant::now()));
+            last_lock_pattern = Some((holder, Instant::now()));
             samples += 1;
             // A program that has read its own -shm file as a plain file has lost its locks on that file.
             if samples == LISTING_SAMPLE && platform::is_written_by(holder, &sidecar(path, "-wal")) {

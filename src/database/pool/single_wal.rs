@@ -25,7 +25,7 @@ impl Store {
 
     fn may_have_separate_wal(&self) -> bool {
         let is_known = matches!(self.0.loss_error.get(), Some(StoreError::SeparateWal { .. }));
-        let is_suspected = is_known || separate_wal::is_suspected(&self.0.database_locks, self.holders());
+        let is_suspected = is_known || separate_wal::has_lock_pattern(&self.0.database_locks, self.holders());
         is_suspected && FileIdentity::from_path(self.path()) == Some(self.0.database_identity)
     }
 

@@ -32,7 +32,7 @@ impl Host {
         std::fs::read_to_string(sidecar(&self.database, ".outboxd.separate")).unwrap_or_default()
     }
 
-    fn await_sighting(&self) {
+    fn await_suspicion(&self) {
         eventually("the marker", TIMEOUT, || if self.marker().is_empty() { Err(self.node.log()) } else { Ok(()) });
     }
 
@@ -66,7 +66,7 @@ fn daemon_continues_beside_a_reader_once_the_application_has_stayed_and_committe
     for mut host in [Host::inline(), Host::tenants()] {
         let _reader = host.start_reader_after_crash(EMIT);
         host.spawn_without_lease();
-        host.await_sighting();
+        host.await_suspicion();
         host.await_log(READER);
         let mut application = host.start_application(Mount::Directory);
         application.run(EMIT);
@@ -96,7 +96,7 @@ fn command_ends_the_wait_that_a_stopped_daemon_has_left() {
     let mut host = Host::inline();
     let _reader = host.start_reader_after_crash(EMIT);
     host.spawn_without_lease();
-    host.await_sighting();
+    host.await_suspicion();
     host.node.stop(TIMEOUT).expect("stop daemon");
     let mut application = host.start_application(Mount::Directory);
     host.assert_refused("db prune", READER);
@@ -120,7 +120,7 @@ fn wal_beside_a_reader_outlasts_new_timestamps_checkpoints_and_restarts() {
     let mut host = Host::inline();
     let reader = host.start_reader_after_crash(EMIT);
     host.spawn_without_lease();
-    host.await_sighting();
+    host.await_suspicion();
     for script in [r#"touch "$0""#, r#"chmod g+w "$0""#, r#"cp -p "$0" "$0.copy" && cp -p "$0.copy" "$0""#] {
         host.request(TEN_NOTES);
         host.change_file(r#"touch "$0"*"#);
@@ -147,7 +147,7 @@ fn restore_over_the_file_beside_a_reader_makes_the_wal_stale() {
     host.request(&format!("{TEN_NOTES} {TEN_NOTES}\n.backup backup.db\nDELETE FROM notes;"));
     let _reader = host.start_reader_after_crash(EMIT);
     host.spawn_without_lease();
-    host.await_sighting();
+    host.await_suspicion();
     host.change_file(r#"cp --preserve=timestamps "${0%/*}/backup.db" "$0""#);
     assert_eq!((host.request(CHECK).as_str(), host.wals_set_aside()), ("ok|20", 1));
 }

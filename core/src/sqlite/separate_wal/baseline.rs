@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::contents::Contents;
-use super::sighting::{DatabaseWrite, Writes};
+use super::suspicion::{DatabaseWrite, Writes};
 use crate::sqlite::stamp::FileStamp;
 use crate::sqlite::wal::frames::CommittedFrames;
 

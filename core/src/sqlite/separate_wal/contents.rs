@@ -11,7 +11,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use super::sighting::DatabaseWrite;
+use super::suspicion::DatabaseWrite;
 use crate::sqlite::descriptors::{self, KeptFile};
 use crate::sqlite::wal::frames::CommittedFrames;
 

@@ -1,4 +1,4 @@
-//! The sighted program has gone in these tests. Each check starts from the marker, as a command or the next daemon does.
+//! The other program has gone in these tests. Each check starts from the marker, as a command or the next daemon does.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
@@ -35,9 +35,9 @@ impl Fixture {
         fixture
     }
 
-    fn sighted(sql: &str) -> Self {
+    fn suspected(sql: &str) -> Self {
         let fixture = Self::new(sql);
-        let mut file = SightedFile::new(&fixture.path, 4711).unwrap();
+        let mut file = SuspectFile::new(&fixture.path, 4711).unwrap();
         assert_eq!(file.update(Sidecars::Maintained), Interrupted);
         fixture
     }
@@ -89,7 +89,7 @@ impl Fixture {
 
     /// Returns the presence, and whether the WAL was set aside.
     fn check(&self) -> (Presence, bool) {
-        let mut file = SightedFile::from_marker(&self.path).unwrap();
+        let mut file = SuspectFile::from_marker(&self.path).unwrap();
         assert!(!file.is_new, "the marker cannot be decoded");
         loop {
             match file.update(Sidecars::Maintained) {
@@ -112,7 +112,7 @@ fn touch(path: &Path) {
 #[test]
 fn changes_that_keep_the_contents_are_no_write() {
     for sql in [GROW, ""] {
-        let fixture = Fixture::sighted(sql);
+        let fixture = Fixture::suspected(sql);
         let changes: [fn(&Fixture); 5] = [
             |fixture| touch(&fixture.path),
             |fixture| touch(&fixture.wal()),
@@ -133,7 +133,7 @@ fn changes_that_keep_the_contents_are_no_write() {
 fn checkpoint_of_our_wal_does_not_make_it_stale() {
     for sql in [GROW, "DELETE FROM c; VACUUM"] {
         for mode in ["PASSIVE", "TRUNCATE"] {
-            let fixture = Fixture::sighted(sql);
+            let fixture = Fixture::suspected(sql);
             fixture.execute(&format!("SELECT * FROM a; PRAGMA wal_checkpoint({mode})"));
             assert_eq!(fixture.check(), (Ended, false), "{mode} after {sql}");
         }
@@ -146,7 +146,7 @@ fn partial_checkpoint_of_our_wal_does_not_make_it_stale() {
     let reader = fixture.connect();
     reader.execute_batch("BEGIN; SELECT * FROM a").unwrap();
     fixture.execute(GROW);
-    assert_eq!(SightedFile::new(&fixture.path, 4711).unwrap().update(Sidecars::Maintained), Interrupted);
+    assert_eq!(SuspectFile::new(&fixture.path, 4711).unwrap().update(Sidecars::Maintained), Interrupted);
     let counts = |row: &rusqlite::Row<'_>| Ok((row.get(1)?, row.get(2)?));
     let (frames, copied): (u32, u32) = fixture.connect().query_row("PRAGMA wal_checkpoint", [], counts).unwrap();
     assert!(0 < copied && copied < frames);
@@ -156,7 +156,7 @@ fn partial_checkpoint_of_our_wal_does_not_make_it_stale() {
 
 #[test]
 fn interrupted_checkpoint_that_leaves_a_gap_does_not_make_our_wal_stale() {
-    let fixture = Fixture::sighted(GROW);
+    let fixture = Fixture::suspected(GROW);
     let wal = std::fs::read(fixture.wal()).unwrap();
     let (header, page) = wal[wal.len() - 24 - PAGE_BYTES..].split_at(24);
     let number = u32::from_be_bytes(header[..4].try_into().unwrap());
@@ -174,7 +174,7 @@ fn any_other_write_makes_our_wal_stale() {
         ("the same pages, some with the same contents", GROW, GROW),
         ("a smaller file", GROW, "DELETE FROM c; VACUUM"),
     ] {
-        let fixture = Fixture::sighted(ours);
+        let fixture = Fixture::suspected(ours);
         fixture.execute_separately(foreign);
         assert_eq!(fixture.check(), (Ended, true), "{story}");
     }
@@ -182,7 +182,7 @@ fn any_other_write_makes_our_wal_stale() {
 
 #[test]
 fn timestamps_do_not_hide_a_foreign_write() {
-    let fixture = Fixture::sighted(GROW);
+    let fixture = Fixture::suspected(GROW);
     open(&fixture.path).set_modified(UNIX_EPOCH).unwrap();
     assert_eq!(fixture.check(), (Interrupted, false));
     fixture.execute_separately("INSERT INTO b VALUES (1)");
@@ -193,7 +193,7 @@ fn timestamps_do_not_hide_a_foreign_write() {
 
 #[test]
 fn checkpoint_of_our_wal_does_not_hide_a_foreign_write() {
-    let fixture = Fixture::sighted("INSERT INTO a VALUES (1)");
+    let fixture = Fixture::suspected("INSERT INTO a VALUES (1)");
     fixture.execute("SELECT * FROM a; PRAGMA wal_checkpoint");
     fixture.execute_separately("INSERT INTO a VALUES (2)");
     assert_eq!(fixture.check(), (Ended, true));
@@ -201,7 +201,7 @@ fn checkpoint_of_our_wal_does_not_hide_a_foreign_write() {
 
 #[test]
 fn commit_to_our_wal_keeps_it() {
-    let fixture = Fixture::sighted(GROW);
+    let fixture = Fixture::suspected(GROW);
     fixture.execute("SELECT * FROM a; PRAGMA wal_checkpoint; INSERT INTO b VALUES (1)");
     assert_eq!(fixture.check(), (Ended, false));
 }

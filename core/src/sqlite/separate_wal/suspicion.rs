@@ -1,6 +1,7 @@
-//! Decides when a program with a separate WAL has gone, and whether our own WAL still fits the database. Pure.
+//! Decides when a program with a separate WAL has gone, and whether our own WAL still fits the database. Performs
+//! no I/O.
 //!
-//! | The program | The sighting ends once |
+//! | The program | The suspicion ends once |
 //! |---|---|
 //! | Is connected | Another process has kept our index for [`LASTING`], and our WAL has received a commit meanwhile |
 //! | Has gone, or uses our index itself | The database or our WAL is written, or a process other than the bystander has kept our index for [`LASTING`] |
@@ -8,7 +9,8 @@
 //! The *bystander* is a process that has used our index since the program was connected, such as an idle shell. Its lock
 //! keeps a closing program from checkpointing, so the separate WAL may still have commits.
 //!
-//! Our WAL is stale from a write to the database that is not its own checkpoint, until its next commit.
+//! Our WAL becomes stale when the database is written by anything but a checkpoint of that WAL. It stays stale until it
+//! receives a commit.
 
 use std::time::Instant;
 
@@ -78,18 +80,18 @@ struct IndexUser {
 }
 
 #[derive(Debug)]
-pub(super) struct Sighting {
+pub(super) struct Suspicion {
     holder: i32,
-    /// The holder has shown the sign, and nothing suggests that it has closed the file since.
+    /// The holder has shown the lock pattern, and nothing suggests that it has closed the file since.
     has_stayed: bool,
     index_user: Option<IndexUser>,
     bystander: Option<i32>,
-    /// The last commit before the sighting, or before the current user of the index succeeded another one.
+    /// The last commit before the suspicion, or before the current user of the index succeeded another one.
     earlier_commit: Option<CommitId>,
     is_our_wal_stale: bool,
 }
 
-impl Sighting {
+impl Suspicion {
     pub(super) fn new(holder: i32, earlier_commit: Option<CommitId>, bystander: Option<i32>) -> Self {
         Self { holder, has_stayed: false, index_user: None, bystander, earlier_commit, is_our_wal_stale: false }
     }
@@ -135,8 +137,8 @@ impl Sighting {
     fn follow_holder(&mut self, holders: Holders, is_database_written: bool) -> bool {
         let has_lock = holders.database == Some(self.holder);
         let may_have_closed = !has_lock || is_database_written;
-        let shows_sign = has_lock && holders.index.is_none();
-        self.has_stayed = shows_sign || self.has_stayed && !may_have_closed;
+        let shows_lock_pattern = has_lock && holders.index.is_none();
+        self.has_stayed = shows_lock_pattern || self.has_stayed && !may_have_closed;
         // A command or a shell on our side of the mount uses our WAL too, and must not hide the program. In another
         // container it has the same ID as the program.
         let may_be_other_process = self.holder == 0 && self.has_stayed;
@@ -175,12 +177,12 @@ mod tests {
 
     /// Returns the presence after observations at intervals of half of [`LASTING`].
     fn presence_after(holder: i32, observations: &[(Holders, Writes)]) -> Option<Presence> {
-        let mut sighting = Sighting::new(holder, commit(5), None);
+        let mut suspicion = Suspicion::new(holder, commit(5), None);
         let mut now = Instant::now();
         let mut presence = None;
         for (holders, writes) in observations {
             now += LASTING / 2;
-            presence = Some(sighting.observe(*holders, *writes, now));
+            presence = Some(suspicion.observe(*holders, *writes, now));
         }
         presence
     }
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_shell_that_outlasts_the_program_does_not_end_the_sighting() {
+    fn idle_shell_that_outlasts_the_program_does_not_end_the_suspicion() {
         let beside = (BOTH, NOTHING);
         let alone = (SHARING, NOTHING);
         let successor = (Holders { database: Some(9), index: Some(9), commit: None }, NOTHING);
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn only_evidence_ends_a_sighting_or_makes_our_wal_stale() {
+    fn only_evidence_ends_a_suspicion_or_makes_our_wal_stale() {
         for (story, observations, presence, is_stale) in [
             ("it checkpoints", [(SEPARATE, CHECKPOINT), (SEPARATE, NOTHING)], Connected, true),
             ("it closes", [(SEPARATE, NOTHING), (NOBODY, CHECKPOINT)], Ended, true),
@@ -258,13 +260,13 @@ mod tests {
             ("it connects to our WAL", [(SHARING, NOTHING), (SHARING, NOTHING)], Ended, false),
             ("it commits to our WAL", [(NOBODY, NOTHING), (SHARING, COMMIT)], Ended, false),
         ] {
-            let mut sighting = Sighting::new(7, None, None);
+            let mut suspicion = Suspicion::new(7, None, None);
             let mut now = Instant::now();
             let [_, last] = observations.map(|(holders, writes)| {
                 now += LASTING;
-                sighting.observe(holders, writes, now)
+                suspicion.observe(holders, writes, now)
             });
-            assert_eq!((last, sighting.is_our_wal_stale()), (presence, is_stale), "{story}");
+            assert_eq!((last, suspicion.is_our_wal_stale()), (presence, is_stale), "{story}");
         }
     }
 }

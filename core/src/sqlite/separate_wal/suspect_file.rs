@@ -1,4 +1,4 @@
-//! Compares a [`Sighting`] with the files, and stores it in a marker beside the database.
+//! Compares a [`Suspicion`] with the files, and stores it in a marker beside the database.
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::baseline::Baseline;
-use super::sighting::{Presence, Sighting, Writes};
+use super::suspicion::{Presence, Suspicion, Writes};
 use super::{Sidecars, read_holders, set_aside};
 use crate::platform;
 use crate::sqlite::connection::{FileIdentity, sidecar};
@@ -27,7 +27,7 @@ pub(crate) fn marker_path(database: &Path) -> PathBuf {
 struct Marker {
     holder: i32,
     identity: FileIdentity,
-    /// The last commit in our index when the program was sighted.
+    /// The last commit in our index when the suspicion began.
     #[serde(default)]
     commit: Option<CommitId>,
     /// The process that has used our index since the program was connected.
@@ -52,9 +52,9 @@ impl Marker {
     }
 }
 
-pub(super) struct SightedFile {
+pub(super) struct SuspectFile {
     path: PathBuf,
-    sighting: Sighting,
+    suspicion: Suspicion,
     last: Marker,
     /// No check has completed the baseline yet, so there is nothing to compare the files with.
     is_new: bool,
@@ -64,7 +64,7 @@ pub(super) struct SightedFile {
     is_only_read: bool,
 }
 
-impl SightedFile {
+impl SuspectFile {
     pub(super) fn new(path: &Path, holder: i32) -> Option<Self> {
         let marker = Marker::new(path, holder)?;
         Some(Self { is_new: true, ..Self::with(path, marker) })
@@ -81,8 +81,8 @@ impl SightedFile {
     }
 
     fn with(path: &Path, last: Marker) -> Self {
-        let sighting = Sighting::new(last.holder, last.commit, last.bystander);
-        Self { path: path.into(), sighting, last, is_new: false, stored: None, is_only_read: false }
+        let suspicion = Suspicion::new(last.holder, last.commit, last.bystander);
+        Self { path: path.into(), suspicion, last, is_new: false, stored: None, is_only_read: false }
     }
 
     pub(super) fn update(&mut self, sidecars: Sidecars) -> Presence {
@@ -105,7 +105,7 @@ impl SightedFile {
         }
         let Some(comparison) = files.compare(&self.last.files, &self.path)? else { return Ok(Presence::Undecided) };
         let presence = self.observe(if self.is_new { Writes::NONE } else { comparison.writes });
-        if self.sighting.is_our_wal_stale() && !self.is_only_read {
+        if self.suspicion.is_our_wal_stale() && !self.is_only_read {
             if sidecars == Sidecars::Maintained && !files.has_later_wal_writes(&self.path) {
                 set_aside(&self.path);
             }
@@ -117,7 +117,7 @@ impl SightedFile {
         if presence.forbids_writes() {
             files.complete(&self.last.files, &self.path, &comparison)?;
             self.last.files = files;
-            self.last.bystander = self.sighting.bystander();
+            self.last.bystander = self.suspicion.bystander();
             self.is_new = false;
         }
         Ok(self.store(presence, sidecars))
@@ -126,10 +126,10 @@ impl SightedFile {
     fn observe(&mut self, writes: Writes) -> Presence {
         let mut holders = read_holders(&self.path);
         if self.is_only_read {
-            // The program is no obstacle. If the sighting ended, its sign would stop the daemon anew.
+            // The program only reads. Keep the suspicion, or its lock pattern would stop the daemon again.
             holders.commit = None;
         }
-        let presence = self.sighting.observe(holders, writes, Instant::now());
+        let presence = self.suspicion.observe(holders, writes, Instant::now());
         self.is_only_read |= presence == Presence::Connected && self.has_no_writers();
         match presence {
             Presence::Connected if self.is_only_read => Presence::Reading,
