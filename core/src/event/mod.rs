@@ -123,14 +123,14 @@ pub struct PendingEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refill {
     /// Oldest first.
-    pub places: Vec<StoredPlace>,
+    pub locations: Vec<StreamLocation>,
     /// Where else the stream may have the event. `None` means anywhere.
     pub search: Option<SearchLimit>,
 }
 
-/// A place at which a stream has stored an event.
+/// Where and when a stream has stored an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredPlace {
+pub struct StreamLocation {
     /// The creation time of the stream, as its server has written it.
     pub stream_created: String,
     pub stream_seq: u64,

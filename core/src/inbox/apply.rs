@@ -38,7 +38,7 @@ use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::{self, Admission, Arrival, LiveFacts, SkipReason, Verdict};
 use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::rules::passed::PlaceStatus;
+use crate::inbox::rules::passed::PassedStatus;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::earlier_durables::EarlierDurables;
 use crate::inbox::store::replay::{self, Replay};
@@ -168,12 +168,12 @@ pub fn apply(
             continue;
         }
         let marker = MessageMarker::of(message);
-        let place = progress.judge_places(message)?;
+        let status = progress.location_status(message)?;
         let facts = LiveFacts {
             earlier_durables: earlier.judge(message),
             has_passed_message: progress.has_passed_message(marker)?,
-            has_passed_place: place == PlaceStatus::Passed,
-            is_doubtful_and_old: place == PlaceStatus::Doubtful && job.may_have_expired(message)?,
+            has_passed_location: status == PassedStatus::Passed,
+            is_uncertain_and_old: status == PassedStatus::Uncertain && job.may_have_expired(message)?,
             is_dead_before_upgrade: dead.contains(message),
             has_returned_given_up: progress.has_returned(message)? && job.is_message_given_up(message)?,
         };
@@ -275,7 +275,7 @@ impl<'a> ApplyJob<'a> {
     fn may_have_expired(&self, message: &InboundMessage) -> Result<bool> {
         let settings = &self.inbox.settings;
         let pruned_until = record_summary::pruned_until(self.tx, settings, self.now)?;
-        let horizon = ExpiryHorizon::for_doubtful_place(Some(pruned_until), settings.dedupe_retention, self.now);
+        let horizon = ExpiryHorizon::for_uncertain_location(Some(pruned_until), settings.dedupe_retention, self.now);
         Ok(horizon.may_have_expired(message))
     }
 

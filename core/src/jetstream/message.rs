@@ -92,7 +92,7 @@ pub(crate) fn build_message(
     );
     describe(event, source, time.as_deref(), Some(content_type), &mut head);
     if let Some(refill) = &event.refill {
-        head.push(first_stored::HEADER, &first_stored::format(&refill.places))?;
+        head.push(first_stored::HEADER, &first_stored::format(&refill.locations))?;
     }
     for (name, value) in &extra {
         head.push(name, value)?;

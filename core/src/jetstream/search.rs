@@ -164,13 +164,13 @@ impl<'a> StreamSearch<'a> {
         SearchStep::Done
     }
 
-    /// Returns the former places of lost events that neither the scan nor the index covers.
+    /// Returns the former locations of lost events that neither the scan nor the index covers.
     fn former_locations(&self, index: &SearchIndex) -> Vec<MessageLocation> {
         let mut locations = Vec::new();
         for position in self.remaining_positions() {
             let request = &self.requests[position];
-            let places = request.refill.iter().flat_map(|refill| &refill.places);
-            for stream_seq in places.map(|place| place.stream_seq) {
+            let former = request.refill.iter().flat_map(|refill| &refill.locations);
+            for stream_seq in former.map(|location| location.stream_seq) {
                 if self.skipped[position].contains(&stream_seq) && index.first_gap(stream_seq, stream_seq).is_some() {
                     locations.push(MessageLocation { stream_seq, size: request.payload.len() + HEADER_BYTES });
                 }

@@ -40,7 +40,7 @@ use self::kept_prefix::{Extension, KeptPrefix};
 use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::audit;
-use crate::outbox::lost_places;
+use crate::outbox::lost_locations;
 use crate::outbox::rows::timestamp;
 use crate::schema::{meta, webhooks};
 use crate::sqlite::connection::{self, Synchronous};
@@ -335,7 +335,7 @@ pub fn delete(tx: &Transaction<'_>, class: RetentionClass, ids: &[i64]) -> Resul
     }
     if class == RetentionClass::Published && removed.deleted > 0 {
         outcomes::prune(tx, ids[0], ids[removed.processed - 1])?;
-        lost_places::prune(tx, &ids[..removed.processed])?;
+        lost_locations::prune(tx, &ids[..removed.processed])?;
     }
     Ok(removed)
 }

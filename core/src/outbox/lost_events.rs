@@ -9,11 +9,11 @@
 use rusqlite::{Connection, Row, Transaction};
 
 use super::checked_stream::{CheckedStream, LostEnd};
-use super::lost_places::{self, LostPlaces};
+use super::lost_locations::{self, LostLocations};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
 use super::{generation, private_stream, rows, status};
-use crate::event::{Millis, SearchLimit, Seq, StoredPlace, time};
+use crate::event::{Millis, SearchLimit, Seq, StreamLocation, time};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
@@ -23,7 +23,7 @@ const STEP: &str = "look for events that the stream has lost";
 /// The number of acks in a page, and at each end of a sample.
 const PAGE_ROWS: i64 = 256;
 
-/// The end of the year 9999, for an ack whose time is invalid. No consumer has passed such a place.
+/// The end of the year 9999, for an ack whose time is invalid. With this time, no consumer skips the event as passed.
 const UNKNOWN_TIME: Millis = 253_402_300_799_000;
 
 /// A row's record that a stream has stored its event.
@@ -81,19 +81,19 @@ pub struct AckHistory {
 
 pub(crate) fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
     let checked = CheckedStream::read(conn).step(STEP)?;
-    let has_records = lost_places::exist(conn)?;
+    let has_records = lost_locations::exist(conn)?;
     let add_history = |ack: Ack| {
-        let places = if has_records {
-            LostPlaces::read(conn, ack.seq, &ack.event_id).step(STEP)?
+        let locations = if has_records {
+            LostLocations::read(conn, ack.seq, &ack.event_id).step(STEP)?
         } else {
-            LostPlaces::default()
+            LostLocations::default()
         };
         // Nothing shows that the acks before the first check were meant for this server.
         let is_left = checked.as_ref().is_none_or(|checked| {
             checked.is_unconfirmed(ack.seq, ack.published_at)
-                || places.is_left((ack.stream_seq, ack.published_at), &checked.created)
+                || locations.is_left((ack.stream_seq, ack.published_at), &checked.created)
         });
-        Ok(AckHistory { ack, former_seqs: places.stream_seqs(), is_left })
+        Ok(AckHistory { ack, former_seqs: locations.stream_seqs(), is_left })
     };
     acks.into_iter().map(add_history).collect()
 }
@@ -219,16 +219,18 @@ pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
             requeued.settled.push(ack.seq);
             continue;
         }
-        let mut places = LostPlaces::read(tx, ack.seq, &ack.event_id).step(STEP)?;
+        let mut locations = LostLocations::read(tx, ack.seq, &ack.event_id).step(STEP)?;
         let acked_at = ack.published_at.map_or(UNKNOWN_TIME, |at| at.saturating_add(loss.clock_offset));
-        let place = StoredPlace { stream_created: loss.stream_created.clone(), stream_seq: ack.stream_seq, acked_at };
-        places.add(place, ack.published_at);
+        let location =
+            StreamLocation { stream_created: loss.stream_created.clone(), stream_seq: ack.stream_seq, acked_at };
+        locations.add(location, ack.published_at);
         match remedy {
             Remedy::Requeue(search) if !is_overtaken(tx, ack.seq)? => {
                 if status::requeue(tx, &ack.event_id, Some(ack.stream_seq))? {
-                    // The entry makes the relay read the places. It gets a lower bound once the event has been sent.
+                    // The relay reads the locations only of an event that is in doubt. The lookup gets its lower bound
+                    // once the event has been sent.
                     mark_in_doubt(tx, &ack.event_id, 0, SKIP_LOOKUP)?;
-                    places.search = Some(search.clone());
+                    locations.search = Some(search.clone());
                     requeued.event_ids.push(ack.event_id.clone());
                 }
                 requeued.settled.push(ack.seq);
@@ -239,17 +241,17 @@ pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
             }
             Remedy::Requeue(_) => _ = requeued.left.get_or_insert_with(|| ack.clone()),
             Remedy::Leave(stream_created) => {
-                places.left_in = Some(stream_created.clone());
+                locations.left_in = Some(stream_created.clone());
                 requeued.left.get_or_insert_with(|| ack.clone());
             }
         }
-        places.write(tx, ack.seq)?;
+        locations.write(tx, ack.seq)?;
     }
     Ok(requeued)
 }
 
-/// Returns whether the next event of the row's aggregate is published. One that was published first does not count,
-/// because a scheduled event is meant to follow it.
+/// Returns whether the next event of the row's aggregate is published. A next event that was published before the row
+/// does not count: the row is then a scheduled event, which is meant to follow it.
 fn is_overtaken(conn: &Connection, seq: Seq) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outbox_events lost CROSS JOIN outbox_events later
         WHERE lost.seq = ?1 AND later.seq = (SELECT e.seq FROM outbox_events e

@@ -8,7 +8,7 @@
 //! [`operations`] and [`replay`] implement operator commands, which [`audit`] records. [`reconcile`] repairs an outbox
 //! that was restored from a backup, and [`stream_history`] tells whether it has ever published to a stream.
 //! [`private_stream`] tells whether that was the stream of `outboxd dev`. [`lost_events`] requeues the events that a
-//! stream has lost, and `lost_places` remembers where they were. [`checked_stream`] is the stream that the acks refer
+//! stream has lost, and `lost_locations` remembers where they were. [`checked_stream`] is the stream that the acks refer
 //! to, and [`stream_gaps`] remembers the aggregate types whose earlier events the stream lacks.
 
 pub mod audit;
@@ -21,7 +21,7 @@ pub mod insert;
 pub mod lease;
 #[cfg(feature = "daemon")]
 pub mod lost_events;
-pub(crate) mod lost_places;
+pub(crate) mod lost_locations;
 #[cfg(feature = "daemon")]
 pub mod operations;
 #[cfg(feature = "daemon")]

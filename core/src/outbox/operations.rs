@@ -122,7 +122,7 @@ pub(crate) fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     for sql in ["DELETE FROM outbox_events WHERE seq = ?1", "DELETE FROM outboxd_suspects WHERE seq = ?1"] {
         tx.execute_cached(sql, [seq]).step("discard events")?;
     }
-    super::lost_places::prune(tx, &[seq])
+    super::lost_locations::prune(tx, &[seq])
 }
 
 /// Returns which of the events may be discarded.

@@ -67,7 +67,7 @@ pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Resu
         meta::ADOPTED_VERSIONS.prefix(),
         meta::STORED_ID.prefix(),
         meta::STREAM_GAP.prefix(),
-        meta::LOST_PLACES.prefix(),
+        meta::LOST_LOCATIONS.prefix(),
     ];
     for prefix in keys.iter().map(meta::Key::name).chain(families) {
         meta::take(tx, replaced, prefix)?;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
-use crate::outbox::{lease, lost_places, rows, status};
+use crate::outbox::{lease, lost_locations, rows, status};
 use crate::schema::meta;
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
@@ -210,7 +210,7 @@ pub fn replay(tx: &Transaction<'_>, actor: &str, ids: &[String], options: Replay
     for id in &changed.done {
         let id = &rows::StoredText::event_id(tx, id).step(STEP)?;
         status::requeue(tx, id, None)?;
-        lost_places::forget(tx, id)?;
+        lost_locations::forget(tx, id)?;
         match number {
             Some(number) => mark_in_doubt(tx, id, number, SKIP_LOOKUP)?,
             // Without an in-doubt record, the event is published as if for the first time.
@@ -297,7 +297,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
 /// Makes an event pending under a new message ID, whatever its status, because its payload has changed.
 pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     let event_id = status::reset(tx, seq)?;
-    lost_places::forget(tx, &event_id)?;
+    lost_locations::forget(tx, &event_id)?;
     mark_in_doubt(tx, &event_id, meta::REPLAYS.add(tx, 1)?, SKIP_LOOKUP)
 }
 

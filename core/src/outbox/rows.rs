@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
-use super::lost_places;
+use super::lost_locations;
 use crate::event::time;
 use crate::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use crate::limits;
@@ -446,7 +446,7 @@ fn read_pending_row(conn: &Connection, row: &Row<'_>, payloads: &mut PayloadBuff
     }
     if integer(row, 13)? == Some(1) {
         read_in_doubt_state(conn, &mut event)?;
-        event.refill = lost_places::read_refill(conn, event.seq, &event.event_id)?;
+        event.refill = lost_locations::read_refill(conn, event.seq, &event.event_id)?;
     }
     Ok(PendingRow { event, blocked: integer(row, 14)? == Some(1), modification_id: integer(row, 15)?.unwrap_or(0) })
 }

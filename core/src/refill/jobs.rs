@@ -10,7 +10,7 @@ use crate::erase::excluded;
 use crate::outbox::checked_stream::{CheckedStream, LostEnd};
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::lost_events::{self, AckRange, Loss, add_histories};
-use crate::outbox::{audit, lost_places, pause, reconcile, stream_gaps};
+use crate::outbox::{audit, lost_locations, pause, reconcile, stream_gaps};
 use crate::sqlite::error::{Result, Step};
 
 /// What the database says at the start of a check.
@@ -40,7 +40,7 @@ impl ReadJob {
                 None => CheckInput::Begun(OutboxState {
                     previous: CheckedStream::read(conn).step("read the record of the stream")?,
                     is_leased: lease::any_of_epoch(conn, *epoch)?,
-                    has_had_loss: lost_places::exist(conn)?,
+                    has_had_loss: lost_locations::exist(conn)?,
                 }),
             },
             Self::Sample { stream, needs_highest } => {

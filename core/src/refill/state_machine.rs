@@ -27,7 +27,7 @@ use crate::sqlite::error::{StoreError, chain};
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_LEASE_POLLS: u32 = 250;
 
-/// The delay before a failed check is repeated, and between two looks at a stream that may be filling.
+/// The delay before a failed check is repeated, and between two reads of a stream that a restore may be filling.
 const RETRY_MILLIS: u16 = 250;
 const RETRY_DELAY: Duration = Duration::from_millis(RETRY_MILLIS as u64);
 
@@ -37,7 +37,7 @@ const MAX_FAILURES: u32 = 3;
 /// How far the estimate of the server's clock may be off, because its response takes time to arrive.
 const CLOCK_OFFSET_ERROR: Millis = 1_000;
 
-/// What a check is about.
+/// The stream and the settings of one check.
 #[derive(Clone, Debug)]
 pub struct CheckSettings {
     pub epoch: Epoch,
@@ -48,7 +48,7 @@ pub struct CheckSettings {
     pub may_refill: bool,
     /// Whether the database has passed a check on this connection. A tenant's file is opened many times.
     pub was_checked: bool,
-    /// With many tenants, the oldest ack is worth a request only if the stream was replaced.
+    /// With many tenants, the oldest ack is compared only if the stream was replaced.
     pub is_tenant: bool,
     /// The lost ack that is being reported. Its message may have returned.
     pub reported: Option<Ack>,
@@ -399,7 +399,7 @@ impl LossCheck {
             }
             return self.look_for_holes();
         }
-        // A refill changes the order of aggregates. In the returning original, the probes can match by chance.
+        // A refill changes the order of aggregates. If the original stream returns, the probes can match by chance.
         let may_have_returned = self.outbox.has_had_loss;
         let are_probes_inconclusive = !self.is_same_stream() && (may_have_returned || self.has_acks_since_creation());
         if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.look_for_holes() }

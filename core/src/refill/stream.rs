@@ -13,7 +13,7 @@ use crate::outbox::lost_events::Ack;
 /// nats-server abandons a restore that receives nothing for five seconds.
 const RESTORE_STALL: Millis = 6_000;
 
-/// The time that a restore gets from the appearance of its stream to the first message.
+/// How long to wait for the first message of a restore after its stream has appeared.
 const RESTORE_START: Millis = 1_000;
 
 /// The message id at each sequence that was read. The id is empty if the message has none.

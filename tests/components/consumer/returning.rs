@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use outboxd::config::{Config, Deliver};
-use outboxd_core::jetstream::first_stored::{self, StoredPlace};
+use outboxd_core::jetstream::first_stored::{self, StreamLocation};
 use serde_json::{Value, json};
 
 use crate::consumer::fixture::*;
@@ -15,20 +15,20 @@ async fn request(feed: &TestStream, subject: &str, body: Value) -> Value {
     response
 }
 
-/// Publishes an event, and returns its place.
-async fn publish(feed: &TestStream, event: &Event) -> StoredPlace {
+/// Publishes an event, and returns its location.
+async fn publish(feed: &TestStream, event: &Event) -> StreamLocation {
     feed.publish(std::slice::from_ref(event)).await;
     let info = request(feed, "STREAM.INFO.EVENTS", json!({})).await;
-    StoredPlace {
+    StreamLocation {
         stream_created: info["created"].as_str().unwrap().into(),
         stream_seq: info["state"]["last_seq"].as_u64().unwrap(),
         acked_at: outboxd_core::event::time::parse(info["state"]["last_ts"].as_str().unwrap()).unwrap(),
     }
 }
 
-async fn refill(feed: &TestStream, event: &Event, place: StoredPlace) {
+async fn refill(feed: &TestStream, event: &Event, location: StreamLocation) {
     let mut headers = event.headers();
-    headers.insert(first_stored::HEADER, first_stored::format(&[place]).as_str());
+    headers.insert(first_stored::HEADER, first_stored::format(&[location]).as_str());
     feed.js().await.publish_with_headers(event.subject(), headers, event.body().into()).await.unwrap().await.unwrap();
 }
 
@@ -58,15 +58,15 @@ async fn refill_applies_only_the_events_after_the_beginning_of_deliver_new() {
     let mut config = hub_config(&feed.server.url());
     config.inbox.deliver = Deliver::New;
     let old = Event::new("a", 1);
-    let old_place = publish(&feed, &old).await;
+    let old_location = publish(&feed, &old).await;
     consume(&db, &config, 1).await;
     let unread = Event::new("a", 2);
-    let unread_place = publish(&feed, &unread).await;
+    let unread_location = publish(&feed, &unread).await;
 
     feed.delete_stream().await;
     feed.create_stream().await;
-    refill(&feed, &old, old_place).await;
-    refill(&feed, &unread, unread_place).await;
+    refill(&feed, &old, old_location).await;
+    refill(&feed, &unread, unread_location).await;
     consume(&db, &config, 2).await;
     assert_eq!(db.query_strings(APPLIED), ["e-a-2"]);
 }

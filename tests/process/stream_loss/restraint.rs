@@ -282,7 +282,7 @@ fn report_ends_when_the_store_returns() {
 }
 
 #[test]
-fn refilled_event_names_its_former_places_but_a_replay_does_not() {
+fn refilled_event_names_its_former_locations_but_a_replay_does_not() {
     let mut site = Site::start(World::new(), 1, |_| ());
     for losses in 1..=2 {
         stop_and_lose_store(&mut site.world);

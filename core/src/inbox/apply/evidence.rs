@@ -14,7 +14,7 @@ use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::store::given_up_index::GivenUpIndex;
 use crate::inbox::store::replay::deferral_key;
-use crate::inbox::store::waiting::index::{RowPlace, WaitingIndex};
+use crate::inbox::store::waiting::index::{RowPosition, WaitingIndex};
 use crate::inbox::store::waiting::unreached::Unreached;
 use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
@@ -26,7 +26,7 @@ pub(in crate::inbox) struct Findings {
     /// The ids of its dead letters.
     pub dead_letters: Vec<i64>,
     /// The rows in which it waits.
-    pub waiting_rows: Vec<RowPlace>,
+    pub waiting_rows: Vec<RowPosition>,
 }
 
 /// The evidence within one transaction.

@@ -1,11 +1,11 @@
 //! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::rules::passed)
-//! before, and extends its trail.
+//! before, and extends its read history.
 
 use rusqlite::Transaction;
 
 use super::InboundBatch;
 use crate::event::{Millis, time};
-use crate::inbox::rules::passed::{self, Passed, PlaceStatus};
+use crate::inbox::rules::passed::{self, Passed, PassedStatus};
 use crate::inbox::store::position;
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored;
@@ -35,13 +35,14 @@ impl<'a> BatchProgress<'a> {
         Self { tx, durable, batch, stream_created, last_seen, passed: None, has_changed: false }
     }
 
-    /// Returns whether the consumer has passed this very message in an earlier life of the stream.
+    /// Returns whether the consumer passed this very message before the stream was replaced or rolled back.
     pub(super) fn has_passed_message(&mut self, message: MessageMarker) -> Result<bool> {
         let batch = self.batch;
         Ok(self.may_be_old(message) && self.passed()?.has_message(&batch.stream_created, message))
     }
 
-    /// Returns whether the message is a refill, or an original from before a loss. The consumer may have seen the other.
+    /// Returns whether the message is a refill, or an original from before a loss. In both cases, the consumer may have
+    /// seen the same event in another message.
     pub(super) fn has_returned(&mut self, message: &InboundMessage) -> Result<bool> {
         let marker = MessageMarker::of(message);
         let is_refill = message.headers.contains(first_stored::HEADER);
@@ -59,16 +60,16 @@ impl<'a> BatchProgress<'a> {
         message.stream_seq <= self.batch.backlog.last_seq || passed::is_restored(message, self.stream_created)
     }
 
-    /// Returns whether the message was published again, and the consumer has passed one of its earlier places.
-    pub(super) fn judge_places(&mut self, message: &InboundMessage) -> Result<PlaceStatus> {
+    /// Returns whether the message was published again, and the consumer has passed one of its earlier locations.
+    pub(super) fn location_status(&mut self, message: &InboundMessage) -> Result<PassedStatus> {
         if !message.headers.contains(first_stored::HEADER) {
-            return Ok(PlaceStatus::NotPassed);
+            return Ok(PassedStatus::NotPassed);
         }
         let batch = self.batch;
         let passed = self.passed()?;
         let carrier = MessageMarker::of(message);
-        let judge = |place| passed.judge_place(&place, &batch.stream_created, carrier);
-        Ok(first_stored::read(&message.headers).map(judge).max().unwrap_or(PlaceStatus::NotPassed))
+        let judge = |location| passed.location_status(&location, &batch.stream_created, carrier);
+        Ok(first_stored::read(&message.headers).map(judge).max().unwrap_or(PassedStatus::NotPassed))
     }
 
     /// Moves from the sequence `acked` to the next message.
@@ -78,25 +79,25 @@ impl<'a> BatchProgress<'a> {
         let next_kept =
             if batch.is_unfiltered { message.stream_seq } else { batch.backlog.first_seq.min(message.stream_seq) };
         if next_kept > acked + 1 {
-            self.passed()?.trail.add_gap(acked + 1..=next_kept - 1);
+            self.passed()?.history.add_gap(acked + 1..=next_kept - 1);
             self.has_changed = true;
         }
-        // A rollback ends the session, so the first message after a rollback is in the backlog or follows it. A
-        // backup can contain a rollback too, and its end is one.
+        // A rollback ends the session, so the first message after a rollback is in the next session's backlog or directly
+        // follows that backlog. A restored backup can contain a rollback too, and the backup's end acts as one.
         let may_follow_rollback =
             acked <= batch.backlog.last_seq || passed::is_restored(self.last_seen, self.stream_created);
         let last_seen = self.last_seen;
         if may_follow_rollback && passed::is_pause(last_seen, message) {
-            let trail = &mut self.passed()?.trail;
-            trail.add_marker(last_seen);
-            trail.add_marker(message);
+            let history = &mut self.passed()?.history;
+            history.add_marker(last_seen);
+            history.add_marker(message);
             self.has_changed = true;
         }
         self.last_seen = message;
         Ok(())
     }
 
-    /// Stores the trail, and returns the newest message that the consumer has seen.
+    /// Stores the read history, and returns the newest message that the consumer has seen.
     pub(super) fn finish(self) -> Result<MessageMarker> {
         if self.has_changed
             && let Some(passed) = &self.passed

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use super::evidence::{Evidence, Findings};
 use super::process::{Attempt, Candidate, Origin};
-use super::route::without_places;
+use super::route::without_refill_header;
 use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
 use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::rules::admission::{self, Admission, Arrival};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
-use crate::inbox::store::waiting::index::{self, RowPlace};
+use crate::inbox::store::waiting::index::{self, RowPosition};
 use crate::inbox::types::Disposition;
 use crate::jetstream::inbound::InboundMessage;
 use crate::schema::meta;
@@ -127,7 +127,7 @@ impl ApplyJob<'_> {
         let row = self.take_over_rows(waiting_rows, &dead_letters)?;
         let was_stored = facts.is_waiting || facts.is_dead_letter;
         let origin = Origin::Replay { is_again: replay.selection.is_again, was_stored, row };
-        let message = without_places(message);
+        let message = without_refill_header(message);
         let disposition = self.process_event(Candidate::new(&message, event, origin), attempt)?;
         replay.counts.events += 1;
         if matches!(disposition, Disposition::Waiting(_) | Disposition::Dead(_)) {
@@ -146,7 +146,7 @@ impl ApplyJob<'_> {
 
     /// Removes the unreached rows of a replayed event, whose turn is now. Returns the first of its rows that the replay
     /// has passed, which is an earlier turn.
-    fn take_over_rows(&mut self, mut rows: Vec<RowPlace>, dead_letters: &[i64]) -> Result<Option<i64>> {
+    fn take_over_rows(&mut self, mut rows: Vec<RowPosition>, dead_letters: &[i64]) -> Result<Option<i64>> {
         for id in dead_letters {
             rows.extend(index::holding_row(self.tx, self.inbox.name(), *id)?);
         }

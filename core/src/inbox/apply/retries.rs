@@ -5,7 +5,7 @@ use std::time::Duration;
 use rusqlite::{Connection, Transaction};
 
 use super::process::{Attempt, Candidate, Origin};
-use super::route::without_places;
+use super::route::without_refill_header;
 use super::{ApplyJob, ApplyResult};
 use crate::event::Millis;
 use crate::inbound::identity::{DeadLetterCause, identify};
@@ -182,7 +182,7 @@ pub(crate) fn retry_dead_letter(
     tx.execute_batch("SAVEPOINT outboxd_letter").step(STEP)?;
     waiting::move_to_inbox(tx, letter.id, inbox.name())?;
     let origin = Origin::DeadLetter { row: waiting::find_by_dead_letter(tx, letter.id)? };
-    let message = without_places(&letter.message);
+    let message = without_refill_header(&letter.message);
     let candidate = Candidate::new(&message, &event, origin);
     let mut job = ApplyJob::new(tx, inbox, letter.stream.as_str().into(), now)?;
     let outbox_end = job.outbox_end(origin)?;

@@ -112,7 +112,7 @@ impl ApplyJob<'_> {
 
 /// Removes the header of a refill from an event that an operator has asked for. With the header, a waiting event would
 /// be dropped if the inbox had once given it up.
-pub(super) fn without_places(message: &InboundMessage) -> Cow<'_, InboundMessage> {
+pub(super) fn without_refill_header(message: &InboundMessage) -> Cow<'_, InboundMessage> {
     if !message.headers.contains(first_stored::HEADER) {
         return Cow::Borrowed(message);
     }

@@ -7,8 +7,8 @@
 //! |---|---|
 //! | An earlier durable may have applied it, and its record may have expired | skipped: `Expired` |
 //! | An earlier durable has stored it as a waiting event | skipped: `Taken` |
-//! | The consumer has passed it, or an earlier place of its event, before the stream was lost | skipped: `Passed` |
-//! | The consumer may have passed an earlier place, and the record may have expired | skipped: `Passed` |
+//! | The consumer has passed it, or an earlier location of its event, before the stream was lost | skipped: `Passed` |
+//! | The consumer may have passed an earlier location, and the record may have expired | skipped: `Passed` |
 //! | It became a dead letter under schema 5 | skipped: `GivenUp` |
 //! | It has returned from a loss, and its event is a dead letter or was discarded | skipped: `GivenUp` |
 //! | Any other | processed |
@@ -48,9 +48,9 @@ pub(crate) enum Arrival {
 pub(crate) struct LiveFacts {
     pub earlier_durables: Verdict,
     pub has_passed_message: bool,
-    pub has_passed_place: bool,
-    /// An earlier place may have been passed, and the dedupe record that would show it may have expired.
-    pub is_doubtful_and_old: bool,
+    pub has_passed_location: bool,
+    /// An earlier location may have been passed, and the dedupe record that would show it may have expired.
+    pub is_uncertain_and_old: bool,
     pub is_dead_before_upgrade: bool,
     pub has_returned_given_up: bool,
 }
@@ -114,8 +114,8 @@ pub(crate) fn decide(arrival: Arrival) -> Admission {
             LiveFacts { earlier_durables: Verdict::Expired, .. } => Skip(SkipReason::Expired),
             LiveFacts { earlier_durables: Verdict::StillWaiting, .. } => Skip(SkipReason::Taken),
             LiveFacts { has_passed_message: true, .. } => Skip(SkipReason::Passed),
-            LiveFacts { has_passed_place: true, .. } => Skip(SkipReason::Passed),
-            LiveFacts { is_doubtful_and_old: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { has_passed_location: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { is_uncertain_and_old: true, .. } => Skip(SkipReason::Passed),
             LiveFacts { is_dead_before_upgrade: true, .. } => Skip(SkipReason::GivenUp),
             LiveFacts { has_returned_given_up: true, .. } => Skip(SkipReason::GivenUp),
             LiveFacts { .. } => Process,

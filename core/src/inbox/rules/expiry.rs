@@ -1,11 +1,11 @@
 //! Decides whether an event may have lost its dedupe record. If it cannot have, a missing record proves that the event
 //! was never applied.
 //!
-//! | who asks | may have expired: an event up to the later of |
+//! | Caller | The record may have expired if the event is |
 //! |---|---|
-//! | a replay | the newest deleted record |
-//! | a new durable, for a sequence that an earlier one has read | that record, and `retention.processed` ago. With `"0s"`, none |
-//! | a refill whose place is in doubt | that record, and `retention.processed` less a thirtieth ago |
+//! | A replay | No newer than the newest deleted record |
+//! | A new durable, for a sequence that an earlier one has read | The same, or older than `retention.processed`. With `"0s"`, never |
+//! | A refill whose location the consumer may have passed | The same as for a replay, or older than 29/30 of `retention.processed` |
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::inbox::rules::selection::event_time;
 use crate::jetstream::first_stored;
 use crate::jetstream::inbound::InboundMessage;
 
-/// An event's times come from other clocks than its record's. Those may be ahead by `retention.processed` divided by
-/// this number, which is one day by default.
+/// The clocks of the sender and the server may be ahead of the clock that dates the dedupe records. The margin for that
+/// is `retention.processed` divided by this number, which gives one day by default.
 const CLOCK_MARGIN_DIVISOR: u32 = 30;
 
-/// The events up to this time may have lost their records. By default, none has.
+/// The events up to this time may have lost their records. With the default value, no event has.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ExpiryHorizon(Option<Millis>);
 
@@ -28,7 +28,7 @@ impl ExpiryHorizon {
         Self(pruned_until.filter(|until| *until > 0))
     }
 
-    /// Turning expiry off is how an operator asks for the old events.
+    /// With a retention of zero, no event counts as expired. An operator sets that to have the old events applied.
     pub(crate) fn for_new_durable(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
         if retention.is_zero() {
             return Self::default();
@@ -36,7 +36,7 @@ impl ExpiryHorizon {
         Self::of_deleted_records(pruned_until).or_older_than(retention, now)
     }
 
-    pub(crate) fn for_doubtful_place(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
+    pub(crate) fn for_uncertain_location(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
         let deleted = Self::of_deleted_records(pruned_until);
         if retention.is_zero() {
             return deleted;
@@ -52,7 +52,7 @@ impl ExpiryHorizon {
     /// The earliest of the event's times counts, because a message that was sent again looks young.
     pub(crate) fn may_have_expired(self, message: &InboundMessage) -> bool {
         let Some(horizon) = self.0 else { return false };
-        let acks = first_stored::read(&message.headers).map(|place| place.acked_at);
+        let acks = first_stored::read(&message.headers).map(|location| location.acked_at);
         acks.fold(event_time(message), Millis::min) <= horizon
     }
 }

@@ -3,21 +3,22 @@
 //! Dedupe records cover only the events that were applied. An inbox also passes over events: those without a handler,
 //! dead letters, and those before the start of `deliver = "new"`. Such an event returns in one of two ways:
 //!
-//! - Its sender publishes it again, with the [places](crate::jetstream::first_stored) at which it was stored before.
+//! - Its sender publishes it again, with the [locations](crate::jetstream::first_stored) at which it was stored before.
 //! - The original message returns, with its sequence and timestamp, because a store or a backup has come back.
 //!
-//! A wrong skip loses an event, so whatever is unknown or forgotten here does not count as passed. For a
-//! [doubtful](PlaceStatus::Doubtful) place, the event's dedupe record decides. All times are those of the server.
+//! A wrong skip loses an event, so whatever is unknown or forgotten here does not count as passed. If the status of a
+//! location is [uncertain](PassedStatus::Uncertain), the event's dedupe record decides. All times are on the server's
+//! clock.
 
-mod trail;
+mod history;
 
 use serde::{Deserialize, Serialize};
 
 use crate::event::{Millis, time};
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::first_stored::StoredPlace;
+use crate::jetstream::first_stored::StreamLocation;
 use crate::limits;
-pub(crate) use trail::{Trail, is_pause};
+pub(crate) use history::{ReadHistory, is_pause};
 
 pub(crate) const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -31,10 +32,12 @@ pub struct Passed {
     pub(crate) beginning: Option<Beginning>,
     /// Oldest first.
     pub(crate) ranges: Vec<PassedRange>,
-    /// The trail up to the current position. The position itself is no range, because its stream may have reused
-    /// sequences unnoticed, and a repair brings messages that were deleted before they were read.
-    pub(crate) trail: Trail,
-    /// Set if the consumer was meant to read every message, but has begun where that of a lost database had stopped.
+    /// The read history up to the current position. The messages up to that position are not among `ranges`, for two
+    /// reasons: the stream may have reused sequences unnoticed, and a repair publishes events again whose messages were
+    /// deleted before they were read.
+    #[serde(rename = "trail")]
+    pub(crate) history: ReadHistory,
+    /// Set if the consumer was meant to read every message, but began where the consumer of a lost database had stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unread: Option<StreamPrefix>,
     /// Set if the database was restored: the messages that it may have processed before.
@@ -62,15 +65,16 @@ pub(crate) struct PassedRange {
     pub stream_created: String,
     /// The last message. If the consumer has not received it, the time is an upper bound.
     pub last: MessageMarker,
-    /// A place with a later ack belongs to a message that has reused its sequence.
+    /// A location with a later ack belongs to a message that has reused its sequence.
     acked_until: Millis,
     pub is_rolled_back: bool,
-    pub trail: Trail,
+    #[serde(rename = "trail")]
+    pub history: ReadHistory,
 }
 
-/// The events from before an inbox began, which it was told to leave out or has left to an earlier consumer.
+/// The events from before an inbox began. The inbox was told to skip them, or has left them to an earlier consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Prehistory {
+pub(crate) enum EventsBeforeStart {
     /// The messages up to this sequence of the current stream.
     Sequences(u64),
     /// The inbox began in another stream, after the events up to this time.
@@ -79,8 +83,8 @@ pub(crate) enum Prehistory {
     Unknown,
 }
 
-impl Prehistory {
-    /// Returns whether the event at this sequence and with this time may be one of them.
+impl EventsBeforeStart {
+    /// Returns whether the event at this sequence and with this time may be from before the inbox began.
     pub(crate) fn contains(self, seq: u64, at: Millis) -> bool {
         match self {
             Self::Sequences(last) => seq <= last,
@@ -90,50 +94,51 @@ impl Prehistory {
     }
 }
 
-/// Whether a consumer has passed a place. Of several findings, the greatest holds.
+/// Whether a consumer has passed a location. If several ranges or locations disagree, the last variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum PlaceStatus {
+pub(crate) enum PassedStatus {
     NotPassed,
-    /// The consumer has passed the place's sequence, but may have seen another message there.
-    Doubtful,
+    /// The consumer has passed the location's sequence, but may have seen another message there.
+    Uncertain,
     Passed,
 }
 
 impl PassedRange {
-    /// Allows for an ack that was recorded late, and for a stream that was restored from a backup of this one.
-    fn may_have_place(&self, place: &StoredPlace) -> bool {
-        let is_related = place.stream_created == self.stream_created || place.acked_at <= self.acked_until;
-        is_related && place.stream_seq <= self.last.stream_seq
+    /// Returns whether the location may be in this range. Unlike [`Self::location_status`], this accepts an ack that was
+    /// recorded late, and a stream that was restored from a backup of the range's stream.
+    fn may_have_location(&self, location: &StreamLocation) -> bool {
+        let is_related = location.stream_created == self.stream_created || location.acked_at <= self.acked_until;
+        is_related && location.stream_seq <= self.last.stream_seq
     }
 
-    fn judge_place(&self, place: &StoredPlace) -> PlaceStatus {
-        let is_within = place.stream_created == self.stream_created
-            && place.stream_seq <= self.last.stream_seq
-            && place.acked_at <= self.acked_until;
-        if is_within { self.trail.judge_place(place) } else { PlaceStatus::NotPassed }
+    fn location_status(&self, location: &StreamLocation) -> PassedStatus {
+        let is_within = location.stream_created == self.stream_created
+            && location.stream_seq <= self.last.stream_seq
+            && location.acked_at <= self.acked_until;
+        if is_within { self.history.location_status(location) } else { PassedStatus::NotPassed }
     }
 
     /// Returns whether this is one of the range's own messages, in the same stream or in one restored from its backup.
     fn has_message(&self, stream_created: &str, message: MessageMarker, beginning: Option<&Beginning>) -> bool {
         let is_within = message.stream_seq <= self.last.stream_seq && message.stored_at <= self.last.stored_at;
-        if !is_within || !self.trail.admits_message(message) {
+        if !is_within || !self.history.admits_message(message) {
             return false;
         }
         if stream_created == self.stream_created {
             // After a rollback, the times of new messages look old if the server's clock went back as well.
             return !self.is_rolled_back;
         }
-        let has_lived_then = time::parse(&self.stream_created).is_some_and(|created| created <= millis(message));
+        let existed_then = time::parse(&self.stream_created).is_some_and(|created| created <= millis(message));
         let precedes_beginning = beginning
             .is_some_and(|beginning| beginning.stream_created == self.stream_created && millis(message) < beginning.at);
-        let may_have_had_it = has_lived_then || precedes_beginning || self.has_restored_around(message);
+        let may_have_had_it = existed_then || precedes_beginning || self.has_restored_around(message);
         may_have_had_it && is_restored(message, time::parse(stream_created))
     }
 
     /// Returns whether the range's stream was itself restored from a backup, with messages on both sides of this one.
     fn has_restored_around(&self, message: MessageMarker) -> bool {
         let created = time::parse(&self.stream_created);
-        let restored = || self.trail.markers().chain([self.last]).filter(|marker| is_restored(*marker, created));
+        let restored = || self.history.markers().chain([self.last]).filter(|marker| is_restored(*marker, created));
         restored().any(|marker| marker.stream_seq <= message.stream_seq)
             && restored().any(|marker| marker.stream_seq >= message.stream_seq)
     }
@@ -173,32 +178,35 @@ impl Passed {
         if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
-    /// Returns the range after which the consumer was told to begin. It has not seen the last message of that range.
+    /// Returns the range after which the consumer was told to begin. The consumer has not seen that range's last message,
+    /// so the time of that message is an upper bound from [`stored_by`].
     fn skipped_range(&self) -> Option<&PassedRange> {
         self.ranges.first().filter(|range| range.last == stored_by(range.last.stream_seq, millis(range.last)))
     }
 
     /// Returns the events from before the consumer began. `is_only_new` says whether `inbox.deliver` is `new`.
-    pub(crate) fn prehistory(&self, stream_created: &str, is_only_new: bool) -> Prehistory {
+    pub(crate) fn events_before_start(&self, stream_created: &str, is_only_new: bool) -> EventsBeforeStart {
         match (self.skipped_range(), &self.beginning) {
             (Some(range), _) if range.stream_created == stream_created && !range.is_rolled_back => {
-                Prehistory::Sequences(range.last.stream_seq)
+                EventsBeforeStart::Sequences(range.last.stream_seq)
             }
-            (Some(range), _) => Prehistory::Until(millis(range.last)),
-            (None, Some(beginning)) if beginning.stream_created != stream_created => Prehistory::Until(beginning.at),
-            (None, None) if is_only_new => Prehistory::Unknown,
-            (None, _) => Prehistory::Sequences(0),
+            (Some(range), _) => EventsBeforeStart::Until(millis(range.last)),
+            (None, Some(beginning)) if beginning.stream_created != stream_created => {
+                EventsBeforeStart::Until(beginning.at)
+            }
+            (None, None) if is_only_new => EventsBeforeStart::Unknown,
+            (None, _) => EventsBeforeStart::Sequences(0),
         }
     }
 
-    /// Returns the time of the last message that the consumer has read in another stream, or in an end that this one has
-    /// lost.
+    /// Returns the time of the last message that the consumer has read in another stream, or in a part of this stream
+    /// that was rolled back.
     pub(crate) fn lost_until(&self, stream_created: &str) -> Option<Millis> {
         let lost = self.ranges.iter().filter(|range| range.stream_created != stream_created || range.is_rolled_back);
         lost.map(|range| millis(range.last)).max()
     }
 
-    /// Records that the consumer has passed a stream up to `last`, along the current trail.
+    /// Records that the consumer has passed a stream up to `last`. The range gets a copy of the current read history.
     pub(crate) fn add_range(&mut self, stream_created: &str, last: MessageMarker) {
         if last.stream_seq == 0 {
             return;
@@ -211,36 +219,42 @@ impl Passed {
             last,
             acked_until: millis(last).saturating_add(ACK_SLACK),
             is_rolled_back: false,
-            trail: self.trail.clone(),
+            history: self.history.clone(),
         });
     }
 
     /// Records that a stream has lost its messages after `last_kept`, and reuses their sequences since `reused_at`.
     pub(crate) fn roll_back(&mut self, stream_created: &str, last_kept: u64, reused_at: Option<Millis>) {
-        self.trail.truncate(last_kept);
+        self.history.truncate(last_kept);
         for range in self.ranges.iter_mut().filter(|range| range.stream_created == stream_created) {
             range.is_rolled_back = true;
             if let Some(reused_at) = reused_at {
-                // The server may have come back within the slack.
+                // The server may have restarted within `ACK_SLACK`, and the acks of its new messages must not count.
                 let between = millis(range.last).midpoint(reused_at).min(reused_at - 1);
                 range.acked_until = range.acked_until.min(between);
             }
         }
     }
 
-    /// Returns whether the consumer has passed a place, or was told to begin after it. `carrier` is the message that
-    /// names the place, in the stream that was created at `stream_created`.
-    pub(crate) fn judge_place(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> PlaceStatus {
-        if self.beginning.as_ref().is_some_and(|beginning| beginning.follows(place, stream_created, carrier)) {
-            return PlaceStatus::Passed;
+    /// Returns whether the consumer has passed a location, or was told to begin after it. `carrier` is the message whose
+    /// header names the location. It is in the stream that was created at `stream_created`.
+    pub(crate) fn location_status(
+        &self,
+        location: &StreamLocation,
+        stream_created: &str,
+        carrier: MessageMarker,
+    ) -> PassedStatus {
+        if self.beginning.as_ref().is_some_and(|beginning| beginning.follows(location, stream_created, carrier)) {
+            return PassedStatus::Passed;
         }
-        let status = self.ranges.iter().map(|range| range.judge_place(place)).max().unwrap_or(PlaceStatus::NotPassed);
+        let status =
+            self.ranges.iter().map(|range| range.location_status(location)).max().unwrap_or(PassedStatus::NotPassed);
         // Another program may have applied such an event, so a missing dedupe record proves nothing.
-        let precedes_start = self.skipped_range().is_some_and(|range| range.may_have_place(place));
-        if status == PlaceStatus::Doubtful && precedes_start { PlaceStatus::Passed } else { status }
+        let precedes_start = self.skipped_range().is_some_and(|range| range.may_have_location(location));
+        if status == PassedStatus::Uncertain && precedes_start { PassedStatus::Passed } else { status }
     }
 
-    /// Returns whether the consumer had reached the time of this message before it appeared, as when a store returns.
+    /// Returns whether a passed range ends at or after the time of this message, as it does when an old store returns.
     pub(crate) fn has_reached_time_of(&self, message: MessageMarker) -> bool {
         self.ranges.iter().any(|range| range.last.stored_at >= message.stored_at)
     }
@@ -252,14 +266,14 @@ impl Passed {
 }
 
 impl Beginning {
-    /// Returns whether the place was clearly stored before the consumer began.
-    fn follows(&self, place: &StoredPlace, stream_created: &str, carrier: MessageMarker) -> bool {
-        // The time of a place is on the clock of the carrier's server, which may be behind that of an earlier server.
-        // For the first stream, the sequence is the better evidence then.
+    /// Returns whether the location was clearly stored before the consumer began.
+    fn follows(&self, location: &StreamLocation, stream_created: &str, carrier: MessageMarker) -> bool {
+        // A location's time is on the clock of the carrier's server, which may be behind the clock of an earlier server.
+        // If the location is in the consumer's first stream and that stream was replaced, its sequence decides instead.
         let is_clock_behind = millis(carrier) < self.at;
         let has_outlived_its_stream =
-            place.stream_created == self.stream_created && stream_created != self.stream_created;
-        !is_clock_behind && !has_outlived_its_stream && place.acked_at.saturating_add(ACK_SLACK) < self.at
+            location.stream_created == self.stream_created && stream_created != self.stream_created;
+        !is_clock_behind && !has_outlived_its_stream && location.acked_at.saturating_add(ACK_SLACK) < self.at
     }
 }
 

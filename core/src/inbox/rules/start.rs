@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::event::Millis;
-use crate::inbox::rules::passed::{self, Beginning, Passed, PassedRange, Trail};
+use crate::inbox::rules::passed::{self, Beginning, Passed, PassedRange, ReadHistory};
 use crate::inbox::types::{InboxPosition, MessageMarker};
 
 /// All that the database has recorded about the progress of a durable consumer.
@@ -136,7 +136,7 @@ fn begin(stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let told_to_begin_after = policy.server_position.or(policy.is_only_new.then_some(stream.last_seq));
     let acked_seq = told_to_begin_after.unwrap_or(stream.first_seq.saturating_sub(1));
     if told_to_begin_after.is_none() {
-        passed.trail.add_gap(1..=acked_seq);
+        passed.history.add_gap(1..=acked_seq);
     } else if let Some(now) = stream.now {
         passed.add_range(stream.created, passed::stored_by(acked_seq, now));
         if policy.server_position.is_none() {
@@ -155,7 +155,7 @@ fn begin(stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
 /// Continues in the stream of the recorded position.
 fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let InboxPosition { acked_seq, last_seen, .. } = recorded.position;
-    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed.trail, stream));
+    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed.history, stream));
     let rollback = match found {
         Some(rollback) => rollback,
         None if acked_seq > stream.last_seq => {
@@ -168,7 +168,7 @@ fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> 
     let mut passed = leave(recorded, stream, policy);
     passed.roll_back(stream.created, last_kept, rollback.reused_at);
     // New messages may have had these sequences, and have been removed since.
-    passed.trail.add_gap(last_kept + 1..=last_empty);
+    passed.history.add_gap(last_kept + 1..=last_empty);
     let reason = if last_empty < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
     let position = stream.position(last_empty, rollback.last_seen);
     Start { progress: Progress { position, passed }, reason, wanted_read }
@@ -182,8 +182,8 @@ fn skip_returned_end(mut start: Start, stream: StreamFacts<'_>) -> Start {
     let Progress { position, passed } = &mut start.progress;
     let is_ahead = |range: &&PassedRange| range.is_rolled_back && range.last.stream_seq > position.acked_seq;
     let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter().filter(is_ahead), stream));
-    let Some((last_seen, trail)) = known else { return Start { wanted_read, ..start } };
-    passed.trail = trail;
+    let Some((last_seen, history)) = known else { return Start { wanted_read, ..start } };
+    passed.history = history;
     *position = stream.position(last_seen.stream_seq, last_seen);
     Start { reason: StartReason::Recognized, ..start }
 }
@@ -201,7 +201,11 @@ struct Rollback {
 }
 
 /// Finds out whether the stream has lost the last seen message, and if so, where the loss begins.
-fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_>) -> Result<Option<Rollback>, Unread> {
+fn find_rollback(
+    last_seen: MessageMarker,
+    history: &ReadHistory,
+    stream: StreamFacts<'_>,
+) -> Result<Option<Rollback>, Unread> {
     if last_seen.stream_seq == 0 {
         return Ok(None);
     }
@@ -209,9 +213,9 @@ fn find_rollback(last_seen: MessageMarker, trail: &Trail, stream: StreamFacts<'_
         return Ok(None);
     }
     let is_older = |message: MessageMarker| message.stored_at <= last_seen.stored_at;
-    // If an earlier store has returned, its messages are older than those that the consumer has seen in their place.
+    // If an earlier store has returned, its messages are older than those that the consumer saw at the same sequences.
     let was_seen = |message: MessageMarker| {
-        is_older(message) && message.stream_seq < last_seen.stream_seq && trail.is_in_order(message)
+        is_older(message) && message.stream_seq < last_seen.stream_seq && history.is_in_order(message)
     };
     let (kept, mut next) = partition(stream, was_seen)?;
     let first_unseen = next.map_or(stream.last_seq.saturating_add(1), |next| next.stream_seq).min(last_seen.stream_seq);
@@ -277,24 +281,24 @@ fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPoli
     let mut passed = leave(recorded, stream, policy);
     let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter(), stream));
     let reason = if known.is_some() { StartReason::Recognized } else { StartReason::Recreated };
-    let (last_seen, trail) = known.unwrap_or_default();
-    passed.trail = trail;
+    let (last_seen, history) = known.unwrap_or_default();
+    passed.history = history;
     let position = stream.position(last_seen.stream_seq, last_seen);
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
-/// Returns the furthest end of a passed range that the stream has, and the trail that has led there.
+/// Returns the furthest end of a passed range that the stream has, and the read history that has led there.
 fn find_known_message<'a>(
     ranges: impl Iterator<Item = &'a PassedRange>,
     stream: StreamFacts<'_>,
-) -> Result<Option<(MessageMarker, Trail)>, Unread> {
+) -> Result<Option<(MessageMarker, ReadHistory)>, Unread> {
     let mut ranges = Vec::from_iter(ranges);
     ranges.sort_by_key(|range| range.last.stream_seq);
     for range in ranges.into_iter().rev() {
         let seq = range.last.stream_seq;
         let may_have_it = (stream.first_seq..=stream.last_seq).contains(&seq);
         if may_have_it && stream.first_from(seq)? == Some(range.last) {
-            return Ok(Some((range.last, range.trail.clone())));
+            return Ok(Some((range.last, range.history.clone())));
         }
     }
     Ok(None)

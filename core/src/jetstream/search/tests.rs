@@ -1,6 +1,6 @@
 use super::index::CAPACITY;
 use super::*;
-use crate::event::{Refill, SearchLimit, StoredPlace};
+use crate::event::{Refill, SearchLimit, StreamLocation};
 
 const CREATED: &str = "2026-01-01T00:00:00Z";
 
@@ -23,10 +23,10 @@ fn at(stream_seq: u64) -> MessageLocation {
 
 /// Runs a search of a stream of 1,000 messages that has ours at `stored_at`. Returns the result and the messages read.
 fn search_refilled(search: Option<(&str, u64)>, stored_at: u64) -> (LookupResult, u64) {
-    let place = StoredPlace { stream_created: "lost".into(), stream_seq: 500, acked_at: 0 };
+    let location = StreamLocation { stream_created: "lost".into(), stream_seq: 500, acked_at: 0 };
     let search = search.map(|(created, last_seq)| SearchLimit { stream_created: created.into(), last_seq });
     let requests =
-        [LookupRequest { refill: Some(Box::new(Refill { places: vec![place], search })), ..lookup("a", 990) }];
+        [LookupRequest { refill: Some(Box::new(Refill { locations: vec![location], search })), ..lookup("a", 990) }];
     let mut index = SearchIndex::new(CREATED, &requests);
     let mut search = StreamSearch::new(CREATED, 1_000, &requests);
     let mut reads = 0;

@@ -94,7 +94,7 @@ keys! {
     pub(crate) CHECKED_STREAM: Key<Cache> = "checked_stream";
     /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published
     /// without the header that lets consumers pass over it.
-    pub(crate) LOST_PLACES: Family<Cache> = "lost places ";
+    pub(crate) LOST_LOCATIONS: Family<Cache> = "lost places ";
     /// By aggregate type: the time until which the stream lacks its events.
     pub(crate) STREAM_GAP: Family<Integer> = "stream gap ";
     /// By event id: the commit time of a custom event that the application has dated otherwise.

@@ -13,7 +13,7 @@ use crate::capture::inline::backfill::{cursor_key, missed};
 use crate::capture::inline::redefined::DEFINITIONS;
 use crate::copy::handler::{divergence::Divergence, sweep::SWEEPS};
 use crate::outbox::destinations::{self, DESTINATIONS, Destination};
-use crate::outbox::{checked_stream::CHECKED_STREAM, lost_places::LOST_PLACES, stored_ids::STORED_IDS};
+use crate::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
 use crate::sqlite::error::{Result, StoreError};
 use crate::{copy, dev, inbox, schema, webhook};
 
@@ -79,7 +79,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "dev_additions" => json(dev::ADDITIONS.get(conn)),
         "destinations" => json(DESTINATIONS.get(conn)),
         "checked_stream" => json(CHECKED_STREAM.get(conn)),
-        "lost places 1" => json(LOST_PLACES.of(1).get(conn)),
+        "lost places 1" => json(LOST_LOCATIONS.of(1).get(conn)),
         "stored id e1" => json(STORED_IDS.of("e1").get(conn)),
         "webhook_outcomes:crm:" => json(webhook::store::outcomes::added_key("crm").get(conn)),
         "declared" => json(SURVEY.get(conn)),

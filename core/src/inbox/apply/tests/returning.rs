@@ -3,7 +3,7 @@
 use super::*;
 use crate::inbox::commands::browse::WaitingId;
 use crate::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
-use crate::jetstream::first_stored::{self, StoredPlace};
+use crate::jetstream::first_stored::{self, StreamLocation};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;
@@ -18,8 +18,8 @@ struct Site {
     is_unfiltered: bool,
     now: Millis,
     stream: Stream,
-    /// The place at which each event was first stored.
-    places: Vec<(String, StoredPlace)>,
+    /// The location at which each event was first stored.
+    locations: Vec<(String, StreamLocation)>,
 }
 
 #[derive(Clone)]
@@ -34,7 +34,7 @@ impl Site {
         let db = Fixture::new(inbox_settings(&[]));
         db.conn.execute("DELETE FROM outboxd_inbox_position", []).unwrap();
         let stream = Stream { created: time::rfc3339(NOW), last_seq: 0, messages: Vec::new() };
-        Self { db, policy, is_unfiltered: true, now: NOW, stream, places: Vec::new() }
+        Self { db, policy, is_unfiltered: true, now: NOW, stream, locations: Vec::new() }
     }
 
     fn add_handler(&mut self) {
@@ -46,30 +46,30 @@ impl Site {
         self.db.inbox = Inbox::new(settings, &Handlers::new(), &TableCopier);
     }
 
-    fn store(&mut self, message: InboundMessage) -> StoredPlace {
+    fn store(&mut self, message: InboundMessage) -> StreamLocation {
         self.now += 10;
         self.stream.last_seq += 1;
         let stream_seq = self.stream.last_seq;
         self.stream.messages.push(InboundMessage { stream_seq, stored_at: self.now * 1_000_000, ..message });
-        StoredPlace { stream_created: self.stream.created.clone(), stream_seq, acked_at: self.now + 3 }
+        StreamLocation { stream_created: self.stream.created.clone(), stream_seq, acked_at: self.now + 3 }
     }
 
     /// Publishes one event for each letter. The handler rejects the events of capital letters.
     fn publish(&mut self, ids: &str) {
         for id in ids.chars() {
-            let place = self.store(lettered(id));
-            self.places.push((id.into(), place));
+            let location = self.store(lettered(id));
+            self.locations.push((id.into(), location));
         }
     }
 
     fn refill(&mut self, ids: &str) {
         for id in ids.chars() {
-            let places = self.places.iter().filter(|(event, _)| event.starts_with(id));
-            let header = first_stored::format(&Vec::from_iter(places.map(|(_, place)| place.clone())));
+            let locations = self.locations.iter().filter(|(event, _)| event.starts_with(id));
+            let header = first_stored::format(&Vec::from_iter(locations.map(|(_, location)| location.clone())));
             let mut message = lettered(id);
             message.headers.push(first_stored::HEADER, &header);
-            let place = self.store(message);
-            self.places.push((id.into(), place));
+            let location = self.store(message);
+            self.locations.push((id.into(), location));
         }
     }
 
@@ -86,9 +86,9 @@ impl Site {
         self.stream.messages.retain(|message| message.stream_seq <= last_seq);
     }
 
-    /// Reads a backlog with so many pauses that the trail forgets all earlier markers.
+    /// Reads a backlog with so many pauses that the read history forgets all earlier markers.
     fn consume_slow_backlog(&mut self) {
-        for id in ('α'..).take(limits::INBOX_TRAIL + 2) {
+        for id in ('α'..).take(limits::INBOX_READ_HISTORY + 2) {
             self.now += MINUTE;
             self.store(named(0, &id.to_string(), "asset.updated", "other", 1));
         }
@@ -116,7 +116,7 @@ impl Site {
 
     /// Makes the time of every ack useless, as it is after a crash of the sender.
     fn delay_acks(&mut self) {
-        self.places.iter_mut().for_each(|(_, place)| place.acked_at += 60 * MINUTE);
+        self.locations.iter_mut().for_each(|(_, location)| location.acked_at += 60 * MINUTE);
     }
 
     fn backlog(&self) -> Backlog {
@@ -471,7 +471,7 @@ fn forgotten_marker_brings_nothing_that_an_adopted_consumer_had_read_before_a_re
     site.stream = Stream { created: site.stream.created.clone(), ..backup };
     site.consume();
     // The sender attributes its acks to the stream that it has checked last.
-    site.places.iter_mut().for_each(|(_, place)| place.stream_created.clone_from(&site.stream.created));
+    site.locations.iter_mut().for_each(|(_, location)| location.stream_created.clone_from(&site.stream.created));
     site.lose_stream();
     site.refill("ab");
     assert_eq!(site.consume(), "");
@@ -567,7 +567,7 @@ fn clock_of_a_new_server_does_not_hide_an_event_from_deliver_new() {
     let mut site = having_begun_after("a");
     site.publish("b");
     site.lose_stream();
-    site.places.iter_mut().for_each(|(_, place)| place.acked_at -= MINUTE / 2);
+    site.locations.iter_mut().for_each(|(_, location)| location.acked_at -= MINUTE / 2);
     site.refill("ab");
     assert_eq!(site.consume(), "b");
 }
@@ -753,7 +753,7 @@ fn event_that_a_backup_lacks_is_applied_although_its_ack_is_attributed_to_the_re
     site.stream.last_seq = 1;
     site.publish("x");
     assert_eq!(site.pull(backlog), "ax");
-    site.places[1].1.stream_created.clone_from(&site.stream.created);
+    site.locations[1].1.stream_created.clone_from(&site.stream.created);
     site.lose_stream();
     site.refill("abx");
     assert_eq!(site.consume(), "b");

@@ -24,7 +24,7 @@ use crate::inbox::handlers::sql;
 use crate::inbox::rules::admission::{self, Admission, Arrival, Record, ReplayFacts, SkipReason};
 use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::inbox::rules::passed::{self, Prehistory};
+use crate::inbox::rules::passed::{self, EventsBeforeStart};
 use crate::inbox::rules::selection::{Selection, event_time};
 use crate::inbox::rules::start::Progress;
 use crate::inbox::store::dedupe_records::DedupeRecords;
@@ -135,7 +135,7 @@ pub struct Preview<'a> {
     inbox: &'a Inbox,
     selection: Selection,
     progress: Progress,
-    prehistory: Prehistory,
+    events_before_start: EventsBeforeStart,
     /// See [`lost_until`].
     lost_until: Option<Millis>,
     records: RecordSummary,
@@ -187,7 +187,7 @@ impl<'a> Preview<'a> {
             inbox,
             coverage: Coverage::new(&selection),
             selection,
-            prehistory: passed.prehistory(&position.stream_created, settings.is_only_new),
+            events_before_start: passed.events_before_start(&position.stream_created, settings.is_only_new),
             lost_until: lost_until(&snapshot, inbox, &position)?,
             emitted_since: (!retention.is_zero()).then(|| now.saturating_sub(millis(retention))),
             placement: Placement::new(index::read_rows(&snapshot, inbox.name())?, position.acked_seq),
@@ -311,7 +311,7 @@ impl<'a> Preview<'a> {
         // With `--from`, the operator has said where to begin, and is only warned of events that are new to the inbox.
         let is_known = facts.record != Record::None || facts.is_dead_letter || facts.is_waiting;
         let is_exempt = self.selection.from.is_some() && is_known;
-        if !is_exempt && self.prehistory.contains(message.stream_seq, at) {
+        if !is_exempt && self.events_before_start.contains(message.stream_seq, at) {
             self.before_inbox.add(at);
         }
     }

@@ -18,7 +18,7 @@ const STEP: &str = "read the waiting inbound events";
 
 /// Where an event is in the waiting table and in the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct RowPlace {
+pub(crate) struct RowPosition {
     pub id: i64,
     pub stream_seq: u64,
 }
@@ -26,7 +26,7 @@ pub(crate) struct RowPlace {
 /// A waiting event, or a dead letter that holds its aggregate.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexedRow {
-    pub place: RowPlace,
+    pub position: RowPosition,
     pub event: Option<Fingerprint>,
     pub aggregate: Option<Fingerprint>,
     pub is_dead_letter: bool,
@@ -46,23 +46,23 @@ pub(crate) fn read_rows(conn: &Connection, inbox: &str) -> Result<Vec<IndexedRow
             Some(event_id) => Some(Fingerprint::new(text(6)?.unwrap_or_default(), event_id)),
             None => Fingerprint::of_message(&message),
         };
-        let place = RowPlace { id: row.get(4)?, stream_seq: message.stream_seq };
+        let position = RowPosition { id: row.get(4)?, stream_seq: message.stream_seq };
         let aggregate = text(5)?.map(Fingerprint::of_text);
-        Ok(IndexedRow { place, event, aggregate, is_dead_letter: dead_event_id.is_some() })
+        Ok(IndexedRow { position, event, aggregate, is_dead_letter: dead_event_id.is_some() })
     };
     conn.fetch_all(SQL, [inbox, DISPLACED_LANE], read).step(STEP)
 }
 
 /// Returns the row through which a dead letter holds its aggregate in this inbox.
-pub(crate) fn holding_row(conn: &Connection, inbox: &str, dead_letter_id: i64) -> Result<Option<RowPlace>> {
+pub(crate) fn holding_row(conn: &Connection, inbox: &str, dead_letter_id: i64) -> Result<Option<RowPosition>> {
     const SQL: &str = "SELECT id, stream_seq FROM outboxd_inbox_waiting WHERE letter = ?1 AND +inbox = ?2";
-    let read = |row: &Row<'_>| Ok(RowPlace { id: row.get(0)?, stream_seq: row.get::<_, i64>(1)?.unsigned_abs() });
+    let read = |row: &Row<'_>| Ok(RowPosition { id: row.get(0)?, stream_seq: row.get::<_, i64>(1)?.unsigned_abs() });
     conn.fetch_optional(SQL, (dead_letter_id, inbox), read).step(STEP)
 }
 
 /// The rows as of the first transaction of a replay. Some may have gone or moved since.
 #[derive(Debug, Default)]
-pub(crate) struct WaitingIndex(HashMap<Fingerprint, Vec<RowPlace>>);
+pub(crate) struct WaitingIndex(HashMap<Fingerprint, Vec<RowPosition>>);
 
 impl WaitingIndex {
     /// Returns the rows in which an event waits now.
@@ -71,13 +71,13 @@ impl WaitingIndex {
         conn: &Connection,
         event: Fingerprint,
         unreached: Option<&Unreached>,
-    ) -> Result<Vec<RowPlace>> {
+    ) -> Result<Vec<RowPosition>> {
         let mut found = Vec::new();
-        for place in self.0.get(&event).into_iter().flatten() {
-            let moved_to = unreached.map(|unreached| unreached.id_of(place.stream_seq));
-            for id in [place.id].into_iter().chain(moved_to) {
+        for position in self.0.get(&event).into_iter().flatten() {
+            let moved_to = unreached.map(|unreached| unreached.id_of(position.stream_seq));
+            for id in [position.id].into_iter().chain(moved_to) {
                 if super::get(conn, id)?.is_some_and(|row| Fingerprint::of_message(&row.message) == Some(event)) {
-                    found.push(RowPlace { id, ..*place });
+                    found.push(RowPosition { id, ..*position });
                     break;
                 }
             }
@@ -102,9 +102,9 @@ impl WaitingIndexCache {
             return Ok(Arc::clone(index));
         }
         let mut index = WaitingIndex::default();
-        for IndexedRow { place, event, .. } in read_rows(conn, inbox)? {
+        for IndexedRow { position, event, .. } in read_rows(conn, inbox)? {
             if let Some(event) = event {
-                index.0.entry(event).or_default().push(place);
+                index.0.entry(event).or_default().push(position);
             }
         }
         let index = Arc::new(index);

@@ -29,7 +29,7 @@ impl Placement {
         let mut placement = Self::default();
         for row in rows {
             let Some(aggregate) = row.aggregate else { continue };
-            let seq = row.place.stream_seq;
+            let seq = row.position.stream_seq;
             let previous = placement.last_seqs.insert(aggregate, seq);
             if seq > position || previous.is_some_and(|previous| previous >= seq) {
                 placement.unplaced.insert(aggregate);

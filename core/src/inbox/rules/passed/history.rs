@@ -1,27 +1,31 @@
-//! What a consumer remembers about its way through a stream, besides its position.
+//! The gaps and pauses that a consumer has seen in a stream.
+//!
+//! A *pause* is an interval between two consecutive messages that is long enough for a restart of the server.
 
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ACK_SLACK, PlaceStatus, millis};
+use super::{ACK_SLACK, PassedStatus, millis};
 use crate::event::Millis;
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::first_stored::StoredPlace;
+use crate::jetstream::first_stored::StreamLocation;
 use crate::limits;
 
-/// No server restarts faster than this, and the time of an ack is not early by more.
+/// The shortest time in which a server can restart. It is also the tolerance for the recorded time of an ack, which
+/// is an estimate of the server's clock and can be up to this much earlier than the timestamp of its message.
 const SHORTEST_OUTAGE: Millis = 100;
 
 /// The evidence that a consumer has not passed a message although its position is beyond the message's sequence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Trail {
+pub(crate) struct ReadHistory {
     /// The sequences that the stream had removed before the consumer reached them, ascending.
     gaps: Vec<RangeInclusive<u64>>,
     /// The messages on both sides of the latest pauses, ascending. A stream may have been rolled back during a pause.
     /// A consumer that was behind does not notice that, and passes the new messages instead of the lost ones.
     markers: Vec<MessageMarker>,
-    /// Set once markers were dropped for lack of room: from this sequence and until this time, pauses are unknown.
+    /// Set once the oldest markers were dropped to stay within the limit. It has the sequence of the first dropped
+    /// marker, and the time of the oldest remaining one. The pauses in between are unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     forgotten: Option<MessageMarker>,
 }
@@ -31,13 +35,13 @@ pub(crate) fn is_pause(before: MessageMarker, after: MessageMarker) -> bool {
     millis(after) - millis(before) >= SHORTEST_OUTAGE
 }
 
-impl Trail {
+impl ReadHistory {
     pub(crate) fn add_gap(&mut self, gap: RangeInclusive<u64>) {
         if gap.is_empty() {
             return;
         }
         self.gaps.push(gap);
-        if self.gaps.len() > limits::INBOX_TRAIL {
+        if self.gaps.len() > limits::INBOX_READ_HISTORY {
             // The messages between the two oldest gaps no longer count as passed.
             let oldest = self.gaps.remove(0);
             self.gaps[0] = *oldest.start()..=*self.gaps[0].end();
@@ -50,7 +54,7 @@ impl Trail {
             return;
         }
         self.markers.push(marker);
-        if self.markers.len() > limits::INBOX_TRAIL {
+        if self.markers.len() > limits::INBOX_READ_HISTORY {
             let oldest = self.markers.remove(0);
             let forgotten = self.forgotten.get_or_insert(oldest);
             forgotten.stored_at = forgotten.stored_at.max(self.markers[0].stored_at);
@@ -67,21 +71,23 @@ impl Trail {
         }
     }
 
-    /// Returns whether the consumer has seen the message of a place that is before its position.
-    pub(super) fn judge_place(&self, place: &StoredPlace) -> PlaceStatus {
-        let has_replaced_it = |marker: &MessageMarker| {
-            marker.stream_seq <= place.stream_seq && millis(*marker) - SHORTEST_OUTAGE > place.acked_at
+    /// Returns whether the consumer has seen the message at a location. The location must be before its position.
+    pub(super) fn location_status(&self, location: &StreamLocation) -> PassedStatus {
+        // A message that is newer than the ack, at or before the ack's sequence, shows that the sequence was reused.
+        let shows_reuse = |marker: &MessageMarker| {
+            marker.stream_seq <= location.stream_seq && millis(*marker) - SHORTEST_OUTAGE > location.acked_at
         };
-        // Either the ack was recorded late, or it is from a store that has stood in for this one during a pause.
+        // A message at or after the ack's sequence is much older than the ack. Either the ack was recorded late, or it
+        // came from another store that replaced this one during a pause.
         let is_much_older = |marker: &MessageMarker| {
-            marker.stream_seq >= place.stream_seq && millis(*marker) + ACK_SLACK < place.acked_at
+            marker.stream_seq >= location.stream_seq && millis(*marker) + ACK_SLACK < location.acked_at
         };
-        if self.has_gap_at(place.stream_seq) || self.markers.iter().any(has_replaced_it) {
-            PlaceStatus::NotPassed
-        } else if self.forgotten.as_ref().is_some_and(has_replaced_it) || self.markers.iter().any(is_much_older) {
-            PlaceStatus::Doubtful
+        if self.has_gap_at(location.stream_seq) || self.markers.iter().any(shows_reuse) {
+            PassedStatus::NotPassed
+        } else if self.forgotten.as_ref().is_some_and(shows_reuse) || self.markers.iter().any(is_much_older) {
+            PassedStatus::Uncertain
         } else {
-            PlaceStatus::Passed
+            PassedStatus::Passed
         }
     }
 
@@ -113,16 +119,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trail_is_bounded_and_forgets_no_gap() {
-        let mut trail = Trail::default();
+    fn history_is_bounded_and_forgets_no_gap() {
+        let mut history = ReadHistory::default();
         for seq in (2..1_000).step_by(2) {
-            trail.add_gap(seq..=seq);
-            trail.add_marker(MessageMarker { stream_seq: seq + 1, stored_at: 0 });
+            history.add_gap(seq..=seq);
+            history.add_marker(MessageMarker { stream_seq: seq + 1, stored_at: 0 });
         }
-        assert_eq!((trail.gaps.len(), trail.markers.len()), (limits::INBOX_TRAIL, limits::INBOX_TRAIL));
-        assert!((2..1_000).step_by(2).all(|seq| trail.has_gap_at(seq)));
-        assert!(!trail.has_gap_at(1) && !trail.has_gap_at(997));
-        trail.truncate(500);
-        assert_eq!((trail.gaps, trail.markers), (vec![2..=500], vec![]));
+        assert_eq!(
+            (history.gaps.len(), history.markers.len()),
+            (limits::INBOX_READ_HISTORY, limits::INBOX_READ_HISTORY)
+        );
+        assert!((2..1_000).step_by(2).all(|seq| history.has_gap_at(seq)));
+        assert!(!history.has_gap_at(1) && !history.has_gap_at(997));
+        history.truncate(500);
+        assert_eq!((history.gaps, history.markers), (vec![2..=500], vec![]));
     }
 }
