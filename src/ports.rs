@@ -85,7 +85,7 @@ pub trait PublishSender: Send + 'static {
     }
 }
 
-/// Why a [`StreamEraser`] cannot search or delete. The text is that of the broker's error, and is meant for the operator.
+/// Why a [`StreamEraser`] cannot search or delete. The text is meant for the operator.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum EraserError {
     /// There is no connection to the broker.

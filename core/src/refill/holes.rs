@@ -12,7 +12,8 @@
 //! | is empty, and [the stream may have removed the message](StreamHead::may_have_removed) | no hole |
 //! | is empty otherwise | a hole |
 //!
-//! Every check repeats this test, so a hole is reported until its events are published again, deleted, or back in the stream.
+//! Every check repeats this test, so a hole is reported until its events are published again, deleted, or back in the
+//! stream.
 
 use super::stream::StreamHead;
 use crate::outbox::checked_stream::LostEnd;

@@ -91,7 +91,8 @@ fn check(database: &Path, sidecars: Sidecars) -> Result<()> {
 }
 
 /// Returns whether another program may have commits in a separate WAL. The first call that finds the lock pattern
-/// blocks until the pattern has ended or has lasted for [`LASTING`]. A call also blocks while a suspicion is about to end.
+/// blocks until the pattern has ended or has lasted for [`LASTING`]. A call also blocks while a suspicion is about to
+/// end.
 pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
     let Ok(path) = database.canonicalize() else { return false };
     let presence = await_decision(&path, sidecars);

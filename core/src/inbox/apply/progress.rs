@@ -82,8 +82,8 @@ impl<'a> BatchProgress<'a> {
             self.passed()?.history.add_gap(acked + 1..=next_kept - 1);
             self.has_changed = true;
         }
-        // A rollback ends the session, so the first message after a rollback is in the next session's backlog or directly
-        // follows that backlog. A restored backup can contain a rollback too, and the backup's end acts as one.
+        // A rollback ends the session, so the first message after a rollback is in the next session's backlog or
+        // directly follows it. A restored backup can contain a rollback too, and the backup's end acts as one.
         let may_follow_rollback =
             acked <= batch.backlog.last_seq || passed::is_restored(self.last_seen, self.stream_created);
         let last_seen = self.last_seen;

@@ -178,8 +178,8 @@ impl Passed {
         if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
-    /// Returns the range after which the consumer was told to begin. The consumer has not seen that range's last message,
-    /// so the time of that message is an upper bound from [`stored_by`].
+    /// Returns the range after which the consumer was told to begin. The consumer has not seen that range's last
+    /// message, so the time of that message is an upper bound from [`stored_by`].
     fn skipped_range(&self) -> Option<&PassedRange> {
         self.ranges.first().filter(|range| range.last == stored_by(range.last.stream_seq, millis(range.last)))
     }
