@@ -106,7 +106,7 @@ pub(crate) const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
 pub(crate) const INBOX_PASSED_RANGES: usize = 16;
 /// Maximum number of gaps, and of messages next to a pause, that a durable consumer remembers of one stream.
-pub(crate) const INBOX_READ_HISTORY: usize = 32;
+pub(crate) const INBOX_HISTORY: usize = 32;
 
 /// Maximum number of dead letters in a database. Further ones are not stored, because anyone who can publish to the
 /// stream could otherwise fill the disk.

@@ -399,7 +399,7 @@ impl LossCheck {
             }
             return self.look_for_holes();
         }
-        // A refill changes the order of aggregates. If the original stream returns, the probes can match by chance.
+        // A refill changes the order of aggregates. If the original stream returns, the probes can still match.
         let may_have_returned = self.outbox.has_had_loss;
         let are_probes_inconclusive = !self.is_same_stream() && (may_have_returned || self.has_acks_since_creation());
         if has_new_loss || (is_intact && are_probes_inconclusive) { self.read_page() } else { self.look_for_holes() }

@@ -15,8 +15,8 @@
 
 mod baseline;
 mod contents;
-mod suspect_file;
 mod suspicion;
+mod tracked_file;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,9 +34,9 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::wal::index::WalIndexHeader;
 use crate::sqlite::{descriptors, orphaned_wal};
-use suspect_file::SuspectFile;
-pub(crate) use suspect_file::marker_path;
 use suspicion::{Holders, Presence};
+use tracked_file::TrackedFile;
+pub(crate) use tracked_file::marker_path;
 
 /// What is wrong with the database, and the remedy.
 pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
@@ -61,9 +61,9 @@ const LISTING_SAMPLE: u32 = 16;
 const UNDECIDED_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A suspicion, or `None` once it has ended. Each has its own lock, because a check may read the whole database.
-type SharedSuspicion = Arc<Mutex<Option<SuspectFile>>>;
+type SharedSuspicion = Arc<Mutex<Option<TrackedFile>>>;
 
-static SUSPECT_FILES: Mutex<BTreeMap<PathBuf, SharedSuspicion>> = Mutex::new(BTreeMap::new());
+static TRACKED_FILES: Mutex<BTreeMap<PathBuf, SharedSuspicion>> = Mutex::new(BTreeMap::new());
 
 /// Whether a check may change the files beside the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +102,8 @@ pub(crate) fn exists(database: &Path, sidecars: Sidecars) -> bool {
         Presence::Interrupted | Presence::Ended => {}
     }
     let Some(holder) = await_lasting_lock_pattern(&path) else { return presence == Presence::Interrupted };
-    let suspicion = Arc::new(Mutex::new(SuspectFile::new(&path, holder)));
-    SUSPECT_FILES.lock().insert(path.clone(), suspicion);
+    let suspicion = Arc::new(Mutex::new(TrackedFile::new(&path, holder)));
+    TRACKED_FILES.lock().insert(path.clone(), suspicion);
     follow(&path, sidecars).forbids_writes()
 }
 
@@ -132,17 +132,17 @@ fn follow(path: &Path, sidecars: Sidecars) -> Presence {
     let presence = suspicion.as_mut().map_or(Presence::Ended, |file| file.update(sidecars));
     if presence == Presence::Ended {
         *suspicion = None;
-        SUSPECT_FILES.lock().retain(|_, other| !Arc::ptr_eq(other, &shared));
+        TRACKED_FILES.lock().retain(|_, other| !Arc::ptr_eq(other, &shared));
     }
     presence
 }
 
 fn find_suspicion(path: &Path) -> Option<SharedSuspicion> {
-    let mut files = SUSPECT_FILES.lock();
+    let mut files = TRACKED_FILES.lock();
     if let Some(shared) = files.get(path) {
         return Some(shared.clone());
     }
-    let file = SuspectFile::from_marker(path)?;
+    let file = TrackedFile::from_marker(path)?;
     let shared = Arc::new(Mutex::new(Some(file)));
     files.insert(path.into(), shared.clone());
     Some(shared)

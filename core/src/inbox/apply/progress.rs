@@ -1,5 +1,5 @@
 //! Follows a consumer through one batch: recognizes the messages that it has [passed](crate::inbox::rules::passed)
-//! before, and extends its read history.
+//! before, and extends its history.
 
 use rusqlite::Transaction;
 
@@ -97,7 +97,7 @@ impl<'a> BatchProgress<'a> {
         Ok(())
     }
 
-    /// Stores the read history, and returns the newest message that the consumer has seen.
+    /// Stores the history, and returns the newest message that the consumer has seen.
     pub(super) fn finish(self) -> Result<MessageMarker> {
         if self.has_changed
             && let Some(passed) = &self.passed

@@ -18,7 +18,7 @@ use crate::event::{Millis, time};
 use crate::inbox::types::MessageMarker;
 use crate::jetstream::first_stored::StreamLocation;
 use crate::limits;
-pub(crate) use history::{ReadHistory, is_pause};
+pub(crate) use history::{ConsumerHistory, is_pause};
 
 pub(crate) const NANOS_PER_MILLI: i64 = 1_000_000;
 
@@ -28,15 +28,15 @@ const ACK_SLACK: Millis = 2_000;
 /// The record of one durable consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Passed {
-    /// Set if the consumer was told to take only new events.
+    /// Set if the consumer was configured to take only new events.
     pub(crate) beginning: Option<Beginning>,
     /// Oldest first.
     pub(crate) ranges: Vec<PassedRange>,
-    /// The read history up to the current position. The messages up to that position are not among `ranges`, for two
+    /// The history up to the current position. The messages up to that position are not among `ranges`, for two
     /// reasons: the stream may have reused sequences unnoticed, and a repair publishes events again whose messages were
     /// deleted before they were read.
     #[serde(rename = "trail")]
-    pub(crate) history: ReadHistory,
+    pub(crate) history: ConsumerHistory,
     /// Set if the consumer was meant to read every message, but began where the consumer of a lost database had stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unread: Option<StreamPrefix>,
@@ -69,10 +69,10 @@ pub(crate) struct PassedRange {
     acked_until: Millis,
     pub is_rolled_back: bool,
     #[serde(rename = "trail")]
-    pub history: ReadHistory,
+    pub history: ConsumerHistory,
 }
 
-/// The events from before an inbox began. The inbox was told to skip them, or has left them to an earlier consumer.
+/// The events from before an inbox began. It was configured to skip them, or has left them to an earlier consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EventsBeforeStart {
     /// The messages up to this sequence of the current stream.
@@ -178,8 +178,8 @@ impl Passed {
         if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
-    /// Returns the range after which the consumer was told to begin. The consumer has not seen that range's last
-    /// message, so the time of that message is an upper bound from [`stored_by`].
+    /// Returns the range after which the consumer was configured to begin. The consumer has not seen that range's
+    /// last message, so the time of that message is an upper bound from [`stored_by`].
     fn skipped_range(&self) -> Option<&PassedRange> {
         self.ranges.first().filter(|range| range.last == stored_by(range.last.stream_seq, millis(range.last)))
     }
@@ -206,7 +206,7 @@ impl Passed {
         lost.map(|range| millis(range.last)).max()
     }
 
-    /// Records that the consumer has passed a stream up to `last`. The range gets a copy of the current read history.
+    /// Records that the consumer has passed a stream up to `last`. The range gets a copy of the current history.
     pub(crate) fn add_range(&mut self, stream_created: &str, last: MessageMarker) {
         if last.stream_seq == 0 {
             return;
@@ -236,8 +236,8 @@ impl Passed {
         }
     }
 
-    /// Returns whether the consumer has passed a location, or was told to begin after it. `carrier` is the message whose
-    /// header names the location. It is in the stream that was created at `stream_created`.
+    /// Returns whether the consumer has passed a location, or was configured to begin after it. `carrier` is the
+    /// message whose header names the location. It is in the stream that was created at `stream_created`.
     pub(crate) fn location_status(
         &self,
         location: &StreamLocation,

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use crate::event::Millis;
-use crate::inbox::rules::passed::{self, Beginning, Passed, PassedRange, ReadHistory};
+use crate::inbox::rules::passed::{self, Beginning, ConsumerHistory, Passed, PassedRange};
 use crate::inbox::types::{InboxPosition, MessageMarker};
 
 /// All that the database has recorded about the progress of a durable consumer.
@@ -203,7 +203,7 @@ struct Rollback {
 /// Finds out whether the stream has lost the last seen message, and if so, where the loss begins.
 fn find_rollback(
     last_seen: MessageMarker,
-    history: &ReadHistory,
+    history: &ConsumerHistory,
     stream: StreamFacts<'_>,
 ) -> Result<Option<Rollback>, Unread> {
     if last_seen.stream_seq == 0 {
@@ -287,11 +287,11 @@ fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPoli
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
-/// Returns the furthest end of a passed range that the stream has, and the read history that has led there.
+/// Returns the furthest end of a passed range that the stream has, and the history that has led there.
 fn find_known_message<'a>(
     ranges: impl Iterator<Item = &'a PassedRange>,
     stream: StreamFacts<'_>,
-) -> Result<Option<(MessageMarker, ReadHistory)>, Unread> {
+) -> Result<Option<(MessageMarker, ConsumerHistory)>, Unread> {
     let mut ranges = Vec::from_iter(ranges);
     ranges.sort_by_key(|range| range.last.stream_seq);
     for range in ranges.into_iter().rev() {

@@ -10,7 +10,7 @@ use super::file::ApplicationFile;
 use super::observe::{Observer, View};
 use super::scan::Scan;
 use super::schedule::{Action, EmitState, Mode, Observation, PlanState, Removable, Schedule};
-use super::upkeep::{Upkeep, UpkeepOutcome};
+use super::upkeep::{Upkeep, WriteStatus};
 use super::{Next, ReaderSettings, ReaderStatus};
 use crate::capture::external::application;
 use crate::capture::external::notice::Notice;
@@ -177,7 +177,7 @@ impl Steps {
                 return Err(application::needs_rollback(self.file.path()));
             }
             let outcome = self.upkeep.roll_back(&self.file, context, outbox)?;
-            return Ok(if outcome == UpkeepOutcome::Refused { Next::Change(MAX_WAIT) } else { Next::Now });
+            return Ok(if outcome == WriteStatus::Refused { Next::Change(MAX_WAIT) } else { Next::Now });
         }
         self.schedule.record_long_transaction(context.now);
         self.status.is_locked_out = true;
@@ -305,10 +305,10 @@ impl Steps {
 
     fn repair(&mut self, view: &View, is_settled: bool, context: Context<'_>, outbox: &mut Outbox<'_>) -> Result<()> {
         let outcome = self.upkeep.repair(&mut self.file, context, outbox, &self.observer.history, view, is_settled);
-        if matches!(outcome, Ok(UpkeepOutcome::RestartedLog)) {
+        if matches!(outcome, Ok(WriteStatus::RestartedLog)) {
             self.schedule.restart_log();
         }
-        if matches!(outcome, Ok(UpkeepOutcome::Done | UpkeepOutcome::RestartedLog)) {
+        if matches!(outcome, Ok(WriteStatus::Done | WriteStatus::RestartedLog)) {
             self.schedule.record_repair(is_settled, context.now);
         }
         self.after_write(outcome, context.now)
@@ -329,10 +329,10 @@ impl Steps {
         };
         let outcome = match self.upkeep.prune(&mut self.file, context, outbox, seq, urgency) {
             // A long transaction of the application only delays the pruning.
-            Err(StoreError::Busy(_)) => Ok(UpkeepOutcome::Refused),
+            Err(StoreError::Busy(_)) => Ok(WriteStatus::Refused),
             outcome => outcome,
         };
-        if matches!(outcome, Ok(UpkeepOutcome::Done)) {
+        if matches!(outcome, Ok(WriteStatus::Done)) {
             self.deliveries.record_prune();
         }
         self.after_write(outcome, context.now)
@@ -340,15 +340,15 @@ impl Steps {
 
     /// Records the outcome of a write to the application's file. A failed write does not stop the reading, unless the
     /// error is fatal or a conflict.
-    fn after_write(&mut self, outcome: Result<UpkeepOutcome>, now: Instant) -> Result<()> {
+    fn after_write(&mut self, outcome: Result<WriteStatus>, now: Instant) -> Result<()> {
         match outcome {
-            Ok(UpkeepOutcome::Done | UpkeepOutcome::RestartedLog) => {
+            Ok(WriteStatus::Done | WriteStatus::RestartedLog) => {
                 self.file.record_change(now);
                 self.comparer.rounds.record_write(now);
                 self.status.write_error = None;
             }
-            Ok(UpkeepOutcome::Discarded) => self.schedule.postpone_plan(),
-            Ok(UpkeepOutcome::Refused) => self.schedule.postpone_writes(),
+            Ok(WriteStatus::Discarded) => self.schedule.postpone_plan(),
+            Ok(WriteStatus::Refused) => self.schedule.postpone_writes(),
             Err(error) if error.is_fatal() || matches!(error, StoreError::Conflict(_)) => return Err(error),
             Err(error) => {
                 self.schedule.postpone_writes();

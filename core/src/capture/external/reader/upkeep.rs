@@ -57,7 +57,7 @@ impl std::fmt::Display for OverdueWrite {
 
 /// The outcome of a write that did not fail with an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UpkeepOutcome {
+pub(super) enum WriteStatus {
     Done,
     /// The repair is done, and the log has started anew.
     RestartedLog,
@@ -141,7 +141,7 @@ impl Upkeep {
         history: &History,
         view: &View,
         is_settled: bool,
-    ) -> Result<UpkeepOutcome> {
+    ) -> Result<WriteStatus> {
         let plan_state = view.plan_state(context);
         let kind = if plan_state == PlanState::Blocking { WriteKind::Unblock } else { WriteKind::Repair };
         let follows_migration = plan_state == PlanState::Outdated;
@@ -149,7 +149,7 @@ impl Upkeep {
         let writer = if context.settings.read_only { None } else { self.writer(file, context, kind, urgency)? };
         let may_be_restored = self.waiting.is_some_and(|waiting| waiting.write.refusal == Refusal::Unstable);
         if writer.is_none() && (may_be_restored || self.refused_schema == Some(view.schema.fingerprint)) {
-            return Ok(UpkeepOutcome::Refused);
+            return Ok(WriteStatus::Refused);
         }
         // A repair that does not follow a migration is urgent, and is about to take the write lock anyway. It therefore
         // takes the shared lock for its snapshot sooner.
@@ -157,16 +157,16 @@ impl Upkeep {
             if follows_migration { self.planning.needs_lock(context.now) } else { self.planning.keeps_failing() };
         let plan = |snapshot: &Snapshot<'_>| Repair::plan(snapshot, context, history, view, is_settled);
         let Attempt::Kept(repair) = file.read(context, &mut self.planning, needs_lock, plan)? else {
-            return Ok(UpkeepOutcome::Discarded);
+            return Ok(WriteStatus::Discarded);
         };
         self.planning.reset();
-        let outcome = if repair.restarts_log() { UpkeepOutcome::RestartedLog } else { UpkeepOutcome::Done };
+        let outcome = if repair.restarts_log() { WriteStatus::RestartedLog } else { WriteStatus::Done };
         match (repair.needs_writer(), writer) {
             (false, _) => repair.execute(file, outbox, None)?,
             (true, Some(writer)) => repair.execute(file, outbox, Some(writer))?,
             (true, None) => {
                 self.refused_schema = Some(view.schema.fingerprint);
-                return Ok(UpkeepOutcome::Refused);
+                return Ok(WriteStatus::Refused);
             }
         }
         Ok(outcome)
@@ -180,9 +180,9 @@ impl Upkeep {
         outbox: &mut Outbox<'_>,
         seq: i64,
         urgency: Urgency,
-    ) -> Result<UpkeepOutcome> {
+    ) -> Result<WriteStatus> {
         let Some(mut writer) = self.writer(file, context, WriteKind::Prune, urgency)? else {
-            return Ok(UpkeepOutcome::Refused);
+            return Ok(WriteStatus::Refused);
         };
         let cursor = context.state.cursor;
         let finished = match cursor.emit_mark {
@@ -215,7 +215,7 @@ impl Upkeep {
             file.reader.sync()?;
             outbox.commit(Work::Forget(finished, deletion, context.clock))?;
         }
-        Ok(UpkeepOutcome::Done)
+        Ok(WriteStatus::Done)
     }
 
     /// Rolls back the transaction that a crash of the application has interrupted. The reader does not leave this to
@@ -225,15 +225,15 @@ impl Upkeep {
         file: &ApplicationFile,
         context: Context<'_>,
         outbox: &mut Outbox<'_>,
-    ) -> Result<UpkeepOutcome> {
+    ) -> Result<WriteStatus> {
         let Some(mut writer) = self.writer(file, context, WriteKind::RollBack, Urgency::Required)? else {
-            return Ok(UpkeepOutcome::Refused);
+            return Ok(WriteStatus::Refused);
         };
         if file.copying.postpones_rollback(file.changed_at(context.now), context.now) {
-            return Ok(UpkeepOutcome::Refused);
+            return Ok(WriteStatus::Refused);
         }
         writer.connect()?;
         outbox.notices.push(Notice::RolledBack);
-        Ok(UpkeepOutcome::Done)
+        Ok(WriteStatus::Done)
     }
 }

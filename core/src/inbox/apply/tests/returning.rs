@@ -86,9 +86,9 @@ impl Site {
         self.stream.messages.retain(|message| message.stream_seq <= last_seq);
     }
 
-    /// Reads a backlog with so many pauses that the read history forgets all earlier markers.
+    /// Reads a backlog with so many pauses that the history forgets all earlier markers.
     fn consume_slow_backlog(&mut self) {
-        for id in ('α'..).take(limits::INBOX_READ_HISTORY + 2) {
+        for id in ('α'..).take(limits::INBOX_HISTORY + 2) {
             self.now += MINUTE;
             self.store(named(0, &id.to_string(), "asset.updated", "other", 1));
         }

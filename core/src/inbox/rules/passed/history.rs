@@ -18,7 +18,7 @@ const SHORTEST_OUTAGE: Millis = 100;
 
 /// The evidence that a consumer has not passed a message although its position is beyond the message's sequence.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReadHistory {
+pub(crate) struct ConsumerHistory {
     /// The sequences that the stream had removed before the consumer reached them, ascending.
     gaps: Vec<RangeInclusive<u64>>,
     /// The messages on both sides of the latest pauses, ascending. A stream may have been rolled back during a pause.
@@ -35,13 +35,13 @@ pub(crate) fn is_pause(before: MessageMarker, after: MessageMarker) -> bool {
     millis(after) - millis(before) >= SHORTEST_OUTAGE
 }
 
-impl ReadHistory {
+impl ConsumerHistory {
     pub(crate) fn add_gap(&mut self, gap: RangeInclusive<u64>) {
         if gap.is_empty() {
             return;
         }
         self.gaps.push(gap);
-        if self.gaps.len() > limits::INBOX_READ_HISTORY {
+        if self.gaps.len() > limits::INBOX_HISTORY {
             // The messages between the two oldest gaps no longer count as passed.
             let oldest = self.gaps.remove(0);
             self.gaps[0] = *oldest.start()..=*self.gaps[0].end();
@@ -54,7 +54,7 @@ impl ReadHistory {
             return;
         }
         self.markers.push(marker);
-        if self.markers.len() > limits::INBOX_READ_HISTORY {
+        if self.markers.len() > limits::INBOX_HISTORY {
             let oldest = self.markers.remove(0);
             let forgotten = self.forgotten.get_or_insert(oldest);
             forgotten.stored_at = forgotten.stored_at.max(self.markers[0].stored_at);
@@ -120,15 +120,12 @@ mod tests {
 
     #[test]
     fn history_is_bounded_and_forgets_no_gap() {
-        let mut history = ReadHistory::default();
+        let mut history = ConsumerHistory::default();
         for seq in (2..1_000).step_by(2) {
             history.add_gap(seq..=seq);
             history.add_marker(MessageMarker { stream_seq: seq + 1, stored_at: 0 });
         }
-        assert_eq!(
-            (history.gaps.len(), history.markers.len()),
-            (limits::INBOX_READ_HISTORY, limits::INBOX_READ_HISTORY)
-        );
+        assert_eq!((history.gaps.len(), history.markers.len()), (limits::INBOX_HISTORY, limits::INBOX_HISTORY));
         assert!((2..1_000).step_by(2).all(|seq| history.has_gap_at(seq)));
         assert!(!history.has_gap_at(1) && !history.has_gap_at(997));
         history.truncate(500);

@@ -37,7 +37,7 @@ impl Fixture {
 
     fn suspected(sql: &str) -> Self {
         let fixture = Self::new(sql);
-        let mut file = SuspectFile::new(&fixture.path, 4711).unwrap();
+        let mut file = TrackedFile::new(&fixture.path, 4711).unwrap();
         assert_eq!(file.update(Sidecars::Maintained), Interrupted);
         fixture
     }
@@ -89,7 +89,7 @@ impl Fixture {
 
     /// Returns the presence, and whether the WAL was set aside.
     fn check(&self) -> (Presence, bool) {
-        let mut file = SuspectFile::from_marker(&self.path).unwrap();
+        let mut file = TrackedFile::from_marker(&self.path).unwrap();
         assert!(!file.is_new, "the marker cannot be decoded");
         loop {
             match file.update(Sidecars::Maintained) {
@@ -146,7 +146,7 @@ fn partial_checkpoint_of_our_wal_does_not_make_it_stale() {
     let reader = fixture.connect();
     reader.execute_batch("BEGIN; SELECT * FROM a").unwrap();
     fixture.execute(GROW);
-    assert_eq!(SuspectFile::new(&fixture.path, 4711).unwrap().update(Sidecars::Maintained), Interrupted);
+    assert_eq!(TrackedFile::new(&fixture.path, 4711).unwrap().update(Sidecars::Maintained), Interrupted);
     let counts = |row: &rusqlite::Row<'_>| Ok((row.get(1)?, row.get(2)?));
     let (frames, copied): (u32, u32) = fixture.connect().query_row("PRAGMA wal_checkpoint", [], counts).unwrap();
     assert!(0 < copied && copied < frames);

@@ -52,7 +52,7 @@ impl Marker {
     }
 }
 
-pub(super) struct SuspectFile {
+pub(super) struct TrackedFile {
     path: PathBuf,
     suspicion: Suspicion,
     last: Marker,
@@ -64,7 +64,7 @@ pub(super) struct SuspectFile {
     is_only_read: bool,
 }
 
-impl SuspectFile {
+impl TrackedFile {
     pub(super) fn new(path: &Path, holder: i32) -> Option<Self> {
         let marker = Marker::new(path, holder)?;
         Some(Self { is_new: true, ..Self::with(path, marker) })
