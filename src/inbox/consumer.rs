@@ -52,7 +52,7 @@ pub enum ConsumerMsg {
     /// A batch from the source.
     Inbound(Box<Delivery>),
     /// The writer's result for the current job.
-    Written(Result<ApplyResult>),
+    Written(Box<Result<ApplyResult>>),
     /// A retry or an HTTP delivery may be due.
     Wake,
     /// An operator has retried or discarded a message, or has begun or cancelled a replay.
@@ -64,7 +64,7 @@ pub enum ConsumerMsg {
     /// Reads the recorded position at the start of a session.
     ReadPosition(RpcReplyPort<Result<Option<Progress>, SinkError>>),
     /// Overwrites the recorded position.
-    ResetPosition(Progress, RpcReplyPort<Result<(), SinkError>>),
+    ResetPosition(Box<Progress>, RpcReplyPort<Result<(), SinkError>>),
     /// See [`DeliverySink::replay`].
     ReadReplay(RpcReplyPort<Result<Option<Replay>, SinkError>>),
     /// See [`DeliverySink::resume_replay`].
@@ -142,13 +142,13 @@ impl Actor for Consumer {
         match message {
             ConsumerMsg::Leadership(status) => state.set_leadership(status),
             ConsumerMsg::Inbound(delivery) => state.on_inbound(*delivery),
-            ConsumerMsg::Written(result) => state.step(ConsumerInput::Written(result)),
+            ConsumerMsg::Written(result) => state.step(ConsumerInput::Written(*result)),
             ConsumerMsg::Wake => state.step(ConsumerInput::Tick),
             ConsumerMsg::WaitingChanged => state.on_operator_change(),
             ConsumerMsg::Prefetched(result) => state.on_prefetched(result),
             ConsumerMsg::DeliveryFinished(id, attempt) => state.on_delivery_finished(id, attempt),
             ConsumerMsg::ReadPosition(reply) => state.read_position(reply),
-            ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(progress, reply),
+            ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(*progress, reply),
             ConsumerMsg::ReadReplay(reply) => state.read_replay(reply),
             ConsumerMsg::ResumeReplay(obstacle, reply) => state.resume_replay(obstacle, reply),
             ConsumerMsg::ReplayResumed => state.hold_replay(),
@@ -322,7 +322,7 @@ impl ConsumerState {
             };
             let result = writer.write(kind, work).await;
             // If the consumer has stopped, the messages are redelivered and recognized as duplicates.
-            let _ = myself.cast(ConsumerMsg::Written(result));
+            let _ = myself.cast(ConsumerMsg::Written(Box::new(result)));
         });
     }
 
@@ -432,7 +432,7 @@ impl DeliverySink for ConsumerSink {
     fn set_position(&self, progress: Progress) -> BoxFuture<'static, Result<(), SinkError>> {
         let actor = self.0.clone();
         Box::pin(async move {
-            ractor::call!(actor, ConsumerMsg::ResetPosition, progress).unwrap_or(Err(SinkError::Stopped))
+            ractor::call!(actor, ConsumerMsg::ResetPosition, Box::new(progress)).unwrap_or(Err(SinkError::Stopped))
         })
     }
 
