@@ -402,7 +402,7 @@ impl WebhookStateMachine {
         self.reader.needs_control = true;
     }
 
-    /// Follows the stored state that a job has seen. The job confirms sending until `confirms_until`.
+    /// Follows the stored state that a job has seen. Except in a pause, the job confirms sending until `confirms_until`.
     fn on_control(&mut self, control: Control, confirms_until: Millis, step: &mut Step<'_>) {
         match self.control {
             None => {
@@ -422,7 +422,10 @@ impl WebhookStateMachine {
             Some(_) => {}
         }
         self.control = Some(control);
-        self.confirmed_until = self.confirmed_until.max(confirms_until);
+        // An operator may extend the pause after the job has seen it, so only a job that starts after its end confirms.
+        let started_at = step.system_time(confirms_until - CONFIRMATION);
+        let was_paused = control.paused_until.is_some_and(|until| until > started_at);
+        self.confirmed_until = if was_paused { 0 } else { self.confirmed_until.max(confirms_until) };
     }
 
     fn on_operator_change(&mut self, before: Control, after: Control, step: &mut Step<'_>) {

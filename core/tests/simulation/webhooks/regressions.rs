@@ -371,3 +371,17 @@ fn backlog_that_fills_the_batches_needs_no_delivery_rows() {
     assert_eq!(world.count_traced("> write: position"), world.count_traced(", rows [],"));
     world.assert_invariants_hold();
 }
+
+#[test]
+fn extended_pause_sends_nothing_at_its_old_end() {
+    let mut world = start([settings(0)]);
+    // The read that finds the pause brings the event, and the sweep after it reads again.
+    world.commit(&[EVENT]);
+    world.pause(Some(0), Some(1_010));
+    world.run_for(500);
+    // The notice of the command arrives after the old end.
+    world.daemons[0].stalled_until = world.now + 1_000;
+    world.pause(Some(0), None);
+    world.run_for(2_000);
+    world.assert_invariants_hold();
+}
