@@ -29,7 +29,7 @@ pub(super) const CLOCK_ERROR: Millis = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Exception {
-    /// The server's clock was changed, so times do not identify a copy.
+    /// The server's clock was changed, so times do not identify a copy, or the end of a rollback.
     ChangedClock,
     /// A copy has reused a sequence, and was lost before the receiver noticed that. The sequence is from before the
     /// receiver began, or was reused within [`ACK_SLACK`] of a message that the receiver has passed.
@@ -85,6 +85,7 @@ impl Oracle {
     pub(super) fn excuse_skip(&self, event: &Event) -> Option<Exception> {
         let copies = || event.copies.values();
         let looks_old = self.losses > 0 && copies().any(|copy| copy.repeats_time);
+        let is_jumped_over = copies().any(|copy| copy.is_jumped_over);
         // Only a refill names the places of the other copies.
         let has_read_refill = copies().any(|copy| copy.is_refill && !copy.reached_in.is_empty());
         let has_shifted_place = has_read_refill && copies().any(|copy| copy.has_shifted_place);
@@ -92,7 +93,7 @@ impl Oracle {
         let is_in_doubt = self.losses > 0 && (has_read_refill || self.is_renamed);
         first_of([
             (event.precedes_receiver, Exception::BeforeBeginning),
-            (looks_old || has_shifted_place, Exception::ChangedClock),
+            (looks_old || is_jumped_over || has_shifted_place, Exception::ChangedClock),
             (has_ambiguous_place, Exception::ReusedSequence),
             (event.was_skipped_as_old && is_in_doubt, Exception::ForgottenHistory),
         ])
@@ -147,7 +148,7 @@ impl Oracle {
         // A store that returns with the receiver's last message is recognized.
         let has_lost_track = was_passed_elsewhere || self.losses - copy.earlier_losses > 2;
         first_of([
-            (!self.has_steady_clock(copy), Exception::ChangedClock),
+            (!self.has_steady_clock(copy) || copy.is_rewound, Exception::ChangedClock),
             (is_in_former_store && has_lost_track || is_restored_again, Exception::RepeatedLoss),
         ])
     }

@@ -26,6 +26,10 @@ pub(super) struct EventCopy {
     pub(super) repeats_time: bool,
     /// Whether the server's clock was changed before the sender converted the time of the lost ack to that clock.
     pub(super) has_shifted_place: bool,
+    /// Whether a message with a repeated time has made the receiver end a rollback after this unread copy.
+    pub(super) is_jumped_over: bool,
+    /// Whether such a message has made the receiver end a rollback before this copy, which it had reached.
+    pub(super) is_rewound: bool,
     /// How often the stream had been removed or cut off before.
     pub(super) earlier_losses: usize,
     /// Whether the stream has lacked the copy at some time.
@@ -77,7 +81,7 @@ pub(super) struct Event {
     pub(super) is_reported: bool,
     /// Whether a stream had stored the event before a receiver with `deliver = "new"` began.
     pub(super) precedes_receiver: bool,
-    /// Whether the receiver has taken a copy for a duplicate before it had handled any.
+    /// Whether the receiver has taken a copy for a duplicate, or has jumped over it, before it had handled any.
     pub(super) was_skipped: bool,
     /// Whether the event was then old enough to have lost a dedupe record.
     pub(super) was_skipped_as_old: bool,

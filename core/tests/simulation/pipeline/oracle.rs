@@ -1,6 +1,7 @@
 //! The invariants. [`exceptions`] says when an event may violate one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::Disposition;
@@ -14,7 +15,7 @@ use super::exceptions::{self, ACK_SLACK, CLOCK_ERROR, Exception};
 use super::history::{CopyId, Event, EventCopy};
 use super::plan::Settings;
 use super::replays::ExpectedReplay;
-use super::server::{NANOS_PER_MILLI, Stream};
+use super::server::{Message, NANOS_PER_MILLI, Stream};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Invariant {
@@ -283,6 +284,26 @@ impl Oracle {
         for message in stream.from(1) {
             if let Some(copy) = self.copy_of(&message.inbound) {
                 copy.is_passed = true;
+            }
+        }
+    }
+
+    /// Records that the receiver has searched for the end of a rollback, and continues after sequence `after`. The search
+    /// assumes that times ascend with the sequences.
+    pub(super) fn on_rollback_found(&mut self, stream: &Stream, after: u64) {
+        let has_older_successor = |message: &Message, sequences: RangeInclusive<u64>| {
+            let mut later = stream.from(message.inbound.stream_seq + 1).map(|later| &later.inbound);
+            later.any(|later| sequences.contains(&later.stream_seq) && later.stored_at < message.inbound.stored_at)
+        };
+        for (seq, message) in &stream.messages {
+            let Some(index) = self.copies.get(&message.inbound.stored_at) else { continue };
+            let event = &mut self.events[*index];
+            let copy = event.copies.get_mut(&message.inbound.stored_at).expect("the event has the copy");
+            if copy.reached_in.is_empty() {
+                copy.is_jumped_over |= has_older_successor(message, 1..=after);
+                event.was_skipped |= copy.is_jumped_over && event.handled.is_empty();
+            } else {
+                copy.is_rewound |= stream.from(1).any(|earlier| has_older_successor(earlier, after + 1..=*seq));
             }
         }
     }

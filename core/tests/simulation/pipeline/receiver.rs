@@ -166,6 +166,9 @@ impl Simulator {
         if reason == StartReason::New && self.settings.is_only_new {
             self.oracle.on_began_after(stream, self.server_time());
         }
+        if reason == StartReason::RolledBack {
+            self.oracle.on_rollback_found(stream, after);
+        }
         self.oracle.on_session(stream, after, self.server.restore.is_some());
         self.corrupt_replay();
         let resumed =

@@ -308,3 +308,35 @@ fn renamed_durable_skips_a_young_refill_of_an_event_whose_record_has_expired() {
         simulator.rename_durable(DOWNTIME);
     });
 }
+
+#[test]
+fn message_with_a_repeated_time_excuses_the_unread_event_before_it() {
+    let settings = Settings { may_refill: false, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::ChangedClock, Invariant::Applied)], |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        let before_lost_end = simulator.now - DOWNTIME;
+        simulator.write_events(&[2, 2, 2], Ordinary);
+        simulator.crash_receiver(MINUTE);
+        simulator.cut_off(3, DOWNTIME);
+        simulator.write_events(&[3], Ordinary);
+        simulator.change_clock(before_lost_end - (simulator.now + DOWNTIME), DOWNTIME);
+        simulator.run_for(DOWNTIME);
+        simulator.publish_foreign(2);
+    });
+}
+
+#[test]
+fn message_with_a_repeated_time_excuses_the_passed_event_after_it() {
+    let settings = Settings { may_refill: false, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::ChangedClock, Invariant::PassedOver)], |simulator| {
+        simulator.write_events(&[1], Ordinary);
+        simulator.change_clock(-MINUTE, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.publish_foreign(1);
+        simulator.run_for(MINUTE);
+        simulator.write_events(&[2], Unhandled);
+        simulator.write_events(&[3], Ordinary);
+        simulator.receiver.add_handler();
+        simulator.cut_off(1, DOWNTIME);
+    });
+}
