@@ -122,7 +122,9 @@ impl Oracle {
 
     /// Returns why the receiver may fail to recognize the last copy of an event that it has passed over.
     pub(super) fn excuse_revival(&self, event: &Event) -> Option<Exception> {
-        let (last, earlier) = event.handled.split_last()?;
+        let Some((last, earlier)) = event.handled.split_last() else {
+            return event.has_inherited_twin.then_some(Exception::RepeatedLoss);
+        };
         let copy = &event.copies[last];
         if copy.is_passed || earlier.contains(last) {
             return self.excuse_unrecognized_copy(copy);

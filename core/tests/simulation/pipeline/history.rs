@@ -93,6 +93,8 @@ pub(super) struct Event {
     pub(super) is_out_of_turn: bool,
     /// Whether an earlier durable has reached the event. A new durable may apply it at any time, or never.
     pub(super) is_inherited: bool,
+    /// Whether the earlier durables have left the event waiting twice, because a copy has returned after several losses.
+    pub(super) has_inherited_twin: bool,
     /// Why the receiver has not recognized the passed event when it arrived. It may take effect much later.
     pub(super) revived_by: Option<Exception>,
     pub(super) has_expired_record: bool,

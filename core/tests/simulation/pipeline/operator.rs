@@ -144,10 +144,13 @@ impl Simulator {
     }
 
     pub(super) fn rename_durable(&mut self, downtime: Millis) {
+        const WAITING_TWICE: &str = r#"SELECT headers_json ->> '$."ce-id"' FROM outboxd_inbox_waiting
+            WHERE headers_json ->> '$."ce-source"' = 'plant-a' GROUP BY 1 HAVING count(*) > 1"#;
         let durable = format!("{NAME}{}", self.next_id());
         self.crash_receiver(downtime);
         self.receiver.reconfigure(|settings| settings.durable = durable);
-        self.oracle.on_renamed();
+        let waiting_twice = self.query_inbox(WAITING_TWICE);
+        self.oracle.on_renamed(&waiting_twice);
     }
 
     pub(super) fn expire_records(&mut self) {

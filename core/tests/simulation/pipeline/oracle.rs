@@ -402,8 +402,13 @@ impl Oracle {
     }
 
     /// Records that the receiver has a new durable, which has passed nothing.
-    pub(super) fn on_renamed(&mut self) {
+    pub(super) fn on_renamed(&mut self, waiting_twice: &[String]) {
         self.is_renamed = true;
+        for event_id in waiting_twice {
+            let event = &mut self.events[index_of(event_id)];
+            let has_returned = |copy: &EventCopy| copy.was_absent && self.losses - copy.earlier_losses > 1;
+            event.has_inherited_twin = event.copies.values().any(has_returned);
+        }
         for event in &mut self.events {
             event.is_inherited |= event.is_passed() || event.copies.values().any(|copy| !copy.reached_in.is_empty());
             event.is_dead = false;

@@ -340,3 +340,23 @@ fn message_with_a_repeated_time_excuses_the_passed_event_after_it() {
         simulator.cut_off(1, DOWNTIME);
     });
 }
+
+#[test]
+fn second_row_of_a_returned_message_is_excused_after_another_rename() {
+    let settings = Settings { is_hold: true, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::RepeatedLoss, Invariant::PassedOver)], |simulator| {
+        simulator.write_events(&[1, 1], Failing);
+        simulator.rename_durable(DOWNTIME);
+        for _ in 0..2 {
+            simulator.restore(simulator.backup(), 5);
+            simulator.run_for(100);
+        }
+        simulator.run_for(SETTLE_TIME);
+        simulator.rename_durable(DOWNTIME);
+        for _ in 0..2 {
+            simulator.run_for(SETTLE_TIME);
+            simulator.discard_dead_letters();
+            simulator.notify_consumer();
+        }
+    });
+}
