@@ -98,6 +98,8 @@ pub(super) struct Event {
     /// Why the receiver has not recognized the passed event when it arrived. It may take effect much later.
     pub(super) revived_by: Option<Exception>,
     pub(super) has_expired_record: bool,
+    /// Whether the event has arrived again after its record had expired, and has waited since.
+    pub(super) waits_without_record: bool,
     /// The event's first and last place in the order of arrival at the receiver, since it last took effect.
     pub(super) queued_as: Option<RangeInclusive<u64>>,
     /// The first of those places when it last took effect.

@@ -344,6 +344,8 @@ impl Oracle {
             _ => {
                 self.events[index].handled.push(message.stored_at);
                 self.on_queued(index);
+                let is_waiting = matches!(disposition, Disposition::Waiting(_));
+                self.events[index].waits_without_record |= is_waiting && self.events[index].has_expired_record;
                 let event = &self.events[index];
                 if event.is_passed() && event.revived_by.is_none() {
                     self.events[index].revived_by = self.excuse_revival(event);
@@ -395,6 +397,7 @@ impl Oracle {
         let event = &mut self.events[index_of(event_id)];
         event.is_retried = false;
         event.is_replayed = false;
+        event.waits_without_record = false;
         // A renamed durable remembers the discard only for `retention.processed`.
         let may_be_forgotten = self.is_renamed && self.settings.retention.is_some();
         event.is_inherited |= may_be_forgotten;
@@ -438,11 +441,12 @@ impl Oracle {
         let is_replayed = std::mem::take(&mut event.is_replayed);
         let is_retried = std::mem::take(&mut event.is_retried);
         let has_expired_record = std::mem::take(&mut event.has_expired_record);
+        let has_waited = std::mem::take(&mut event.waits_without_record);
         event.is_out_of_turn = is_retried && !self.settings.is_hold;
         let event = &self.events[index];
         if was_applied {
-            // A replay knows which records may have expired, but takes a dead letter for unapplied.
-            let is_excused = has_expired_record && (!is_replayed || event.is_dead);
+            // A replay knows which records may have expired, but takes a dead letter or a waiting event for unapplied.
+            let is_excused = has_expired_record && (!is_replayed || event.is_dead || has_waited);
             let exception = is_excused.then_some(Exception::ExpiredRecord);
             self.fail_unless(exception, Invariant::AppliedOnce, index, "is applied twice");
         } else if is_replayed {

@@ -2,6 +2,7 @@
 //! not.
 
 use outboxd_core::event::Millis;
+use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::types::UnmatchedPolicy;
 
 use super::exceptions::Exception;
@@ -358,5 +359,21 @@ fn second_row_of_a_returned_message_is_excused_after_another_rename() {
             simulator.discard_dead_letters();
             simulator.notify_consumer();
         }
+    });
+}
+
+#[test]
+fn expired_record_excuses_a_waiting_refill_that_a_replay_runs() {
+    let settings = Settings { is_hold: true, retention: Some(SETTLE_TIME), ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::ExpiredRecord, Invariant::AppliedOnce); 2], |simulator| {
+        simulator.write_events(&[1, 1], Ordinary);
+        simulator.run_for(SETTLE_TIME);
+        simulator.make_handler_fail("e1");
+        simulator.rename_durable(SETTLE_TIME);
+        simulator.remove_stream();
+        simulator.disconnect();
+        simulator.run_for(2 * SETTLE_TIME);
+        assert!(simulator.request_replay(&Selection::default()));
+        simulator.end_session();
     });
 }

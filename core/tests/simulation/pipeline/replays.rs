@@ -50,14 +50,8 @@ impl Simulator {
             from: rng.one_in(2).then_some(1),
             is_again: rng.one_in(2),
         };
-        let Some(messages) = self.begin_replay(&selection) else { return };
-        self.log(|| format!("receiver: gets the replay {selection}"));
-        let handlers = &self.receiver.inbox.settings.handlers;
-        let has_handler = |event_type: &str| handlers.iter().any(|(pattern, _)| pattern == event_type);
-        self.oracle.on_replay_began(&selection, &messages, has_handler);
-        for row in self.query_inbox(WAITING_ROWS) {
-            let (seq, event_id) = row.split_once(' ').expect("two columns");
-            self.oracle.on_waiting_at_replay(event_id, seq.parse().expect("a sequence"));
+        if !self.request_replay(&selection) {
+            return;
         }
         if selection.is_again {
             // The handler has a new bug for some of the events that it had applied.
@@ -70,6 +64,20 @@ impl Simulator {
             let seed = rng.next();
             self.after(rng.between(0, 1_500), NOBODY, move |simulator| simulator.cancel_replay(&mut Rng::new(seed)));
         }
+    }
+
+    /// Gives the command, and returns whether the replay has begun.
+    pub(super) fn request_replay(&mut self, selection: &Selection) -> bool {
+        let Some(messages) = self.begin_replay(selection) else { return false };
+        self.log(|| format!("receiver: gets the replay {selection}"));
+        let handlers = &self.receiver.inbox.settings.handlers;
+        let has_handler = |event_type: &str| handlers.iter().any(|(pattern, _)| pattern == event_type);
+        self.oracle.on_replay_began(selection, &messages, has_handler);
+        for row in self.query_inbox(WAITING_ROWS) {
+            let (seq, event_id) = row.split_once(' ').expect("two columns");
+            self.oracle.on_waiting_at_replay(event_id, seq.parse().expect("a sequence"));
+        }
+        true
     }
 
     /// Returns the messages up to the end of the replay, unless it is refused.
