@@ -3,6 +3,7 @@
 //! Its handler appends the event's id to the table `effects`, and fails for the ids in the table `failing`. An event
 //! that is stored for the application counts as an effect too.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ use outboxd_core::inbox::types::{
 use super::super::daemon::{disk_full, millis};
 use super::super::database::Database;
 use super::super::simulator::START_TIME;
+use super::history::CopyId;
 use super::plan::{EffectKind, Settings};
 use super::server::{STREAM, Stream};
 use super::simulator::{NOBODY, Owner, Simulator};
@@ -46,6 +48,8 @@ pub(super) struct Receiver {
     session: Option<Session>,
     /// The number of batches that the consumer holds.
     open_batches: usize,
+    /// The messages whose results the inbox has committed.
+    processed: BTreeSet<CopyId>,
 }
 
 struct Session {
@@ -98,6 +102,7 @@ impl Receiver {
             machine: ConsumerStateMachine::default(),
             session: None,
             open_batches: 0,
+            processed: BTreeSet::new(),
         }
     }
 
@@ -177,8 +182,17 @@ impl Simulator {
         self.log(|| format!("receiver: starts a session after sequence {after}: {reason:?}"));
         self.perform_soon(EffectKind::Start, id, move |simulator| {
             simulator.receiver.session.as_mut().expect("the session is alive").delivered = Some(after);
+            simulator.repeat_acks(after);
             simulator.request_pull();
         });
+    }
+
+    /// Removes the processed messages up to `position` from a work queue. The daemon repeats their acks after a lost
+    /// connection. Otherwise its new consumer starts at the queue's first message, and they are acked as duplicates.
+    fn repeat_acks(&mut self, position: u64) {
+        let Some(stream) = self.server.stream.as_mut().filter(|_| self.settings.is_work_queue) else { return };
+        let processed = &self.receiver.processed;
+        stream.messages.retain(|seq, message| *seq > position || !processed.contains(&message.inbound.stored_at));
     }
 
     pub(super) fn decide_start(&self, stream: &Stream, recorded: Option<&Progress>) -> Start {
@@ -277,6 +291,7 @@ impl Simulator {
         if let (ConsumerWork::Apply { batch, range, .. }, Ok(result)) = (&job.work, &result) {
             for (message, disposition) in batch.messages[range.clone()].iter().zip(&result.dispositions) {
                 self.log(|| format!("receiver: message {} is {disposition:?}", message.stream_seq));
+                self.receiver.processed.insert(message.stored_at);
                 match is_replaying {
                     true => self.oracle.on_replayed(message, disposition),
                     false => self.oracle.on_processed(message, disposition, self.now),

@@ -377,3 +377,18 @@ fn expired_record_excuses_a_waiting_refill_that_a_replay_runs() {
         simulator.end_session();
     });
 }
+
+#[test]
+fn next_session_repeats_the_lost_ack_of_a_work_queue() {
+    run(Settings { is_work_queue: true, retention: Some(SETTLE_TIME), ..DEFAULTS }, |simulator| {
+        simulator.write_event(1, Ordinary);
+        let deadline = simulator.now + SETTLE_TIME;
+        while !simulator.oracle.events[0].is_applied {
+            assert!(simulator.now < deadline, "the event is not applied");
+            simulator.run_for(1);
+        }
+        simulator.change_clock(-MINUTE, DOWNTIME);
+        simulator.write_events(&[2], Ordinary);
+        simulator.crash_receiver(2 * SETTLE_TIME);
+    });
+}
