@@ -392,3 +392,16 @@ fn next_session_repeats_the_lost_ack_of_a_work_queue() {
         simulator.crash_receiver(2 * SETTLE_TIME);
     });
 }
+
+#[test]
+fn handler_that_is_added_during_a_replay_puts_no_event_behind_those_of_a_lost_stream() {
+    run(Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, may_refill: false, ..DEFAULTS }, |simulator| {
+        simulator.write_event(1, Unhandled);
+        simulator.write_events(&[1, 1], Ordinary);
+        simulator.cut_off(2, DOWNTIME);
+        simulator.run_for(SETTLE_TIME);
+        simulator.request_replay(&Selection::default());
+        simulator.receiver.add_handler();
+        simulator.end_session();
+    });
+}

@@ -321,8 +321,11 @@ impl<'a> Preview<'a> {
         if reason == SkipReason::Expired {
             self.expired.add(event_time(message));
         }
-        if self.unhandled_types.len() < SHOWN_TYPES && self.inbox.handler(&event.event_type).is_none() {
-            self.unhandled_types.insert(event.event_type.to_string());
+        if self.inbox.handler(&event.event_type).is_none() {
+            self.placement.on_unhandled(event);
+            if self.unhandled_types.len() < SHOWN_TYPES {
+                self.unhandled_types.insert(event.event_type.to_string());
+            }
         }
         if reason == SkipReason::TableHandler {
             self.table_event_type.get_or_insert_with(|| event.event_type.to_string());

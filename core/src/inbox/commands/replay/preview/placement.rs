@@ -19,6 +19,9 @@ pub(super) struct Placement {
     unplaced: HashSet<Fingerprint>,
     /// The aggregates that have rows, and an event that would run.
     affected: HashSet<Fingerprint>,
+    /// The aggregates that have rows, and a selected event without a handler. A reload or an embedding program may
+    /// provide the handler, and the replay then runs the event.
+    unhandled: HashSet<Fingerprint>,
     /// The aggregate of each holding dead letter that would not run, by its event.
     holders: HashMap<Fingerprint, Fingerprint>,
 }
@@ -57,6 +60,13 @@ impl Placement {
         }
     }
 
+    pub(super) fn on_unhandled(&mut self, event: &InboundEvent<'_>) {
+        let aggregate = Fingerprint::of_aggregate(event);
+        if self.last_seqs.contains_key(&aggregate) {
+            self.unhandled.insert(aggregate);
+        }
+    }
+
     /// Counts the affected aggregates that a dead letter still holds after the replay.
     pub(super) fn count_held(&self) -> u64 {
         let held = HashSet::from_iter(self.holders.values().copied());
@@ -65,7 +75,8 @@ impl Placement {
 
     /// Returns the sequences of the affected aggregates' rows whose messages have not been read.
     pub(super) fn unconfirmed_sequences(&self) -> BTreeSet<u64> {
-        let is_affected = |row: &IndexedRow| row.aggregate.is_some_and(|aggregate| self.affected.contains(&aggregate));
+        let may_run = self.may_run();
+        let is_affected = |row: &IndexedRow| row.aggregate.is_some_and(|aggregate| may_run.contains(&aggregate));
         self.unconfirmed.iter().filter(|(_, rows)| rows.iter().any(is_affected)).map(|(seq, _)| *seq).collect()
     }
 
@@ -74,6 +85,11 @@ impl Placement {
     pub(super) fn count_unplaced(&self, has_seen_loss: bool) -> u64 {
         let maybe_lost = self.unconfirmed.values().flatten().filter(|_| has_seen_loss).filter_map(|row| row.aggregate);
         let unplaced = HashSet::from_iter(self.unplaced.iter().copied().chain(maybe_lost));
-        self.affected.intersection(&unplaced).count() as u64
+        self.may_run().intersection(&unplaced).count() as u64
+    }
+
+    /// Returns the aggregates that have rows, and an event that would run or may get a handler during the replay.
+    fn may_run(&self) -> HashSet<Fingerprint> {
+        &self.affected | &self.unhandled
     }
 }
