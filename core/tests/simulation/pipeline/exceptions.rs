@@ -10,7 +10,7 @@
 //! | `UnrecordedAck` | | yes | yes | | |
 //! | `UncheckedStream` | | yes | yes | yes | reported |
 //! | `RepeatedLoss` | | | yes | | not reported |
-//! | `EmptySequence` | | | | | reported, except in a work queue |
+//! | `EmptySequence` | yes | | | | reported, except in a work queue |
 //! | `RefillOff` | | | | yes | reported |
 //! | `BeforeBeginning` | yes | | | yes | |
 //! | `ForgottenHistory` | yes | | | | |
@@ -95,6 +95,7 @@ impl Oracle {
             (event.precedes_receiver, Exception::BeforeBeginning),
             (looks_old || is_jumped_over || has_shifted_place, Exception::ChangedClock),
             (has_ambiguous_place, Exception::ReusedSequence),
+            (copies().any(|copy| copy.fills_passed_gap), Exception::EmptySequence),
             (event.was_skipped_as_old && is_in_doubt, Exception::ForgottenHistory),
         ])
     }

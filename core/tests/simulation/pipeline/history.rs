@@ -30,6 +30,9 @@ pub(super) struct EventCopy {
     pub(super) is_jumped_over: bool,
     /// Whether such a message has made the receiver end a rollback before this copy, which it had reached.
     pub(super) is_rewound: bool,
+    /// Whether the copy has returned at a sequence that the receiver had passed as empty in another store, and the
+    /// receiver has ended the rollback after it.
+    pub(super) fills_passed_gap: bool,
     /// How often the stream had been removed or cut off before.
     pub(super) earlier_losses: usize,
     /// Whether the stream has lacked the copy at some time.

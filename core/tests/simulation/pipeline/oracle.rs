@@ -68,6 +68,10 @@ pub(super) struct Oracle {
     pub(super) positions: Vec<(u64, Millis)>,
     /// The sequence after which a receiver with `deliver = "new"` has begun.
     pub(super) began_after: u64,
+    /// The highest sequence that the current session has reached.
+    session_seq: u64,
+    /// The empty sequences between two messages that a session has delivered.
+    passed_gaps: BTreeSet<u64>,
     /// Whether the receiver has had an earlier durable.
     pub(super) is_renamed: bool,
     /// The number of events that have gone to a handler or have been stored.
@@ -101,6 +105,8 @@ impl Oracle {
             losses: 0,
             positions: Vec::new(),
             began_after: 0,
+            session_seq: 0,
+            passed_gaps: BTreeSet::new(),
             is_renamed: false,
             arrivals: 0,
             is_column_excluded: false,
@@ -301,7 +307,8 @@ impl Oracle {
             let copy = event.copies.get_mut(&message.inbound.stored_at).expect("the event has the copy");
             if copy.reached_in.is_empty() {
                 copy.is_jumped_over |= has_older_successor(message, 1..=after);
-                event.was_skipped |= copy.is_jumped_over && event.handled.is_empty();
+                copy.fills_passed_gap |= copy.was_absent && *seq <= after && self.passed_gaps.contains(seq);
+                event.was_skipped |= (copy.is_jumped_over || copy.fills_passed_gap) && event.handled.is_empty();
             } else {
                 copy.is_rewound |= stream.from(1).any(|earlier| has_older_successor(earlier, after + 1..=*seq));
             }
@@ -310,6 +317,7 @@ impl Oracle {
 
     pub(super) fn on_session(&mut self, stream: &Stream, after: u64, is_restoring: bool) {
         self.session_stream.clone_from(&stream.created);
+        self.session_seq = after;
         self.losses_before_session = self.losses;
         self.has_session_begun_during_restore = is_restoring;
         self.has_session_since_rollback = true;
@@ -325,6 +333,8 @@ impl Oracle {
 
     pub(super) fn on_processed(&mut self, message: &InboundMessage, disposition: &Disposition, now: Millis) {
         self.positions.push((message.stream_seq, message.stored_at / NANOS_PER_MILLI));
+        self.passed_gaps.extend(self.session_seq + 1..message.stream_seq);
+        self.session_seq = self.session_seq.max(message.stream_seq);
         let stream = self.session_stream.clone();
         let is_during_restore = self.has_session_begun_during_restore;
         let losses = Some(self.losses_before_session);

@@ -405,3 +405,22 @@ fn handler_that_is_added_during_a_replay_puts_no_event_behind_those_of_a_lost_st
         simulator.end_session();
     });
 }
+
+#[test]
+fn event_that_returns_at_a_sequence_which_was_passed_as_empty_is_excused() {
+    let settings = Settings { is_work_queue: true, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::EmptySequence, Invariant::Applied)], |simulator| {
+        simulator.write_events(&[1, 2], Ordinary);
+        let consumed = simulator.backup();
+        simulator.crash_receiver(MINUTE);
+        simulator.cut_off(1, DOWNTIME);
+        simulator.write_events(&[3], Ordinary);
+        let unread = simulator.backup();
+        // The receiver comes back to a store without that event, and passes its sequence.
+        simulator.cut_off(1, DOWNTIME);
+        simulator.run_for(MINUTE);
+        simulator.return_store(consumed, DOWNTIME);
+        simulator.write_events(&[4], Ordinary);
+        simulator.return_store(unread, DOWNTIME);
+    });
+}
