@@ -149,7 +149,9 @@ impl WriteTracker {
     /// Records whether another process has committed between our transactions. The writer calls this once it has the
     /// lock, before [`Self::begin`]. `commits` is the counter of the WAL index.
     pub fn observe_commits(&self, commits: u32) {
-        if self.is_external_commit(commits) {
+        // The commits before our first transaction may be of any age.
+        let has_written = self.state.lock().commits_after_own.is_some();
+        if has_written && self.is_external_commit(commits) {
             self.state.lock().recent_commits.record(Instant::now());
         }
     }
@@ -277,6 +279,17 @@ mod tests {
         assert!(!writes.has_external_writer());
         writes.record_external_commit();
         assert!(writes.has_external_writer());
+    }
+
+    #[test]
+    fn only_commits_between_our_transactions_are_observed() {
+        let writes = WriteTracker::default();
+        let transact = |before, after| {
+            writes.observe_commits(before);
+            writes.begin(false).finish(after);
+            writes.state.lock().recent_commits != RecentCommits::default()
+        };
+        assert_eq!([transact(7, 8), transact(8, 9), transact(10, 11)], [false, false, true]);
     }
 
     #[test]

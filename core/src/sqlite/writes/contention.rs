@@ -31,7 +31,7 @@ impl Contention {
 }
 
 /// The recent commits of other processes.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct RecentCommits {
     /// When the latest burst began.
     latest: Option<Instant>,

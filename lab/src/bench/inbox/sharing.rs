@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handler that lacks an index, and takes a millisecond or two.
 const SLOW_HANDLER: (&str, &str) = ("sql", "UPDATE stock SET n = n + 1 WHERE asset = :aggregate_id");
+/// The fast handler gets this many times more events, so that its backlog lasts for several occasional writes.
+const FAST_FACTOR: usize = 5;
 /// The slow handler gets this many times fewer events.
 const SLOWNESS: usize = 20;
 const TABLES: &str = "CREATE TABLE notes (text);
@@ -62,7 +64,7 @@ struct Run {
 pub(super) fn compare(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     let events = ctx.options.events;
     Ok(json!({
-        "assets": compare_handler(ctx, "`assets`", ("assets", ""), events)?,
+        "assets": compare_handler(ctx, "`assets`", ("assets", ""), events * FAST_FACTOR)?,
         "slow": compare_handler(ctx, "a statement that scans a table", SLOW_HANDLER, events.div_ceil(SLOWNESS))?,
     }))
 }
