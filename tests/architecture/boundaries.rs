@@ -3,7 +3,7 @@
 use syn::visit::Visit;
 
 use crate::assert_none;
-use crate::source::{Source, all_sources, root, sources};
+use crate::source::{Source, all_sources, library_sources, root, sources};
 
 /// Modules that perform no I/O and take time and randomness as arguments.
 const PURE: &[&str] = &[
@@ -48,7 +48,7 @@ const IMPURE: &[&str] =
 fn decision_logic_is_pure() {
     let is_pure =
         |source: &Source| source.is_in(PURE.iter().copied()) && !source.is_in(PURE_EXCEPTIONS.iter().copied());
-    assert_none(sources("core/src").into_iter().filter(is_pure).flat_map(|source| source.mentions(IMPURE)));
+    assert_none(library_sources().into_iter().filter(is_pure).flat_map(|source| source.mentions(IMPURE)));
     assert_eq!(Source::new("core/src/x.rs", "fn f() { std::time::Instant::now(); }").mentions(IMPURE).len(), 1);
 }
 
@@ -245,7 +245,7 @@ fn commands_resolve_the_broker_in_one_place() {
 
 /// Reports the string literals that match, except in the `allowed` files.
 fn assert_no_sql(matches: impl Fn(&str) -> bool, allowed: &[&str], advice: &str) {
-    let checked = sources("core/src").into_iter().filter(|source| !source.is_in(allowed.iter().copied()));
+    let checked = library_sources().into_iter().filter(|source| !source.is_in(allowed.iter().copied()));
     assert_none(checked.flat_map(|source| {
         let found = source.strings.iter().filter(|(text, _)| matches(text));
         found.map(|(_, line)| source.violation(*line, advice)).collect::<Vec<_>>()

@@ -61,6 +61,6 @@ fn every_module_has_a_doc_comment() {
 
 #[test]
 fn unit_tests_are_in_a_tests_submodule() {
-    let misnamed = CRATES.into_iter().flat_map(rust_files).filter(|path| path.to_string_lossy().ends_with("_tests.rs"));
+    let misnamed = CRATES.iter().flat_map(rust_files).filter(|path| path.to_string_lossy().ends_with("_tests.rs"));
     assert_none(misnamed.map(|path| format!("{}: move it to <module>/tests.rs", path.display())));
 }

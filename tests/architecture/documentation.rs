@@ -1,12 +1,12 @@
 //! Checks that the guarantees in the documentation refer to existing tests.
 
 use crate::assert_none;
-use crate::source::{CRATES, read, rust_files};
+use crate::source::{files_with_tests, read};
 
 /// Returns the test code of the workspace, except for this suite.
 fn test_code() -> String {
     let mut code = String::new();
-    for path in CRATES.into_iter().chain(["tests", "core/tests"]).flat_map(rust_files) {
+    for path in files_with_tests() {
         let text = read(&path);
         if !path.with_extension("").iter().any(|part| part == "tests") {
             code.extend(text.split("#[cfg(test)]\nmod tests").skip(1));

@@ -109,8 +109,8 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// Returns the source directory of the file's crate and the file's module path.
-fn module_of(source: &Source) -> (&'static str, Vec<String>) {
-    let directory = CRATES.into_iter().find(|directory| source.path.starts_with(directory)).unwrap();
+fn module_of(source: &Source) -> (&'static Path, Vec<String>) {
+    let directory = CRATES.iter().find(|directory| source.path.starts_with(directory)).unwrap();
     let relative = source.path.strip_prefix(directory).unwrap().with_extension("");
     (directory, relative.iter().map(|part| part.to_string_lossy().into_owned()).filter(|part| part != "mod").collect())
 }
@@ -177,7 +177,7 @@ fn cycles(sources: &[Source], is_directory: impl Fn(&Path) -> bool) -> Vec<Strin
         let (directory, module) = module_of(source);
         for (target, line) in internal_imports(source) {
             let Some(depth) = module.iter().zip(&target).position(|(a, b)| a != b) else { continue };
-            let [from, to] = [&module, &target].map(|path| Path::new(directory).join(path[..=depth].join("/")));
+            let [from, to] = [&module, &target].map(|path| directory.join(path[..=depth].join("/")));
             if is_directory(&from) && is_directory(&to) {
                 let message = source.violation(line, format!("{} imports {}", from.display(), to.display()));
                 edges.entry((from, to)).or_insert(message);

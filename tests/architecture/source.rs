@@ -151,8 +151,23 @@ pub(crate) fn sources(directory: &str) -> Vec<Source> {
     SOURCES.iter().filter(|source| source.path.starts_with(directory)).cloned().collect()
 }
 
-/// The source directories of the three crates.
-pub(crate) const CRATES: [&str; 3] = ["src", "core/src", "lab/src"];
+/// The source directory of each crate.
+pub(crate) static CRATES: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+    let crates = std::fs::read_dir(root().join("crates")).unwrap();
+    let internal = crates.map(|entry| Path::new("crates").join(entry.unwrap().file_name()).join("src"));
+    ["src", "core/src", "lab/src"].into_iter().map(PathBuf::from).chain(internal).collect()
+});
+
+/// Returns the production code of the crates that have no runtime and no network.
+pub(crate) fn library_sources() -> Vec<Source> {
+    [sources("core"), sources("crates")].concat()
+}
+
+/// Lists the Rust files of all crates and of their tests.
+pub(crate) fn files_with_tests() -> Vec<PathBuf> {
+    let tests = ["tests", "crates/simulation/tests"].map(PathBuf::from);
+    CRATES.iter().chain(&tests).flat_map(rust_files).collect()
+}
 
 /// Returns the production code of all crates.
 pub(crate) fn all_sources() -> Vec<Source> {
@@ -162,7 +177,7 @@ pub(crate) fn all_sources() -> Vec<Source> {
 /// Parsing takes seconds, so the tests share its result.
 static SOURCES: LazyLock<Vec<Source>> = LazyLock::new(|| {
     let is_test = |path: &PathBuf| path.with_extension("").iter().any(|part| part == "tests");
-    let paths = CRATES.into_iter().flat_map(rust_files).filter(|path| !is_test(path));
+    let paths = CRATES.iter().flat_map(rust_files).filter(|path| !is_test(path));
     paths.map(|path| Source::new(&path, &read(&path))).collect()
 });
 

@@ -9,7 +9,7 @@ use syn::punctuated::Punctuated;
 use syn::{Expr, ExprLit, Lit, Token};
 
 use crate::assert_none;
-use crate::source::{Source, sources};
+use crate::source::{Source, library_sources, sources};
 
 /// Files whose commands are the same for every reader.
 const GENERAL_TEXT: &[&str] = &[
@@ -34,7 +34,7 @@ const GENERAL_TEXT: &[&str] = &[
 const CAUSES: &[&str] = &["`outboxd maintenance`", "`outboxd dev`"];
 
 fn product() -> Vec<Source> {
-    ["src", "core/src"].into_iter().flat_map(sources).collect()
+    [sources("src"), library_sources()].concat()
 }
 
 /// Returns each use of `suggest!` in `tokens` with its line. An argument that is computed becomes `1`.

@@ -10,7 +10,7 @@ use quote::ToTokens;
 use syn::visit::Visit;
 
 use crate::assert_none;
-use crate::source::{CRATES, read, rust_files};
+use crate::source::{files_with_tests, read};
 
 /// The functions in which a sleep is the input of the test. Neither a shorter nor a longer one makes the test fail.
 const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
@@ -122,7 +122,7 @@ fn waits(path: &Path, text: &str) -> Vec<(Wait, String, usize)> {
 fn tests_wait_for_conditions() {
     let mut unused = [SLEEPS_AS_INPUT, TIMED_RUNS].concat();
     let mut violations = Vec::new();
-    for path in CRATES.into_iter().chain(["tests", "core/tests"]).flat_map(rust_files) {
+    for path in files_with_tests() {
         let text = read(&path);
         if !text.contains("sleep") && !text.contains("elapsed") {
             continue;

@@ -2,7 +2,7 @@
 //!
 //! `OUTBOXD_COPY_SEED` repeats the schemas, the statements and the choice of kills, but not their timing.
 
-#[path = "../../../core/tests/database/table_copy/generator.rs"]
+#[path = "../../../crates/simulation/tests/database/table_copy/generator.rs"]
 mod generator;
 
 use outboxd_lab::node::Node;

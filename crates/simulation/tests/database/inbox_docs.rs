@@ -11,8 +11,10 @@ use outboxd_core::maintenance;
 use rusqlite::Connection;
 
 fn code_blocks(language: &str) -> Vec<String> {
-    let page =
-        concat!(include_str!("../../../docs/consuming.md"), include_str!("../../../docs/consuming/other-producers.md"));
+    let page = concat!(
+        include_str!("../../../../docs/consuming.md"),
+        include_str!("../../../../docs/consuming/other-producers.md")
+    );
     let start = format!("```{language}\n");
     let blocks = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
     blocks.collect()
