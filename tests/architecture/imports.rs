@@ -28,7 +28,7 @@ const CORE_LAYERS: Layers = &[
     ("capture", &["backoff", "event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
     ("inbound", &["event", "jetstream", "limits", "wire"]),
-    ("inbox", &["backoff", "capture", "event", "example", "inbound", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
+    ("inbox", &["backoff", "event", "example", "inbound", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
     ("webhook", &["backoff", "event", "inbound", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text", "wire"]),
     ("publisher", &["backoff", "event", "jetstream", "limits", "link", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook", "wire"]),
     ("leader", &["backoff", "event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),

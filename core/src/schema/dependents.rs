@@ -74,7 +74,7 @@ pub(crate) fn application_objects(conn: &Connection) -> Result<Vec<StoredObject>
 /// Returns whether the name belongs to one of our objects, including the classic index.
 pub(crate) fn is_ours(name: &str) -> bool {
     let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
-    name.starts_with(crate::schema::CAPTURE_TRIGGER_PREFIX)
+    name.starts_with(crate::schema::captures::CAPTURE_TRIGGER_PREFIX)
         || ddl::OPTIONAL_TABLES.contains(&name)
         || ddl::objects().chain(on_demand).chain(webhooks::OBJECTS).any(|o| o.name == name)
 }

@@ -5,6 +5,7 @@
 //! - The schema is created in one transaction.
 //! - Existing rows are never altered here. Only migrations and upgrades do that.
 
+pub mod captures;
 pub mod ddl;
 pub(crate) mod dependents;
 pub mod emit_table;
@@ -24,9 +25,7 @@ use rusqlite::{Connection, ToSql, Transaction};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
-
-/// The prefix of the names of all capture triggers.
-pub(crate) const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
+use captures::CAPTURE_TRIGGER_PREFIX;
 
 /// The kind of outbox schema in a database.
 #[derive(Clone, Debug, PartialEq, Eq)]

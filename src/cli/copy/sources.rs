@@ -10,8 +10,9 @@ use crate::telemetry::humanize::count;
 use outboxd_core::copy::handler::sources::{self, SourceRows};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::audit;
+use outboxd_core::schema::captures;
+use outboxd_core::suggest;
 use outboxd_core::suggestion::Target;
-use outboxd_core::{capture, suggest};
 
 #[derive(Serialize)]
 #[serde(transparent)]
@@ -24,7 +25,7 @@ pub(super) struct SourceReport {
 /// Removes the rows of a source, or moves them `to` another name.
 pub(super) fn change(context: &Context, name: &str, to: Option<&str>, dry_run: bool) -> Result<SourceReport, CliError> {
     let change = |tx: &Transaction<'_>| {
-        let tables = capture::inline::suppressed(tx, || {
+        let tables = captures::suppressed(tx, || {
             to.map_or_else(|| sources::remove(tx, name), |to| sources::relabel(tx, name, to))
         })?;
         let verb = if to.is_some() { "copy move" } else { "copy remove" };

@@ -6,13 +6,13 @@ use serde::Serialize;
 use super::outcome::RowId;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
-use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::dead_letters;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::store::messages;
 use outboxd_core::outbox::{audit, operations};
+use outboxd_core::schema::captures;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 pub(super) fn retry(
@@ -31,7 +31,7 @@ pub(super) fn retry(
         audit_retry(tx, actor, RowOutcome::new(id, retried.state.into(), retried.detail))
     };
     // This wraps the whole list, because an error that escapes from it must abort the transaction.
-    capture::inline::suppressed(tx, || for_each(tx, ids, retry_one))
+    captures::suppressed(tx, || for_each(tx, ids, retry_one))
 }
 
 pub(super) fn discard(tx: &Transaction<'_>, actor: &str, ids: &[i64], reason: &str) -> Result<Vec<RowOutcome>> {

@@ -6,13 +6,13 @@ use rusqlite::{Connection, Transaction};
 
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
-use outboxd_core::capture;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::limits::INBOX_SHORT_TRANSACTION_TIME;
+use outboxd_core::schema::captures;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 
 /// Leaves an event that does not exist, so that the others proceed.
@@ -40,7 +40,7 @@ pub(super) fn retry(
     let started = Instant::now();
     let in_time =
         ids.iter().enumerate().take_while(|(index, _)| *index == 0 || started.elapsed() < INBOX_SHORT_TRANSACTION_TIME);
-    capture::inline::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
+    captures::suppressed(tx, || in_time.map(|(_, id)| or_left(*id, retry_one(*id))).collect())
 }
 
 pub(super) fn discard(

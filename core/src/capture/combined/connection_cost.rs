@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use crate::capture::external::LOG_TRIGGER_PREFIX;
 use crate::capture::inline::triggers::PREFIX;
+use crate::schema::captures::LOG_TRIGGER_PREFIX;
 use crate::schema::emit_table;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;

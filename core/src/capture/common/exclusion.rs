@@ -1,6 +1,6 @@
 //! Records that columns are no longer published, so that they get removed from the events that have not been sent.
 //!
-//! The removal can take many transactions, which [`erase::columns`](crate::erase::columns) performs. An [`Exclusion`]
+//! The removal can take many transactions, which the module `erase::columns` performs. An [`Exclusion`]
 //! commits together with the capture's new options. It tracks the progress of the removal, and afterwards holds the
 //! result.
 

@@ -1,4 +1,4 @@
-//! The two events that enclose the rows of a [resync](crate::copy::resync).
+//! The two events that enclose the rows of a resync.
 //!
 //! These *markers* have the aggregate type [`MARKER_TYPE`]. Their aggregate id is the aggregate type of the table.
 
@@ -7,17 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
+pub(crate) use crate::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "write the events of a resync";
-
-/// No captured table has this aggregate type by default, because the prefix `outboxd_` is reserved for outboxd's own
-/// tables.
-pub(crate) const MARKER_TYPE: &str = "outboxd_resync";
-pub(crate) const STARTED: &str = "outboxd_resync.started";
-pub(crate) const FINISHED: &str = "outboxd_resync.finished";
 
 /// The data of the first marker. The key and the columns have the names that events use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{fallback_key, index_sql, sqlite_limits};
+use crate::schema::captures::is_outboxd_table;
 use crate::schema::{self, ddl, dependents, meta};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::definition::TableDefinition;
@@ -152,10 +153,6 @@ pub fn belongs_to_tool(table: &str) -> bool {
         || table.contains("__crsql_")
         || table == ROW_COUNTS
         || is_rebuilt_emit_table
-}
-
-pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {
-    lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
 }
 
 /// Returns true for a database of PocketBase, which changes the type of a field by renaming and then dropping its

@@ -55,6 +55,5 @@ pub(crate) mod store;
 pub mod write;
 
 pub use log::TABLE as LOG_TABLE;
-pub(crate) use log::triggers::PREFIX as LOG_TRIGGER_PREFIX;
 pub use notice::Notice;
 pub use store::comparison::Findings;

@@ -48,7 +48,6 @@ use super::common::table::{self, split_rejection};
 use super::common::warnings::{self, ColumnWarning};
 use crate::capture::common::plan::TriggerPlan;
 use crate::outbox::{audit, versions};
-use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
@@ -384,26 +383,4 @@ pub(super) fn warnings(conn: &Connection, is_wanted: impl Fn(&str) -> bool) -> R
         all.extend(warnings::find(conn, &spec, &plan).into_iter().map(|warning| (plan.table.clone(), warning)));
     }
     Ok(all)
-}
-
-/// Runs `work` with the capture triggers suppressed. The inbox uses this while it applies events.
-///
-/// The triggers check for a marker row in `outboxd_meta`. The row is inserted and deleted within the transaction, so no
-/// other connection ever sees it.
-///
-/// # Errors
-/// Returns the error of `work`. The caller must then roll back, which also removes the marker.
-pub fn suppressed<T>(tx: &Transaction<'_>, work: impl FnOnce() -> Result<T>) -> Result<T> {
-    const BEGIN: &str = "INSERT INTO outboxd_meta (key, value)
-        SELECT ?1, 1 WHERE EXISTS (SELECT 1 FROM outboxd_captures) ON CONFLICT (key) DO NOTHING";
-    // The suppressed changes may have made the saved rows stale.
-    const CLEAR_SAVED_ROWS: &str = "DELETE FROM outboxd_capture_rows";
-    const STEP: &str = "suppress capture while the inbox applies events";
-    let inserted = tx.execute_cached(BEGIN, [meta::INBOX_APPLIES.name()]).step(STEP)?;
-    let result = work()?;
-    if inserted > 0 {
-        meta::INBOX_APPLIES.delete(tx)?;
-        tx.execute_cached(CLEAR_SAVED_ROWS, []).step(STEP)?;
-    }
-    Ok(result)
 }

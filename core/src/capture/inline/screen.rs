@@ -1,7 +1,7 @@
 //! Checks the events of declared captures for secrets that only the values of a row reveal.
 //!
 //! A trigger cannot apply the [rules](crate::capture::common::secrets::rows). The relay therefore checks each event
-//! that it has read, and has [the secrets removed](crate::erase::secrets) before it sends the event.
+//! that it has read, and has the secrets removed by `erase::secrets` before it sends the event.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

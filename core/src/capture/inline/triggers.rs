@@ -21,6 +21,7 @@ use crate::capture::common::metadata::row_types;
 use crate::capture::common::plan::{Image, TriggerPlan, column};
 use crate::capture::common::row_json::OBJECT_END;
 use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
+pub(crate) use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX as PREFIX, TRACKER};
 use crate::schema::meta;
 use crate::sqlite::sql_text::{literal, quote};
 
@@ -28,24 +29,12 @@ use crate::sqlite::sql_text::{literal, quote};
 /// names cannot collide between tables.
 pub(crate) const KINDS: [&str; 6] = ["preinsert", "insert", "preupdate", "update", "predelete", "delete"];
 
-/// The kind of the no-op trigger that lists all columns. RENAME COLUMN rewrites the list and DROP COLUMN ignores it, so
-/// the list shows which columns were renamed or dropped. The trigger's body holds a copy of the capture's record, in
-/// case a tool drops `outboxd_captures`.
-pub(crate) const TRACKER: &str = "columns";
-
-pub(crate) const PREFIX: &str = crate::schema::CAPTURE_TRIGGER_PREFIX;
-
 /// How many saved rows are kept for unfinished statements. The number is more than any nesting of triggers needs.
 const SAVED_ROWS: u32 = 16;
 
 /// Returns the name of a table's trigger.
 pub(crate) fn name(kind: &str, table: &str) -> String {
     format!("{PREFIX}{kind}_{table}")
-}
-
-/// Returns whether a trigger of a capture writes events for the changes that the inbox makes.
-pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
-    !trigger.starts_with(&name(TRACKER, "")) && !sql.contains(&format!("key = '{}'", meta::INBOX_APPLIES.name()))
 }
 
 impl TriggerPlan {

@@ -2,10 +2,9 @@
 
 use rusqlite::Connection;
 
-use crate::capture::external::LOG_TRIGGER_PREFIX;
-use crate::capture::inline::triggers::{PREFIX, captures_inbound};
-use crate::capture::table::{is_outboxd_table, unknown_owner};
+use crate::capture::table::unknown_owner;
 use crate::inbox::handlers::HandlerError;
+use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
 use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
@@ -97,7 +96,7 @@ impl TargetTable {
             is_strict: info.is_strict,
             has_inbound_capture: triggers
                 .iter()
-                .any(|(name, sql)| name.starts_with(PREFIX) && captures_inbound(name, sql)),
+                .any(|(name, sql)| name.starts_with(CAPTURE_TRIGGER_PREFIX) && captures_inbound(name, sql)),
             has_external_capture: triggers.iter().any(|(name, _)| name.starts_with(LOG_TRIGGER_PREFIX)),
         }))
     }

@@ -11,8 +11,8 @@ use crate::inbox::apply::{self, ApplyResult, InboundBatch, Obstacles};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::store::waiting::summary::{self, PreviousSummary};
 use crate::inbox::store::{replay, waiting};
+use crate::schema::{self, captures};
 use crate::sqlite::error::Result;
-use crate::{capture, schema};
 
 /// The work of one write transaction.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl ConsumerJob {
     /// the caller must roll `tx` back.
     pub fn run(&self, tx: &Transaction<'_>, inbox: &Inbox, now: Millis, budget: Duration) -> Result<ApplyResult> {
         let mut result = match &self.work {
-            ConsumerWork::Apply { batch, range, forced_failure } => capture::inline::suppressed(tx, || {
+            ConsumerWork::Apply { batch, range, forced_failure } => captures::suppressed(tx, || {
                 apply::apply(tx, inbox, batch, range.clone(), forced_failure.as_deref(), now, budget)
             })?,
             ConsumerWork::Retry(request) => self.retry(tx, inbox, request, now, budget)?,
@@ -73,7 +73,7 @@ impl ConsumerJob {
         }
         // Suppressing capture is a write, and a retry that finds nothing to do must not write.
         let result = match retries::has_work(tx, inbox, request, now)? {
-            true => capture::inline::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now, budget))?,
+            true => captures::suppressed(tx, || retries::retry_waiting(tx, inbox, request, now, budget))?,
             false => ApplyResult::default(),
         };
         Ok(ApplyResult { obstacles, ..result })

@@ -1,4 +1,4 @@
-//! The interface between the inbox and the handlers with `apply = "table"`, which [`copy`](crate::copy) implements.
+//! The interface between the inbox and the handlers with `apply = "table"`, which the crate `outboxd-copy` implements.
 //!
 //! Unlike other handlers, a copy must also be notified of the events that it does not get, and has work of its own to
 //! do in the inbox's transactions.
@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use rusqlite::Transaction;
 
-use crate::capture::markers::{FINISHED, MARKER_TYPE, STARTED};
 use crate::event::Millis;
 use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::Handler;
@@ -17,6 +16,7 @@ use crate::inbox::handlers::enforcement::EnforcementGuard;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::types::{InboxSettings, TableTarget};
 use crate::jetstream::inbound::InboundMessage;
+use crate::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
 use crate::sqlite::error::Result;
 
 /// Creates the handlers of copies.

@@ -12,9 +12,7 @@ use std::cell::{Cell, OnceCell};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
-use crate::capture::external::LOG_TRIGGER_PREFIX;
-use crate::capture::inline::triggers::{PREFIX, captures_inbound};
-use crate::capture::table::is_outboxd_table;
+use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, tokens, unquoted};
 use crate::sqlite::statements::CachedStatements;
@@ -104,7 +102,7 @@ fn kept_triggers(conn: &Connection) -> Result<Option<Vec<String>>> {
     const CAPTURES: &str = "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 || '*'";
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND rootpage = 0";
     let mut triggers: Vec<(String, String)> =
-        conn.fetch_all(TRIGGERS, [PREFIX, LOG_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
+        conn.fetch_all(TRIGGERS, [CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
     triggers.retain(|(table, _)| !is_outboxd_table(table));
     if triggers.is_empty() {
         return Ok(None);
@@ -115,7 +113,8 @@ fn kept_triggers(conn: &Connection) -> Result<Option<Vec<String>>> {
     if kept.len() == triggers.len() {
         return Ok(None);
     }
-    let captures: Vec<(String, String)> = conn.fetch_all(CAPTURES, [PREFIX], |r| r.try_into()).step(STEP)?;
+    let captures: Vec<(String, String)> =
+        conn.fetch_all(CAPTURES, [CAPTURE_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
     kept.extend(captures.iter().filter(|(name, sql)| captures_inbound(name, sql)).map(|(_, sql)| sql));
     let logs: Vec<(String, String)> = conn.fetch_all(CAPTURES, [LOG_TRIGGER_PREFIX], |r| r.try_into()).step(STEP)?;
     kept.extend(logs.iter().map(|(_, sql)| sql));

@@ -32,7 +32,7 @@ use unreached::Unreached;
 
 const STEP: &str = "store a waiting inbound event";
 
-/// The start of the `lane` of a [displaced row](crate::copy::handler). No source contains this character.
+/// The start of the `lane` of a displaced row of a copy. No source contains this character.
 pub(crate) const DISPLACED_LANE: &str = "\u{1}";
 
 /// An event that begins or continues to wait.

@@ -11,7 +11,7 @@ use super::triggers::{self, ESSENTIAL, PREFIX};
 use crate::capture::common::table::split_rejection;
 use crate::capture::common::trigger_sql;
 use crate::capture::external::log;
-use crate::schema::{self, CAPTURE_TRIGGER_PREFIX};
+use crate::schema::{self, captures::CAPTURE_TRIGGER_PREFIX};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;

@@ -33,8 +33,7 @@ use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
 
-/// The start of the name of every trigger that writes to the log.
-pub(crate) const PREFIX: &str = "outboxd_log_";
+pub(crate) const PREFIX: &str = crate::schema::captures::LOG_TRIGGER_PREFIX;
 
 /// The kind of the no-op trigger that tracks renamed columns. The trigger lists all columns twice: as identifiers,
 /// which RENAME COLUMN rewrites, and in a string literal, which keeps the original names.

@@ -35,6 +35,7 @@ use outboxd_core::inbox::types::{
 use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::limits::INBOX_TRANSACTION_TIME;
 use outboxd_core::schema;
+use outboxd_core::schema::captures;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
 use rusqlite::{Connection, Transaction};
@@ -194,7 +195,7 @@ impl Receiver {
     }
 
     fn write(&self, work: impl FnOnce(&Transaction<'_>) -> Result<ApplyResult>) -> Vec<Disposition> {
-        self.site.write(|tx| capture::inline::suppressed(tx, || work(tx))).dispositions
+        self.site.write(|tx| captures::suppressed(tx, || work(tx))).dispositions
     }
 
     /// Applies messages as one batch.
