@@ -85,23 +85,22 @@ impl fmt::Display for SchemaDifference {
     }
 }
 
-impl IndexDefinition {
-    /// Returns what the index covers, in a form that is equal for indexes that admit the same rows.
-    pub(super) fn signature(&self) -> String {
-        let Some(columns) = &self.columns else {
-            return format!("({}", normalize(self.terms.as_deref().unwrap_or_default())).to_lowercase();
-        };
-        let term = |(name, collation): &(String, String)| match collation.eq_ignore_ascii_case("BINARY") {
-            true => name.to_ascii_lowercase(),
-            false => format!("{name} collate {collation}").to_ascii_lowercase(),
-        };
-        format!("({})", Vec::from_iter(BTreeSet::from_iter(columns.iter().map(term))).join(", "))
-    }
+/// Returns what the index covers, in a form that is equal for indexes that admit the same rows.
+pub(super) fn signature(index: &IndexDefinition) -> String {
+    let Some(columns) = &index.columns else {
+        return format!("({}", normalize(index.terms.as_deref().unwrap_or_default())).to_lowercase();
+    };
+    let term = |(name, collation): &(String, String)| match collation.eq_ignore_ascii_case("BINARY") {
+        true => name.to_ascii_lowercase(),
+        false => format!("{name} collate {collation}").to_ascii_lowercase(),
+    };
+    format!("({})", Vec::from_iter(BTreeSet::from_iter(columns.iter().map(term))).join(", "))
+}
 
-    pub(super) fn uses(&self, column: &str) -> bool {
-        self.columns.iter().flatten().any(|(name, _)| name.eq_ignore_ascii_case(column))
-            || self.terms.as_ref().is_some_and(|terms| mentions(terms, column))
-    }
+/// Returns whether a column is part of the index.
+pub(super) fn uses(index: &IndexDefinition, column: &str) -> bool {
+    index.columns.iter().flatten().any(|(name, _)| name.eq_ignore_ascii_case(column))
+        || index.terms.as_ref().is_some_and(|terms| mentions(terms, column))
 }
 
 /// Returns how `existing` differs from `wanted`, whose first index is the key.
@@ -127,7 +126,7 @@ pub(super) fn find(
     for column in &wanted.columns {
         found.extend(existing.column(&column.name).and_then(|own| compare_types((wanted, column), (existing, own))));
     }
-    let is_own = |index: &IndexDefinition| extra.iter().any(|name| !known.is_former(name) && index.uses(name));
+    let is_own = |index: &IndexDefinition| extra.iter().any(|name| !known.is_former(name) && uses(index, name));
     found.extend(compare_uniques(wanted, existing, is_own));
     found
 }
@@ -159,12 +158,12 @@ fn compare_uniques(
 ) -> Vec<SchemaDifference> {
     let Some((key, others)) = wanted.indexes.split_first() else { return Vec::new() };
     let signatures = |indexes: &mut dyn Iterator<Item = &IndexDefinition>| {
-        BTreeSet::from_iter(indexes.filter(|index| index.is_unique).map(IndexDefinition::signature))
+        BTreeSet::from_iter(indexes.filter(|index| index.is_unique).map(signature))
     };
     let present = signatures(&mut existing.indexes.iter().filter(|index| !is_own(index)));
     let all = signatures(&mut wanted.indexes.iter());
     let needed = signatures(&mut others.iter());
-    let is_in_key = |columns: &Vec<(String, String)>| columns.iter().all(|(name, _)| key.uses(name));
+    let is_in_key = |columns: &Vec<(String, String)>| columns.iter().all(|(name, _)| uses(key, name));
     let has_key = existing.indexes.iter().any(|index| index.is_unique && index.columns.as_ref().is_some_and(is_in_key));
     let columns = key.columns.iter().flatten().map(|(name, _)| name.clone()).collect();
     let extra = present.difference(&all).cloned().map(|terms| SchemaDifference::ExtraUnique { terms });

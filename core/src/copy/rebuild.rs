@@ -7,7 +7,7 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{ErrorCode, Transaction, params_from_iter};
 
 use super::ddl::TableDdl;
-use super::differences::SchemaDifference;
+use super::differences::{SchemaDifference, signature, uses};
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, quote, tokens};
@@ -65,9 +65,9 @@ fn replace(
     for (kind, name, sql) in objects.iter().filter(|(_, name, _)| !ddl.has_index(name)) {
         let is_obsolete = existing.indexes.iter().any(|index| {
             let is_extra =
-                index.is_unique && differences.contains(&SchemaDifference::ExtraUnique { terms: index.signature() });
+                index.is_unique && differences.contains(&SchemaDifference::ExtraUnique { terms: signature(index) });
             index.name == *name
-                && (is_extra || existing.columns.iter().any(|c| is_former(&c.name) && index.uses(&c.name)))
+                && (is_extra || existing.columns.iter().any(|c| is_former(&c.name) && uses(index, &c.name)))
         });
         let lost_column = existing.columns.iter().find(|column| is_former(&column.name) && reads(sql, &column.name));
         if is_obsolete {

@@ -274,7 +274,7 @@ impl PublisherStateMachine {
         let settings = &self.settings;
         let batches = self.partitioning.batches_per_fetch;
         // Under a rate limit, leave events unleased until they are nearly due, so that an operator can discard them.
-        let (rows, bytes) = settings.max_rate.budget(ONE_SECOND, self.partitioning);
+        let (rows, bytes) = self.partitioning.budget(settings.max_rate, ONE_SECOND);
         (settings.batch.saturating_mul(batches).min(rows), settings.batch_bytes.saturating_mul(batches).min(bytes))
     }
 

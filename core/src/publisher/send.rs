@@ -182,7 +182,7 @@ impl PublisherStateMachine {
         let lookup_after = Millis::try_from(capabilities.duplicate_window.as_millis() / 2).unwrap_or(Millis::MAX);
         let few_aggregates = self.queues.active_queues() < PIPELINING_THRESHOLD;
         let rate = self.settings.max_rate;
-        let (burst_events, burst_bytes) = rate.burst(self.partitioning);
+        let (burst_events, burst_bytes) = self.partitioning.burst(rate);
         let share_batches =
             self.batch_tuner.shares_batches() && capabilities.atomic_batches && !stalled && rate.is_unlimited();
         let may_batch_aggregates = few_aggregates && capabilities.atomic_batches && !stalled;

@@ -29,25 +29,23 @@ impl Partitioning {
     pub fn new(publishers: usize) -> Self {
         Self { publishers, batches_per_fetch: if publishers == 1 { 2 } else { 1 } }
     }
-}
 
-/// The publishers share `relay.max_rate` equally.
-impl MaxRate {
     /// Returns how many events and bytes a publisher may send at once, at least one of each.
-    pub(super) fn burst(self, partitioning: Partitioning) -> (usize, usize) {
-        self.budget(BURST_WINDOW, partitioning)
+    pub(super) fn burst(self, rate: MaxRate) -> (usize, usize) {
+        self.budget(rate, BURST_WINDOW)
     }
 
-    /// Returns how many events and bytes a publisher may send in `time`, at least one of each.
-    pub(super) fn budget(self, time: Millis, partitioning: Partitioning) -> (usize, usize) {
+    /// Returns how many events and bytes a publisher may send in `time`, at least one of each. The publishers share
+    /// the `rate` equally.
+    pub(super) fn budget(self, rate: MaxRate, time: Millis) -> (usize, usize) {
         let limit = |per_second: u64| match per_second {
             0 => usize::MAX,
             _ => {
-                let limit = per_second.saturating_mul(time.unsigned_abs()) / (1_000 * partitioning.publishers as u64);
+                let limit = per_second.saturating_mul(time.unsigned_abs()) / (1_000 * self.publishers as u64);
                 usize::try_from(limit).unwrap_or(usize::MAX).max(1)
             }
         };
-        (limit(self.events), limit(self.bytes))
+        (limit(rate.events), limit(rate.bytes))
     }
 }
 
@@ -201,7 +199,7 @@ pub(crate) mod tests {
     #[test]
     fn publishers_share_the_rate() {
         let partitioning = Partitioning { publishers: 2, batches_per_fetch: 1 };
-        assert_eq!(MaxRate { events: 50, bytes: 0 }.budget(1_000, partitioning), (25, usize::MAX));
-        assert_eq!(MaxRate { events: 1, bytes: 9 }.burst(partitioning), (1, 1));
+        assert_eq!(partitioning.budget(MaxRate { events: 50, bytes: 0 }, 1_000), (25, usize::MAX));
+        assert_eq!(partitioning.burst(MaxRate { events: 1, bytes: 9 }), (1, 1));
     }
 }

@@ -15,9 +15,12 @@ pub(crate) mod descriptors;
 pub mod disk_forecast;
 pub(crate) mod disk_space;
 pub mod error;
+#[cfg(feature = "daemon")]
+pub(crate) mod event_parameters;
 pub mod guest;
 pub(crate) mod integrity;
 pub mod journal;
+mod json_value;
 pub(crate) mod key_order;
 pub mod lock_file;
 pub mod locks;

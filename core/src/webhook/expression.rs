@@ -15,7 +15,7 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, ToSql};
 use serde::de::IgnoredAny;
 
 use crate::inbound::identity::InboundEvent;
-use crate::inbound::parameters::{parameter_problem, parameter_value};
+use crate::sqlite::event_parameters::{parameter_problem, parameter_value};
 use crate::sqlite::math;
 use crate::sqlite::sql_text::tokens;
 use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};

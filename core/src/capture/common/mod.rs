@@ -10,7 +10,6 @@
 //! | `survey` | Remember which tables were seen and skipped |
 //! | `table`, `key`, `fallback_key`, `index_sql`, `plan` | Turn a table's definition into a trigger plan, or reject the table |
 //! | `conflicts`, `row_json`, `metadata`, `cursor` | Generate SQL from a plan |
-//! | `json_value` | Read a value from an event |
 //! | `trigger_sql`, `sqlite_limits` | Create triggers, within the limits of older SQLite versions |
 //! | `columns` | Decide what to publish after a schema change |
 //! | `secrets` | Guess which columns hold secrets |
@@ -30,7 +29,6 @@ pub(crate) mod fallback_key;
 pub(crate) mod fault;
 pub(crate) mod identity;
 mod index_sql;
-mod json_value;
 pub(crate) mod key;
 pub(crate) mod markers;
 pub(crate) mod metadata;

@@ -6,23 +6,25 @@ use crate::sqlite::affinity::Affinity;
 use crate::sqlite::sql_value::{OwnedValue, SqlValue};
 use crate::sqlite::statements::CachedStatements;
 
-impl Affinity {
-    /// Returns what a column stores in place of `value`, or `None` if it stores the value itself.
-    pub(super) fn convert(self, conn: &Connection, value: &SqlValue<'_>) -> rusqlite::Result<Option<OwnedValue>> {
-        // The comparison gives the text numeric affinity, so it is true only for a well-formed number.
-        const NUMBER: &str = "SELECT CAST(?1 AS NUMERIC) WHERE CAST(?1 AS NUMERIC) = ?1";
-        let query = |sql| conn.fetch_optional(sql, [value], |row| row.get_ref(0).map(SqlValue::from));
-        Ok(match (self, value) {
-            (Self::Text, SqlValue::Integer(_) | SqlValue::Real(_)) => query("SELECT CAST(?1 AS TEXT)")?,
-            (Self::Real, SqlValue::Integer(number)) => Some(SqlValue::Real(*number as f64)),
-            (Self::Numeric, SqlValue::Real(number)) => exact_integer(*number).map(SqlValue::Integer),
-            (Self::Numeric | Self::Real, SqlValue::Text(text)) if text.trim().parse::<f64>().is_ok() => {
-                let Some(number) = query(NUMBER)? else { return Ok(None) };
-                Some(self.convert(conn, &number)?.unwrap_or(number))
-            }
-            _ => None,
-        })
-    }
+/// Returns what a column stores in place of `value`, or `None` if it stores the value itself.
+pub(super) fn convert(
+    affinity: Affinity,
+    conn: &Connection,
+    value: &SqlValue<'_>,
+) -> rusqlite::Result<Option<OwnedValue>> {
+    // The comparison gives the text numeric affinity, so it is true only for a well-formed number.
+    const NUMBER: &str = "SELECT CAST(?1 AS NUMERIC) WHERE CAST(?1 AS NUMERIC) = ?1";
+    let query = |sql| conn.fetch_optional(sql, [value], |row| row.get_ref(0).map(SqlValue::from));
+    Ok(match (affinity, value) {
+        (Affinity::Text, SqlValue::Integer(_) | SqlValue::Real(_)) => query("SELECT CAST(?1 AS TEXT)")?,
+        (Affinity::Real, SqlValue::Integer(number)) => Some(SqlValue::Real(*number as f64)),
+        (Affinity::Numeric, SqlValue::Real(number)) => exact_integer(*number).map(SqlValue::Integer),
+        (Affinity::Numeric | Affinity::Real, SqlValue::Text(text)) if text.trim().parse::<f64>().is_ok() => {
+            let Some(number) = query(NUMBER)? else { return Ok(None) };
+            Some(convert(affinity, conn, &number)?.unwrap_or(number))
+        }
+        _ => None,
+    })
 }
 
 /// Returns the integer that equals a real, if there is one.
@@ -48,7 +50,7 @@ mod tests {
             for value in &values {
                 conn.execute("REPLACE INTO t (rowid, v) VALUES (1, ?1)", [value]).unwrap();
                 let stored = conn.query_row("SELECT v FROM t", [], |row| row.get_ref(0).map(SqlValue::from));
-                let predicted = Affinity::of(declared, false).convert(&conn, value).unwrap();
+                let predicted = convert(Affinity::of(declared, false), &conn, value).unwrap();
                 assert_eq!(predicted.as_ref().unwrap_or(value), &stored.unwrap(), "{value:?} as {declared}");
             }
         }

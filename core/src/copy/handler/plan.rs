@@ -4,6 +4,7 @@
 
 use rusqlite::{Connection, ffi, params_from_iter};
 
+use super::affinity::convert;
 use super::change::Row;
 use super::target::{TargetTable, UniqueColumns};
 use crate::inbox::handlers::HandlerError;
@@ -121,7 +122,7 @@ impl WritePlan {
             else {
                 continue;
             };
-            if !column.is_generated && column.affinity.convert(conn, value)?.is_some() {
+            if !column.is_generated && convert(column.affinity, conn, value)?.is_some() {
                 return Ok(Some(&column.name));
             }
         }

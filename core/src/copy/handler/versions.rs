@@ -5,7 +5,7 @@
 
 use rusqlite::{Connection, Transaction};
 
-use super::affinity::exact_integer;
+use super::affinity::{convert, exact_integer};
 use super::change::Row;
 use super::plan::WritePlan;
 use super::state::{READ, WRITE};
@@ -22,7 +22,7 @@ impl RowKey {
     pub(super) fn new(conn: &Connection, plan: &WritePlan, row: &Row<'_>) -> rusqlite::Result<Self> {
         let mut key = Vec::with_capacity(16);
         for (affinity, value) in plan.own_key(row) {
-            let stored = affinity.convert(conn, value)?;
+            let stored = convert(affinity, conn, value)?;
             let mut push = |tag: u8, bytes: &[u8]| {
                 key.push(tag);
                 if matches!(tag, b't' | b'b') {

@@ -2,7 +2,7 @@
 
 use rusqlite::types::ToSql;
 
-use super::identity::{EventBody, InboundEvent};
+use crate::inbound::identity::{EventBody, InboundEvent};
 
 /// The parameters that a statement may use.
 pub(crate) const PARAMETERS: [&str; 9] = [
