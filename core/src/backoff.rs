@@ -12,7 +12,7 @@ pub fn doubled(first: Duration, times: u32, max: Duration) -> Duration {
 }
 
 /// Like [`doubled`], for the state machines that count in milliseconds.
-pub(crate) fn doubled_millis(first: i64, times: u32, max: i64) -> i64 {
+pub fn doubled_millis(first: i64, times: u32, max: i64) -> i64 {
     first.saturating_mul(2i64.saturating_pow(times)).min(max)
 }
 
@@ -74,7 +74,7 @@ impl Backoff {
     }
 
     /// Returns the delay after `attempt`. `random` must be uniformly distributed in `[0, 1)`.
-    pub(crate) fn delay(&self, attempt: u32, random: f64) -> Duration {
+    pub fn delay(&self, attempt: u32, random: f64) -> Duration {
         let max = self.max_delay(attempt);
         let min = Self::MIN_DELAY.min(max);
         match self.jitter {

@@ -10,30 +10,30 @@ pub const PUBLISH_WINDOW: usize = 1_024;
 /// Maximum number of events, and their size, that a webhook reads at once from the outbox or from its deliveries.
 /// If its batches have more events, it reads that many.
 pub const WEBHOOK_READ: usize = 256;
-pub(crate) const WEBHOOK_READ_BYTES: usize = 2 * 1_024 * 1_024;
+pub const WEBHOOK_READ_BYTES: usize = 2 * 1_024 * 1_024;
 
 /// A webhook stops reading when it has this many events in memory, or request bodies of this size in flight.
 pub const WEBHOOK_WINDOW: usize = 4_096;
-pub(crate) const WEBHOOK_BYTES: usize = 16 * 1_024 * 1_024;
+pub const WEBHOOK_BYTES: usize = 16 * 1_024 * 1_024;
 
 /// A webhook stops reading into one of its four queues when that has request bodies of this size.
-pub(crate) const WEBHOOK_QUEUE_BYTES: usize = 4 * 1_024 * 1_024;
+pub const WEBHOOK_QUEUE_BYTES: usize = 4 * 1_024 * 1_024;
 
 /// A webhook stops reading when it is this many events ahead of its position. This bounds the size of a write.
 pub const WEBHOOK_READ_AHEAD: usize = 768;
 
 /// The same for a webhook that sends batches, which has more events in flight.
-pub(crate) const WEBHOOK_BATCH_READ_AHEAD: usize = 2_048;
+pub const WEBHOOK_BATCH_READ_AHEAD: usize = 2_048;
 
 /// Maximum number of events in one request to a webhook, and the size of its body. A larger event is sent alone.
 pub const WEBHOOK_BATCH: usize = 1_000;
-pub(crate) const WEBHOOK_BATCH_BYTES: usize = 4 * 1_024 * 1_024;
+pub const WEBHOOK_BATCH_BYTES: usize = 4 * 1_024 * 1_024;
 
 /// Maximum length of the encoded path that an event adds to a webhook's URL.
-pub(crate) const WEBHOOK_PATH_BYTES: usize = 4 * 1_024;
+pub const WEBHOOK_PATH_BYTES: usize = 4 * 1_024;
 
 /// The number of rows that a webhook checks in one page of a sweep.
-pub(crate) const WEBHOOK_SWEEP: usize = 1_024;
+pub const WEBHOOK_SWEEP: usize = 1_024;
 
 /// Maximum number of messages that a JetStream server accepts in one atomic batch.
 pub const ATOMIC_BATCH: usize = 1_000;
@@ -59,10 +59,10 @@ pub const ERASE_AGGREGATES: usize = 1_000;
 pub const ERASE_REASON_CHARS: usize = 1_000;
 
 /// The latest events of an erased row by whose states the row is recognized after a restore.
-pub(crate) const ERASE_HASHED_EVENTS: i64 = 100;
+pub const ERASE_HASHED_EVENTS: i64 = 100;
 
 /// How long the response to a request with an `Idempotency-Key` is stored.
-pub(crate) const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3_600);
+pub const IDEMPOTENCY_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Time limit for the statements that handle one inbound event. They hold the write lock, which blocks the rest of the
 /// daemon and the application, whose busy timeout is typically 5 s.
@@ -75,16 +75,16 @@ pub const INBOX_SHORT_TRANSACTION_TIME: Duration = Duration::from_millis(12);
 
 /// Maximum number of waiting events per inbox. At this limit or at [`INBOX_WAITING_BYTES`], the inbox stops consuming
 /// until the backlog has halved.
-pub(crate) const INBOX_WAITING: u64 = 65_536;
+pub const INBOX_WAITING: u64 = 65_536;
 /// Maximum total size of the waiting events of an inbox.
-pub(crate) const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
+pub const INBOX_WAITING_BYTES: u64 = 256 * 1_024 * 1_024;
 
 /// Maximum number of write plans that a table handler caches, one for each table and list of columns.
-pub(crate) const TABLE_PLANS: usize = 512;
+pub const TABLE_PLANS: usize = 512;
 /// A copied change that has passed through this many tables is taken to circulate, and is not applied.
-pub(crate) const COPY_HOPS: usize = 64;
+pub const COPY_HOPS: usize = 64;
 /// Maximum total length of the names in a cached write plan.
-pub(crate) const TABLE_PLAN_NAME_BYTES: usize = 32 * 1_024;
+pub const TABLE_PLAN_NAME_BYTES: usize = 32 * 1_024;
 
 /// Maximum number of concurrent HTTP deliveries to the application. Each belongs to a different aggregate.
 pub const HTTP_DELIVERIES: usize = 8;
@@ -94,32 +94,32 @@ pub const HTTP_DELIVERIES: usize = 8;
 pub(crate) const INBOX_HEADERS: usize = 64 * 1_024;
 
 /// Number of aggregates in each of the two generations of the cache that detects version jumps.
-pub(crate) const INBOX_VERSIONS: usize = 32_768;
+pub const INBOX_VERSIONS: usize = 32_768;
 
 /// Maximum number of event types without a handler that an inbox logs. Any publisher can invent more.
 pub const INBOX_UNMATCHED_TYPES: usize = 100;
 
 /// Maximum number of events that the preview of a replay remembers. Beyond it, an event that is in the stream twice may
 /// be counted twice.
-pub(crate) const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
+pub const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
 
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
-pub(crate) const INBOX_PASSED_RANGES: usize = 16;
+pub const INBOX_PASSED_RANGES: usize = 16;
 /// Maximum number of gaps, and of messages next to a pause, that a durable consumer remembers of one stream.
-pub(crate) const INBOX_HISTORY: usize = 32;
+pub const INBOX_HISTORY: usize = 32;
 
 /// Maximum number of dead letters in a database. Further ones are not stored, because anyone who can publish to the
 /// stream could otherwise fill the disk.
-pub(crate) const DEAD_LETTERS: u64 = 100_000;
+pub const DEAD_LETTERS: u64 = 100_000;
 /// Maximum total size of the dead letters. Beyond it, only their subject, sequence and reason are stored.
-pub(crate) const DEAD_LETTER_BYTES: u64 = 64 * 1_024 * 1_024;
+pub const DEAD_LETTER_BYTES: u64 = 64 * 1_024 * 1_024;
 
 /// Maximum number of sequence numbers queued for a blocked aggregate. If there are more, the aggregate is read again
 /// once it is unblocked.
-pub(crate) const AGGREGATE_QUEUE_LEN: usize = 4_096;
+pub const AGGREGATE_QUEUE_LEN: usize = 4_096;
 
 /// Maximum number of blocked aggregates per publisher. At the limit, reading ahead stops until some are unblocked.
-pub(crate) const AGGREGATE_QUEUES: usize = 262_144;
+pub const AGGREGATE_QUEUES: usize = 262_144;
 
 /// Maximum number of scheduled events that a publisher tracks. It keeps those that are due first, and reads the others
 /// when half of the capacity is free.
@@ -133,7 +133,7 @@ pub const PAYLOAD_BYTES: usize = 64 * 1_024 * 1_024;
 pub const SUBJECT_BYTES: usize = 1_024;
 
 /// Number of subject templates that are remembered. An in-doubt event is looked up under each of them.
-pub(crate) const SUBJECT_TEMPLATES: usize = 8;
+pub const SUBJECT_TEMPLATES: usize = 8;
 
 /// Maximum size of `headers_json` in bytes.
 pub const HEADERS_JSON: usize = 16 * 1_024;

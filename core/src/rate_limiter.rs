@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::event::Millis;
 
 /// The maximum credit that can accumulate, which is also the largest burst.
-pub(crate) const BURST_WINDOW: Millis = 100;
+pub const BURST_WINDOW: Millis = 100;
 
 /// The same for a sender that must not burst. It just covers the resolution of timers.
 const TIMER_SLACK: Millis = 4;
@@ -58,24 +58,24 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Returns when sending is allowed again, or `None` if it is allowed now.
-    pub(crate) fn blocked_until(&self, now: Millis) -> Option<Millis> {
+    pub fn blocked_until(&self, now: Millis) -> Option<Millis> {
         let allowed_micros = self.next_send_micros.saturating_add(self.deference * 1_000);
         (allowed_micros > now * 1_000).then(|| allowed_micros.div_euclid(1_000) + 1)
     }
 
     /// Allows sending immediately, after the clock jumped backwards.
-    pub(crate) fn cancel_delay(&mut self, now: Millis) {
+    pub fn cancel_delay(&mut self, now: Millis) {
         self.next_send_micros = self.next_send_micros.min(now * 1_000);
     }
 
     /// Accounts for messages that are sent now.
-    pub(crate) fn consume(&mut self, events: usize, bytes: usize, rate: MaxRate, now: Millis) {
+    pub fn consume(&mut self, events: usize, bytes: usize, rate: MaxRate, now: Millis) {
         let cost = micros_for(events, rate.events).max(micros_for(bytes, rate.bytes));
         self.consume_since(now - BURST_WINDOW, cost);
     }
 
     /// Accounts for one request that is sent now, and lets no burst follow a pause.
-    pub(crate) fn consume_evenly(&mut self, bytes: usize, rate: RequestRate, now: Millis) {
+    pub fn consume_evenly(&mut self, bytes: usize, rate: RequestRate, now: Millis) {
         let interval = rate.interval.as_nanos().div_ceil(1_000) as u64;
         self.consume_since(now - TIMER_SLACK, interval.max(micros_for(bytes, rate.bytes_per_second)));
     }

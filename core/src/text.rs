@@ -91,7 +91,7 @@ fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Decode
 }
 
 /// The maximum length of `last_error`.
-pub(crate) const MAX_REASON_CHARS: usize = 500;
+pub const MAX_REASON_CHARS: usize = 500;
 
 /// Truncates a reason to [`MAX_REASON_CHARS`] and replaces control characters with spaces.
 pub fn sanitize_reason(text: &str) -> String {
@@ -102,7 +102,7 @@ pub fn sanitize_reason(text: &str) -> String {
 }
 
 /// Returns whether `text` matches a pattern, in which `*` matches any text.
-pub(crate) fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == text };
     if rest.is_empty() {
         return text.starts_with(prefix);

@@ -39,11 +39,11 @@ pub struct ResyncProgress {
 }
 
 /// Whatever resets the cursors of a table's backfills removes its resync too.
-pub(crate) const RESYNCS: Family<Cache<StoredResync>> = meta::RESYNC.typed();
+pub const RESYNCS: Family<Cache<StoredResync>> = meta::RESYNC.typed();
 
 /// The latest resync of a table.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct StoredResync {
+pub struct StoredResync {
     id: String,
     scan: Option<Scan>,
     cursor: Vec<OwnedValue>,
@@ -169,7 +169,7 @@ fn copyable(conn: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
 }
 
 /// Returns whether a restore has taken back published changes of a captured table, and no resync has followed.
-pub(crate) fn is_due(conn: &Connection) -> Result<bool> {
+pub fn is_due(conn: &Connection) -> Result<bool> {
     has_copyable(conn, &meta::RESYNC_DUE.list(conn)?)
 }
 

@@ -115,7 +115,7 @@ pub struct Additions {
 }
 
 /// The record is forgotten when the tables are removed.
-pub(crate) const ADDITIONS: Key<Cache<Additions>> = meta::DEV_ADDITIONS.typed();
+pub const ADDITIONS: Key<Cache<Additions>> = meta::DEV_ADDITIONS.typed();
 
 /// Records what this start adds and whether it uses the private stream. Returns the additions of all starts.
 pub fn record_start(path: &Path, new: Additions, has_stream: bool) -> Result<Additions> {

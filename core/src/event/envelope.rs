@@ -175,7 +175,7 @@ pub fn parse_event(bytes: &Bytes) -> Result<NewEvent, EnvelopeError> {
 /// Parses an envelope without applying [`limits::EVENT_BYTES`].
 ///
 /// This is for programs that write to the database directly, whose events are limited only by the NATS server.
-pub(crate) fn parse_event_of_any_size(bytes: &Bytes) -> Result<NewEvent, EnvelopeError> {
+pub fn parse_event_of_any_size(bytes: &Bytes) -> Result<NewEvent, EnvelopeError> {
     parse_envelope(bytes, decode_text(bytes)?)
 }
 

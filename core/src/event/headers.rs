@@ -11,19 +11,19 @@ use crate::limits;
 use percent_encoding::percent_decode_str;
 
 /// The header with the id of the resync that an event belongs to.
-pub(crate) const RESYNC: &str = "X-Outboxd-Resync";
+pub const RESYNC: &str = "X-Outboxd-Resync";
 
 /// The header of the events of a backfill that follows missed changes.
-pub(crate) const AFTER_GAP: &str = "X-Outboxd-After-Gap";
+pub const AFTER_GAP: &str = "X-Outboxd-After-Gap";
 
 /// The header of a deletion that an erasure has reduced to its key. It is the event's first.
-pub(crate) const ERASED: &str = "X-Outboxd-Erased";
+pub const ERASED: &str = "X-Outboxd-Erased";
 
 /// The headers of such a deletion if it was read back from the stream. Webhooks have had it, and skip it.
-pub(crate) const READ_BACK: &str = r#"{"X-Outboxd-Erased":"event"}"#;
+pub const READ_BACK: &str = r#"{"X-Outboxd-Erased":"event"}"#;
 
 /// The header that lists the tables through which a copied change has passed.
-pub(crate) const VIA: &str = "X-Outboxd-Via";
+pub const VIA: &str = "X-Outboxd-Via";
 
 /// The reason `headers_json` is invalid. The message is shown after the prefix `headers_json: `.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

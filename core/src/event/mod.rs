@@ -50,7 +50,7 @@ impl AggregateKey {
 }
 
 /// Like [`AggregateKey::partition`], for callers that only have the two columns.
-pub(crate) fn partition(kind: &str, id: &str, publishers: usize) -> usize {
+pub fn partition(kind: &str, id: &str, publishers: usize) -> usize {
     let hash = fnv1a(kind.bytes().chain([0]).chain(id.bytes()));
     // The low bits of FNV-1a are weak for short keys that differ in the last byte, so fold in the high half.
     (((hash >> 32) ^ hash) % publishers.max(1) as u64) as usize
@@ -160,7 +160,7 @@ pub struct InDoubt {
 }
 
 /// The payload of a row that an erasure has emptied. Such a row stays until its message is known to be deleted.
-pub(crate) const ERASED_PAYLOAD: &str = r#"{"outboxd":"erased"}"#;
+pub const ERASED_PAYLOAD: &str = r#"{"outboxd":"erased"}"#;
 
 impl PendingEvent {
     /// Returns whether `copy resync` has written the event, which is then meant for the stream alone.
@@ -175,7 +175,7 @@ impl PendingEvent {
     }
 
     /// Returns whether the stream may already have the event.
-    pub(crate) fn needs_lookup(&self) -> bool {
+    pub fn needs_lookup(&self) -> bool {
         self.in_doubt.is_some() || self.refill.is_some()
     }
 
@@ -186,18 +186,18 @@ impl PendingEvent {
 
     /// Returns whether the application scheduled the event for later and it has never been attempted. Such an event
     /// does not block its aggregate.
-    pub(crate) fn is_scheduled(&self, now: Millis) -> bool {
+    pub fn is_scheduled(&self, now: Millis) -> bool {
         self.attempt_count == 0 && self.due_at.is_some_and(|due| due > now)
     }
 
     /// Returns the approximate size in memory and on the wire, which is what batch limits count.
-    pub(crate) fn approx_size(&self) -> usize {
+    pub fn approx_size(&self) -> usize {
         self.payload.len() + self.headers_json.as_ref().map_or(0, String::len) + 512
     }
 }
 
 /// Inserts an event with an explicit aggregate version.
-pub(crate) const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
+pub const INSERT: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
     event_type, schema_version, payload_json, headers_json, available_at)
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, coalesce(?9, strftime('%Y-%m-%d %H:%M:%f', 'now')))";
 

@@ -23,13 +23,14 @@ use std::borrow::Cow;
 use crate::event::Millis;
 
 /// Expands to [`FORMS`] as a literal, for `RAISE` in a trigger.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! forms {
     () => {
         "a time such as 2026-12-01 08:30:00 (UTC) or 2026-12-01T09:30:00+01:00, or Unix seconds or milliseconds"
     };
 }
-#[cfg(feature = "rusqlite")]
-pub(crate) use forms;
+pub use forms;
 
 /// Describes the accepted forms. Completes an error message such as "available_at must be ...".
 pub const FORMS: &str = forms!();

@@ -62,14 +62,14 @@ pub enum EventBody<'a> {
 
 impl EventBody<'_> {
     /// Returns whether the body is the document of a captured query.
-    pub(crate) fn is_document(&self) -> bool {
+    pub fn is_document(&self) -> bool {
         let Self::Json { event, .. } = self else { return false };
         // The envelope's member is the last one. The data may have another of that name.
         event.rsplit_once(",\"capture\":{").is_some_and(|(_, member)| member.starts_with("\"query\":"))
     }
 
     /// Returns whether the body has a `capture` member as the triggers write it. This does not parse the body.
-    pub(crate) fn is_captured_change(&self) -> bool {
+    pub fn is_captured_change(&self) -> bool {
         matches!(self, Self::Json { event, .. } if event.contains(",\"capture\":{\"table\":"))
     }
 }
@@ -186,7 +186,7 @@ pub fn identify(message: &InboundMessage) -> Result<InboundEvent<'_>, DeadLetter
 }
 
 /// Reads the payload of an outbox row as the inbox of a receiver would.
-pub(crate) fn read_body<'a>(payload: &'a [u8], event_id: &str) -> EventBody<'a> {
+pub fn read_body<'a>(payload: &'a [u8], event_id: &str) -> EventBody<'a> {
     contents::read(payload, Declared { id: Some(event_id), has_type: true, is_structured: false }).body
 }
 

@@ -8,7 +8,7 @@
 //! database.
 
 pub mod copier;
-pub(crate) mod enforcement;
+pub mod enforcement;
 pub mod inboxes;
 pub mod sql;
 
@@ -50,7 +50,7 @@ impl HandlerError {
         HandlerError::Failed(reason.to_string())
     }
 
-    pub(crate) fn into_reason(self) -> String {
+    pub fn into_reason(self) -> String {
         match self {
             Self::Failed(reason) | Self::Blocked(reason) => reason,
             Self::NeedsHttpDelivery => "the event has to be posted to the application".into(),
@@ -60,7 +60,7 @@ impl HandlerError {
     }
 
     /// Converts the error for a command that does a handler's work.
-    pub(crate) fn into_store_error(self) -> StoreError {
+    pub fn into_store_error(self) -> StoreError {
         match self {
             Self::Store(error) => error,
             other => StoreError::Refused(other.into_reason()),
@@ -149,7 +149,7 @@ pub struct HandlerContext<'a> {
     pub now: Millis,
     /// The same in the stored form.
     pub timestamp: &'a str,
-    pub(crate) copies: &'a dyn CopyTransaction,
+    pub copies: &'a dyn CopyTransaction,
 }
 
 impl HandlerContext<'_> {
@@ -233,7 +233,7 @@ impl Handlers {
 
     /// Adds a handler that returns its own disposition.
     #[must_use]
-    pub(crate) fn with(mut self, event_type: &str, handler: impl Handler + 'static) -> Self {
+    pub fn with(mut self, event_type: &str, handler: impl Handler + 'static) -> Self {
         self.0.push((event_type.to_owned(), Arc::new(handler)));
         self
     }

@@ -75,7 +75,7 @@ impl Wait {
     pub(crate) const BEHIND: &str = "an earlier event of its aggregate is waiting";
 
     /// Returns a retry after a delay.
-    pub(crate) fn retry(now: Millis, delay: Duration, reason: &str) -> Self {
+    pub fn retry(now: Millis, delay: Duration, reason: &str) -> Self {
         let delay = Millis::try_from(delay.as_millis()).unwrap_or(Millis::MAX);
         Self::Retry { at: now.saturating_add(delay), reason: text::sanitize_reason(reason) }
     }
@@ -204,7 +204,7 @@ impl InboxSettings {
     }
 
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
-    pub(crate) fn stored_name(&self) -> &str {
+    pub fn stored_name(&self) -> &str {
         if self.has_unprefixed_keys { "" } else { &self.name }
     }
 }

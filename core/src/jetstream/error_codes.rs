@@ -214,7 +214,7 @@ pub const ERROR_CODES: &[(RangeInclusive<u32>, Option<ErrorClass>, &str)] = {
 };
 
 /// The status of a publish to a subject on which no stream listens.
-pub(crate) const NO_RESPONDERS: u32 = 503;
+pub const NO_RESPONDERS: u32 = 503;
 
 /// Returns the result for a "no responders" reply (status 503).
 ///

@@ -52,7 +52,7 @@ impl<T> InFlightMap<T> {
         self.queue.drain(..).map(|(_, value)| value)
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub fn len(&self) -> usize {
         self.queue.len()
     }
 

@@ -43,12 +43,12 @@ impl InboundHeaders {
     }
 
     /// Returns the value of the first header with this name, ignoring ASCII case.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.iter().find(|(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| value)
     }
 
     /// Returns the name of the tenant that has sent the message.
-    pub(crate) fn tenant(&self) -> Option<Cow<'_, str>> {
+    pub fn tenant(&self) -> Option<Cow<'_, str>> {
         let raw = self.get("Outboxd-Tenant")?;
         Some(decode_header(raw).unwrap_or(raw.into()))
     }

@@ -34,12 +34,12 @@ pub struct WireMessage {
 
 impl WireMessage {
     /// Returns the total size of the subject, headers and payload in bytes.
-    pub(crate) fn byte_len(&self) -> usize {
+    pub fn byte_len(&self) -> usize {
         self.head.byte_len() + self.payload.len()
     }
 
     /// Adds the header that names the tenant, if there is one.
-    pub(crate) fn with_tenant(mut self, tenant: Option<&str>) -> Self {
+    pub fn with_tenant(mut self, tenant: Option<&str>) -> Self {
         describe_tenant(tenant, &mut self.head);
         self
     }
@@ -63,7 +63,7 @@ pub enum InvalidMessage {
 }
 
 /// Builds the message for an event. `source` identifies this database.
-pub(crate) fn build_message(
+pub fn build_message(
     event: &PendingEvent,
     source: &str,
     template: &SubjectTemplate,
@@ -101,7 +101,7 @@ pub(crate) fn build_message(
 }
 
 /// Returns an upper bound on the size of the event's message, including headers, in either format.
-pub(crate) fn max_message_size(event: &NewEvent, headers_json: Option<&str>) -> usize {
+pub fn max_message_size(event: &NewEvent, headers_json: Option<&str>) -> usize {
     /// Covers header names, line endings, numbers, times, the source and the headers added when publishing.
     const OVERHEAD: usize = 1_024;
     let NewEvent { event_id, event_type, aggregate_type, aggregate_id, payload, .. } = event;
@@ -120,7 +120,7 @@ pub fn msg_id(source: &str, event_id: &str) -> String {
 ///
 /// A replay appends its number to [`msg_id`], so that the stream does not discard it as a duplicate. `ce-id` stays the
 /// same, so consumers still recognize the event.
-pub(crate) fn msg_id_of(event: &PendingEvent, source: &str) -> String {
+pub fn msg_id_of(event: &PendingEvent, source: &str) -> String {
     let first = msg_id(source, &event.event_id);
     if event.replay == 0 { first } else { format!("{first}:r{}", event.replay) }
 }

@@ -33,7 +33,7 @@ pub struct SubjectFields<'a> {
 
 impl<'a> SubjectFields<'a> {
     /// Borrows the values from a pending event. `source` identifies this database.
-    pub(crate) fn from_event(event: &'a PendingEvent, source: &'a str) -> Self {
+    pub fn from_event(event: &'a PendingEvent, source: &'a str) -> Self {
         Self {
             aggregate_type: &event.key.kind,
             aggregate_id: &event.key.id,
@@ -183,7 +183,7 @@ impl SubjectTemplate {
     }
 
     /// Like [`Self::filter`], for the aggregates with this ID, with a wildcard for their type.
-    pub(crate) fn filter_for_id(&self, source: &str, aggregate_id: &str) -> String {
+    pub fn filter_for_id(&self, source: &str, aggregate_id: &str) -> String {
         let mut tokens = Vec::new();
         for token in self.tokens(source, aggregate_id) {
             if token.is_many {

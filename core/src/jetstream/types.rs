@@ -183,7 +183,7 @@ pub enum DuplicateStatus {
 
 impl DuplicateStatus {
     /// Returns the note to store in `last_error` for an ack with this sequence, if any.
-    pub(crate) fn note(self, stream_seq: u64) -> Option<String> {
+    pub fn note(self, stream_seq: u64) -> Option<String> {
         let gone = self == DuplicateStatus::Gone;
         gone.then(|| format!("note: acked as a duplicate of sequence {stream_seq}, which is no longer in the stream"))
     }

@@ -52,7 +52,7 @@ pub fn backup(path: &Path, file: &Path) -> Result<BackupReport> {
 }
 
 /// Like [`backup`], for a source that is itself a backup.
-pub(crate) fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
+pub fn copy_backup(backup: &Path, file: &Path) -> Result<BackupReport> {
     let resolved = fs::canonicalize(backup).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
     let before = fs::metadata(&resolved).map_err(|_| StoreError::missing_or_inaccessible(backup))?;
     if !before.is_file() {
@@ -186,7 +186,7 @@ fn link_or_rename(part: &Path, file: &Path) -> io::Result<()> {
 }
 
 /// Syncs the directory that holds `file`, if its file system can.
-pub(crate) fn sync_parent_dir(file: &Path) -> io::Result<()> {
+pub fn sync_parent_dir(file: &Path) -> io::Result<()> {
     match File::open(connection::parent_dir(file))?.sync_all() {
         Err(e) if matches!(e.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
         other => other,

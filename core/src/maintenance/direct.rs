@@ -48,7 +48,7 @@ pub fn try_out<T>(path: &Path, job: impl FnOnce(&Transaction<'_>) -> Result<T>) 
     job(&connection::begin(&mut open_to_write(path)?.conn, path)?)
 }
 
-pub(super) fn open_to_write(path: &Path) -> Result<OpenedConnection> {
+pub fn open_to_write(path: &Path) -> Result<OpenedConnection> {
     let mut opened = connection::open_outbox(path, &ConnectionSettings::default())?;
     upgrade::prepare_to_write(&mut opened.conn, path)?;
     Ok(opened)

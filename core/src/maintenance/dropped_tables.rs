@@ -44,7 +44,7 @@ pub(crate) fn restore_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
 }
 
 /// Repairs all objects that are missing or differ, and the records of the captures. Returns a message for each change.
-pub(crate) fn repair(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+pub fn repair(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let missing = missing_tables(tx)?;
     let mut changes = [repair_schema(tx)?, capture::inline::recover_captures(tx, actor)?].concat();
     if missing.contains(&"outboxd_captures") {

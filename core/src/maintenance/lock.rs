@@ -112,7 +112,7 @@ impl SharedLock {
 
     /// Like [`acquire`](Self::acquire), but creates no file. Returns `None` if the lock file cannot be opened, as for a
     /// database that no daemon has served.
-    pub(crate) fn acquire_if_served(database: &Path) -> Result<Option<Self>> {
+    pub fn acquire_if_served(database: &Path) -> Result<Option<Self>> {
         let Ok(file) = lock_file::open_lock_file(&path(database), database, false) else { return Ok(None) };
         Self::lock(file, database).map(Some)
     }

@@ -42,7 +42,7 @@ pub struct Maintenance {
 }
 
 /// Returns the paths of the files that maintenance and captures may create beside a database.
-pub(crate) fn files(database: &Path) -> Vec<PathBuf> {
+pub fn files(database: &Path) -> Vec<PathBuf> {
     let mut files = vec![lock::path(database), lock::request_path(database), baseline::path(&resolve(database))];
     files.dedup();
     files.push(sidecar::path(&resolve(database)));

@@ -70,7 +70,7 @@ fn downgrade_advice(version: i64, copy: &Path) -> String {
 }
 
 /// Like [`upgrade`], for a file that is itself a copy of a backup.
-pub(crate) fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
+pub fn upgrade_without_backup(conn: &mut Connection, path: &Path) -> Result<Vec<String>> {
     let tx = connection::begin(conn, path)?;
     // Read under the write lock, because two daemons may start at the same time.
     let Some(version) = outdated(&tx, path)? else { return Ok(Vec::new()) };

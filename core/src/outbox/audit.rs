@@ -38,7 +38,7 @@ pub fn list(conn: &Connection, limit: u32) -> Result<Vec<AuditEntry>> {
 }
 
 /// Reads an entry from a row whose columns are in the order of the struct's fields.
-pub(crate) fn read_entry(row: &Row<'_>) -> rusqlite::Result<AuditEntry> {
+pub fn read_entry(row: &Row<'_>) -> rusqlite::Result<AuditEntry> {
     Ok(AuditEntry {
         id: row.get(0)?,
         at: row.get(1)?,

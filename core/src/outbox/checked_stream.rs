@@ -7,7 +7,7 @@ use crate::event::{Millis, Seq};
 use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::Result;
 
-pub(crate) const CHECKED_STREAM: Key<Cache<CheckedStream>> = meta::CHECKED_STREAM.typed();
+pub const CHECKED_STREAM: Key<Cache<CheckedStream>> = meta::CHECKED_STREAM.typed();
 
 /// The stream to which the outbox's acks refer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,17 +48,17 @@ impl CheckedStream {
         CHECKED_STREAM.fetch(conn)
     }
 
-    pub(crate) fn is_unconfirmed(&self, seq: Seq, published_at: Option<Millis>) -> bool {
+    pub fn is_unconfirmed(&self, seq: Seq, published_at: Option<Millis>) -> bool {
         let is_later = published_at.zip(self.unconfirmed_at).is_some_and(|(published, found)| published > found);
         seq <= self.unconfirmed_until && !is_later
     }
 
-    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+    pub fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         CHECKED_STREAM.set(tx, self)
     }
 
     /// Replaces the lost ends, and leaves the rest of the record as it is.
-    pub(crate) fn write_lost_ends(tx: &Transaction<'_>, lost_ends: &[LostEnd]) -> Result<()> {
+    pub fn write_lost_ends(tx: &Transaction<'_>, lost_ends: &[LostEnd]) -> Result<()> {
         match CHECKED_STREAM.get(tx)? {
             Some(checked) if checked.lost_ends != lost_ends => {
                 Self { lost_ends: lost_ends.to_vec(), ..checked }.write(tx)

@@ -13,6 +13,8 @@ use crate::sqlite::error::Result;
 const TOLERANCE_MILLIS: u64 = 5_000;
 
 /// An SQL expression for the commit time of a row of `outbox_events`. The key is [`meta::COMMITTED_AT`].
+#[doc(hidden)]
+#[macro_export]
 macro_rules! committed_at {
     () => {
         "coalesce((SELECT value FROM outboxd_meta WHERE key = 'committed at ' || event_id), created_at)"
@@ -20,19 +22,19 @@ macro_rules! committed_at {
 }
 
 /// Two result columns for a row of `outbox_events`: its commit time, and its `available_at` if that is a time of its own.
-#[cfg(feature = "daemon")]
+#[doc(hidden)]
+#[macro_export]
 macro_rules! age_columns {
     () => {
         concat!($crate::outbox::commit_times::committed_at!(), ", nullif(available_at, created_at)")
     };
 }
 
-#[cfg(feature = "daemon")]
-pub(crate) use age_columns;
-pub(crate) use committed_at;
+pub use age_columns;
+pub use committed_at;
 
 /// Records the commit time of an event, unless `created_at` is close to it.
-pub(crate) fn record(tx: &Transaction<'_>, event_id: &str, created_at: Millis, committed_at: Millis) -> Result<()> {
+pub fn record(tx: &Transaction<'_>, event_id: &str, created_at: Millis, committed_at: Millis) -> Result<()> {
     if created_at.abs_diff(committed_at) <= TOLERANCE_MILLIS {
         return Ok(());
     }

@@ -8,24 +8,24 @@ use serde::{Deserialize, Serialize};
 use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::{Result, StoreError};
 
-pub(crate) const DESTINATIONS: Key<Json<Vec<Destination>>> = meta::DESTINATIONS.typed();
+pub const DESTINATIONS: Key<Json<Vec<Destination>>> = meta::DESTINATIONS.typed();
 
 /// The number of destinations that are remembered.
 const LIMIT: usize = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Destination {
-    pub(crate) stream: String,
-    pub(crate) source: String,
+pub struct Destination {
+    pub stream: String,
+    pub source: String,
 }
 
 /// Returns the recorded destinations, newest first.
-pub(crate) fn read(conn: &Connection) -> Result<Vec<Destination>> {
+pub fn read(conn: &Connection) -> Result<Vec<Destination>> {
     Ok(DESTINATIONS.get(conn)?.unwrap_or_default())
 }
 
 /// Records the current destination. An unreadable list is kept as it is: it stops erasures, but not publishing.
-pub(crate) fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
+pub fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
     let mut all = match read(tx) {
         Err(StoreError::Unreadable(_)) => return Ok(()),
         all => all?,
@@ -39,6 +39,6 @@ pub(crate) fn record(tx: &Transaction<'_>, current: Destination) -> Result<()> {
 }
 
 /// Forgets all of them, in a file that was copied from the database that has used them.
-pub(crate) fn forget(tx: &Transaction<'_>) -> Result<()> {
+pub fn forget(tx: &Transaction<'_>) -> Result<()> {
     DESTINATIONS.delete(tx)
 }

@@ -38,7 +38,7 @@ impl OutboxGeneration {
     }
 
     /// Returns the `seq` values of the next `count` rows.
-    pub(crate) fn next_rows(self, count: Seq) -> Range<Seq> {
+    pub fn next_rows(self, count: Seq) -> Range<Seq> {
         self.seq + 1..self.seq + 1 + count
     }
 
@@ -49,7 +49,7 @@ impl OutboxGeneration {
 
     /// Verifies that the outbox is still of this generation and runs `job` in the same transaction. Returns
     /// [`Fenced::Lost`] if it is not.
-    pub(crate) fn fence<T>(self, conn: &Connection, job: impl FnOnce() -> Result<Fenced<T>>) -> Result<Fenced<T>> {
+    pub fn fence<T>(self, conn: &Connection, job: impl FnOnce() -> Result<Fenced<T>>) -> Result<Fenced<T>> {
         // The check and the job must see the same snapshot. An open transaction already has one.
         let _snapshot =
             conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step("begin a read transaction")?;

@@ -48,12 +48,12 @@ pub enum InsertResult {
 ///
 /// # Errors
 /// Returns a database error, after which the transaction cannot continue. A rejected event is not an error.
-pub(crate) fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
+pub fn enqueue(tx: &Connection, event: &NewEvent, extras: &InsertOptions) -> Result<InsertResult> {
     interpret(tx, event, insert(tx, event, extras))
 }
 
 /// Like [`enqueue`], for an event that was committed to another file at the time `at`. The event is due at once.
-pub(crate) fn enqueue_dated(
+pub fn enqueue_dated(
     tx: &Connection,
     event: &NewEvent,
     headers_json: Option<&str>,
@@ -140,7 +140,7 @@ fn version_conflict(tx: &Connection, event: &NewEvent) -> Result<InsertResult> {
 ///
 /// # Errors
 /// Returns the error of `work`, or a database error.
-pub(crate) fn with_savepoint<T, E: From<StoreError>>(
+pub fn with_savepoint<T, E: From<StoreError>>(
     tx: &Connection,
     work: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<T, E> {

@@ -43,11 +43,11 @@ pub struct OpenRange {
 
 impl OpenRange {
     /// Returns the latest creation time at which a row still joins the lease.
-    pub(crate) fn deadline(&self) -> Millis {
+    pub fn deadline(&self) -> Millis {
         self.leased_at.saturating_add(500)
     }
 
-    pub(crate) fn contains(&self, seq: Seq, created: Option<Millis>) -> bool {
+    pub fn contains(&self, seq: Seq, created: Option<Millis>) -> bool {
         self.seqs.contains(&seq) && created.is_some_and(|at| at <= self.deadline())
     }
 
@@ -133,7 +133,7 @@ pub fn current_epoch(conn: &Connection) -> Result<Option<Epoch>> {
     meta::EPOCH.get(conn)
 }
 
-pub(crate) fn is_current_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> {
+pub fn is_current_epoch(conn: &Connection, epoch: Epoch) -> Result<bool> {
     Ok(current_epoch(conn)? == Some(epoch))
 }
 
@@ -190,7 +190,7 @@ fn revoke_leases(tx: &Transaction<'_>, publisher: Option<usize>, crashed: bool) 
 
 /// Returns whether any lease is unexpired at `now`, in which case a frozen leader could still publish when it resumes.
 /// Leases that expire more than `max_duration` ahead predate a backwards clock jump and are ignored.
-pub(crate) fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<bool> {
+pub fn any_live(conn: &Connection, now: Millis, max_duration: Millis) -> Result<bool> {
     conn.exists("SELECT 1 FROM outboxd_leases WHERE expires_at > ?1 AND expires_at <= ?1 + ?2", [now, max_duration])
         .step("read the leases")
 }
@@ -244,7 +244,7 @@ fn still_pending(conn: &Connection, seqs: &[Seq]) -> rusqlite::Result<Vec<Seq>> 
 
 /// Calls [`lease`] for several requests of one epoch. Leases nothing if the epoch is stale, and returns `None` if an
 /// operator has paused publishing through any daemon.
-pub(crate) fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<LeaseGrant>>>> {
+pub fn lease_all(tx: &Transaction<'_>, requests: &[LeaseRequest]) -> Result<Fenced<Option<Vec<LeaseGrant>>>> {
     if pause::is_paused(tx)? {
         return Ok(Fenced::Applied(None));
     }
@@ -457,7 +457,7 @@ pub fn rows_in_lease(conn: &Connection, seqs: &str, leased_at: Millis) -> Result
 
 /// Returns the rows under unexpired leases, sorted and deduplicated. A retried row also remains in its old lease while
 /// other rows need that lease.
-pub(crate) fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
+pub fn leased_rows(conn: &Connection, now: Millis) -> Result<Vec<Seq>> {
     const SQL: &str = "SELECT seqs, leased_at FROM outboxd_leases WHERE expires_at > ?1";
     let leases: Vec<(String, Millis)> = conn.fetch_all(SQL, [now], |r| r.try_into()).step("read the leases")?;
     let mut rows = Vec::new();

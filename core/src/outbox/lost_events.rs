@@ -66,7 +66,7 @@ pub struct AckRange {
 }
 
 impl AckRange {
-    pub(crate) const ALL: Self = Self { after: 0, until: Seq::MAX, above_stream_seq: 0 };
+    pub const ALL: Self = Self { after: 0, until: Seq::MAX, above_stream_seq: 0 };
 }
 
 /// An ack, with what earlier checks have found out about its event.
@@ -79,7 +79,7 @@ pub struct AckHistory {
     pub is_left: bool,
 }
 
-pub(crate) fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
+pub fn add_histories(conn: &Connection, acks: Vec<Ack>) -> Result<Vec<AckHistory>> {
     let checked = CheckedStream::read(conn).step(STEP)?;
     let has_records = lost_locations::exist(conn)?;
     let add_history = |ack: Ack| {
@@ -117,14 +117,14 @@ fn fetch_acks(conn: &Connection, sql: &'static str, stream: &str, range: AckRang
 }
 
 /// Returns the newest acks of `stream` in a range, newest first.
-pub(crate) fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
+pub fn read_page(conn: &Connection, stream: &str, range: AckRange) -> Result<Vec<Ack>> {
     const SQL: &str = concat!(select_acks!(), " ORDER BY seq DESC LIMIT ?6");
     fetch_acks(conn, SQL, stream, range, PAGE_ROWS)
 }
 
 /// Adds the ack with the highest stream sequence to a [`sample`]. This reads the whole table, because the ack can be in
 /// any row: publishers run at different speeds, and events are retried or scheduled.
-pub(crate) fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>) -> Result<()> {
+pub fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>) -> Result<()> {
     const SQL: &str = concat!(select_acks!(), " ORDER BY stream_seq DESC LIMIT ?6");
     let above_stream_seq = sample.iter().map(|ack| ack.stream_seq).max().unwrap_or(0);
     let higher = AckRange { above_stream_seq, ..AckRange::ALL };
@@ -134,7 +134,7 @@ pub(crate) fn add_highest(conn: &Connection, stream: &str, sample: &mut Vec<Ack>
 }
 
 /// Returns the highest ack that `stream` gave before a lost end. Like [`add_highest`], this reads the whole table.
-pub(crate) fn highest_below(conn: &Connection, stream: &str, end: LostEnd) -> Result<Option<Ack>> {
+pub fn highest_below(conn: &Connection, stream: &str, end: LostEnd) -> Result<Option<Ack>> {
     const SQL: &str = concat!(
         select_acks!(),
         " AND stream_seq <= ?6 AND (?7 IS NULL OR published_at <= ?7) ORDER BY stream_seq DESC LIMIT 1"
@@ -211,7 +211,7 @@ pub struct Requeued {
 
 /// Records where the lost events were, and applies their remedies. The caller must pass all lost acks, newest first,
 /// before anything is published.
-pub(crate) fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
+pub fn record(tx: &Transaction<'_>, loss: &Loss) -> Result<Requeued> {
     const CORRECT: &str = "UPDATE outbox_events SET stream_seq = ?2 WHERE seq = ?1";
     let mut requeued = Requeued::default();
     for LostAck { ack, remedy } in &loss.acks {

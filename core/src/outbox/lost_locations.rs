@@ -16,14 +16,14 @@ use crate::sqlite::statements::CachedStatements;
 
 const STEP: &str = "record where the stream had stored an event";
 
-pub(crate) const LOST_LOCATIONS: Family<Cache<LostLocations>> = meta::LOST_LOCATIONS.typed();
+pub const LOST_LOCATIONS: Family<Cache<LostLocations>> = meta::LOST_LOCATIONS.typed();
 
 /// The limit on locations per event. The first location and the latest ones are kept.
 const MAX_LOCATIONS: usize = 8;
 
 /// The record of one row.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct LostLocations {
+pub struct LostLocations {
     /// A hash of the event's id. After a restore, another event can have the same `seq`.
     event: u64,
     #[serde(rename = "places")]
@@ -93,7 +93,7 @@ pub(super) fn read_refill(conn: &Connection, seq: Seq, event_id: &str) -> rusqli
 }
 
 /// Returns whether a stream has lost any of the events in the outbox.
-pub(crate) fn exist(conn: &Connection) -> Result<bool> {
+pub fn exist(conn: &Connection) -> Result<bool> {
     Ok(!LOST_LOCATIONS.is_empty(conn)?)
 }
 
@@ -104,7 +104,7 @@ pub(super) fn forget(tx: &Transaction<'_>, event_id: &impl rusqlite::ToSql) -> R
 }
 
 /// Deletes the record of each row in `seqs` that no longer exists.
-pub(crate) fn prune(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<()> {
+pub fn prune(tx: &Transaction<'_>, seqs: &[Seq]) -> Result<()> {
     const SQL: &str =
         "DELETE FROM outboxd_meta WHERE key = ?1 || ?2 AND NOT EXISTS (SELECT 1 FROM outbox_events WHERE seq = ?2)";
     if !exist(tx)? {

@@ -23,10 +23,10 @@ use crate::suggest;
 use crate::text::count;
 
 /// The number of events that one audit entry names.
-pub(crate) const MAX_AUDITED_IDS: usize = 100;
+pub const MAX_AUDITED_IDS: usize = 100;
 
 /// Why a published event is not discarded.
-pub(crate) const ALREADY_PUBLISHED: &str = "it is published, and retention will remove it; if its id or version blocks \
+pub const ALREADY_PUBLISHED: &str = "it is published, and retention will remove it; if its id or version blocks \
     another event, remove it now with --even-if-stored";
 
 /// The result of an operation on several rows.
@@ -57,7 +57,7 @@ pub fn would_retry(conn: &Connection, ids: &[String]) -> Result<OperationResult>
 }
 
 /// Makes pending events that the stream has rejected due immediately. They keep their attempts and their error.
-pub(crate) fn end_backoff(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<OperationResult> {
+pub fn end_backoff(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> Result<OperationResult> {
     const SQL: &str = "UPDATE outbox_events SET available_at = created_at WHERE event_id = ?1";
     let changed = would_end_backoff(tx, ids)?;
     for id in &changed.done {
@@ -68,7 +68,7 @@ pub(crate) fn end_backoff(tx: &Transaction<'_>, actor: &str, ids: &[String]) -> 
 }
 
 /// Returns what [`end_backoff`] would do. Until the first attempt, `available_at` is the application's schedule.
-pub(crate) fn would_end_backoff(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
+pub fn would_end_backoff(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
     const SQL: &str = "SELECT status = 'pending' AND attempt_count > 0 FROM outbox_events WHERE event_id = ?1";
     partition_events(conn, ids, SQL, |row| Ok((!row.get::<_, bool>(0)?).then_some("it is not waiting for a retry")))
 }
@@ -98,7 +98,7 @@ pub(crate) fn partition_events<Reason: Into<String>>(
     Ok(changed)
 }
 
-pub(crate) fn require_reason(reason: &str) -> Result<()> {
+pub fn require_reason(reason: &str) -> Result<()> {
     if reason.trim().is_empty() {
         return Err(StoreError::Refused("a reason is required to discard events".into()));
     }
@@ -106,7 +106,7 @@ pub(crate) fn require_reason(reason: &str) -> Result<()> {
 }
 
 /// Deletes events that may be discarded, saving each in its own audit entry.
-pub(crate) fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], reason: &str) -> Result<()> {
+pub fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], reason: &str) -> Result<()> {
     const STEP: &str = "discard events";
     require_reason(reason)?;
     for id in ids {
@@ -118,7 +118,7 @@ pub(crate) fn delete_events(tx: &Transaction<'_>, actor: &str, ids: &[String], r
 }
 
 /// Deletes an event that may be discarded. The caller writes the audit entry.
-pub(crate) fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+pub fn delete_event(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     for sql in ["DELETE FROM outbox_events WHERE seq = ?1", "DELETE FROM outboxd_suspects WHERE seq = ?1"] {
         tx.execute_cached(sql, [seq]).step("discard events")?;
     }
@@ -173,7 +173,7 @@ pub fn select_dead_letters(conn: &Connection, ids: &[i64]) -> Result<OperationRe
 
 /// Returns the `seq` of an event and its JSON for the audit log. Invalid UTF-8 is replaced, in which case `payload_hex`
 /// has the exact payload.
-pub(crate) fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq, String)> {
+pub fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusqlite::Result<(Seq, String)> {
     const SQL: &str = "SELECT seq, json_object('reason', ?2, 'seq', seq, 'status', status, 'aggregate_type',
             aggregate_type, 'aggregate_id', aggregate_id, 'aggregate_version', aggregate_version, 'event_type', event_type,
             'schema_version', schema_version, 'headers_json', headers_json, 'created_at', created_at, 'attempt_count',
@@ -190,7 +190,7 @@ pub(crate) fn row_as_json(tx: &Transaction<'_>, id: &str, reason: &str) -> rusql
 }
 
 /// Writes one audit entry for an operation on several events, unless nothing changed.
-pub(crate) fn write_audit(tx: &Transaction<'_>, actor: &str, verb: &str, changed: &OperationResult) -> Result<()> {
+pub fn write_audit(tx: &Transaction<'_>, actor: &str, verb: &str, changed: &OperationResult) -> Result<()> {
     if changed.done.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ pub fn source(conn: &Connection) -> Result<String> {
 }
 
 /// Returns false if no event can have reached a destination.
-pub(crate) fn may_have_published(conn: &Connection) -> Result<bool> {
+pub fn may_have_published(conn: &Connection) -> Result<bool> {
     const UNTRIED: &str = "SELECT count(*) = ?1 AND NOT EXISTS (SELECT 1 FROM outboxd_leases)
             AND NOT EXISTS (SELECT 1 FROM outboxd_suspects)
         FROM outbox_events WHERE status = 'pending' AND attempt_count = 0";

@@ -22,7 +22,7 @@ use crate::sqlite::statements::CachedStatements;
 pub struct Pause {
     pub until: Millis,
     /// The requested duration.
-    pub(crate) duration: Millis,
+    pub duration: Millis,
 }
 
 impl Pause {
@@ -74,7 +74,7 @@ pub fn expire(tx: &Transaction<'_>, pause: Pause) -> Result<()> {
 }
 
 /// Replaces the stored pause.
-pub(crate) fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
+pub fn replace(tx: &Transaction<'_>, pause: Option<Pause>) -> Result<()> {
     remove(tx)?;
     let Some(Pause { until, duration }) = pause else { return Ok(()) };
     meta::PAUSED_UNTIL.set(tx, until)?;
@@ -98,7 +98,7 @@ pub fn read(conn: &Connection) -> Result<Option<Pause>> {
 }
 
 /// Returns whether a pause is stored. Every lease checks this in its own transaction.
-pub(crate) fn is_paused(conn: &Connection) -> Result<bool> {
+pub fn is_paused(conn: &Connection) -> Result<bool> {
     meta::PAUSED_UNTIL.exists(conn)
 }
 

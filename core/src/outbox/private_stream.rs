@@ -19,13 +19,13 @@ const IN_USE: &str = "in use";
 static IS_CLAIMED: AtomicBool = AtomicBool::new(false);
 
 /// Records that this process publishes to the private stream.
-pub(crate) fn claim(tx: &Transaction<'_>) -> Result<()> {
+pub fn claim(tx: &Transaction<'_>) -> Result<()> {
     IS_CLAIMED.store(true, Ordering::Relaxed);
     meta::PRIVATE_STREAM.set(tx, IN_USE)
 }
 
 /// Records that this process is about to publish to a stream. Returns whether that ends the use of the private one.
-pub(crate) fn record_relay(tx: &Transaction<'_>) -> Result<bool> {
+pub fn record_relay(tx: &Transaction<'_>) -> Result<bool> {
     if IS_CLAIMED.load(Ordering::Relaxed) || meta::PRIVATE_STREAM.get(tx)?.as_deref() != Some(IN_USE) {
         return Ok(false);
     }
@@ -40,7 +40,7 @@ pub fn is_only_stream(conn: &Connection) -> Result<bool> {
 }
 
 /// Returns when the database last published to the private stream, if another relay has had it since.
-pub(crate) fn used_until(conn: &Connection) -> Result<Option<String>> {
+pub fn used_until(conn: &Connection) -> Result<Option<String>> {
     Ok(meta::PRIVATE_STREAM.get(conn)?.and_then(|mark| mark.strip_prefix("until ").map(String::from)))
 }
 

@@ -60,7 +60,7 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
 /// Takes what `replaced` knows about the stream, for a backup that has got all its events. Call [`mark_as_backup`]
 /// afterwards, so that the reconciliation looks only for later events.
 #[cfg(feature = "daemon")]
-pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     let keys = [meta::BACKUP, meta::RECONCILED_UP_TO, meta::STREAM, meta::PRIVATE_STREAM];
     let families = [
         meta::RESYNC_DUE.prefix(),
@@ -78,7 +78,7 @@ pub(crate) fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Resu
 /// Returns whether this is a backup that has not been reconciled. Its pending events may be in the stream or in flight.
 ///
 /// A relay without a stream has nothing to reconcile with. The mark stays, and applies again if a stream is added.
-pub(crate) fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
+pub fn is_unreconciled_backup(conn: &Connection) -> Result<bool> {
     Ok(is_marked(conn)? && !meta::WEBHOOKS_ONLY.exists(conn)?)
 }
 
@@ -370,7 +370,7 @@ impl Reconciliation {
 
 /// Records that counters with this sum were taken over from another outbox. If a reconciliation has come first and has
 /// found no higher ones, it has only seen that outbox's events, and no resync is due.
-pub(crate) fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versions: i64) -> Result<()> {
+pub fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versions: i64) -> Result<()> {
     const SETTLE: &str = "DELETE FROM outboxd_meta WHERE key = ?1 || ?2
         AND ?3 >= (SELECT total(version) FROM outboxd_versions WHERE aggregate_type = ?2)";
     let total = meta::ADOPTED_VERSIONS.of(aggregate_type).add(tx, versions)?;
@@ -378,7 +378,7 @@ pub(crate) fn record_adoption(tx: &Transaction<'_>, aggregate_type: &str, versio
 }
 
 /// Returns the value of [`meta::RECONCILED_UP_TO`], or zeros.
-pub(crate) fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
+pub fn reconciled_up_to(conn: &Connection) -> Result<(u64, Millis)> {
     let stored = meta::RECONCILED_UP_TO.get(conn)?;
     let parts = stored.as_deref().and_then(|text| text.split_once(' '));
     Ok(parts.and_then(|(seq, at)| Some((seq.parse().ok()?, at.parse().ok()?))).unwrap_or_default())
@@ -399,7 +399,7 @@ fn mark_in_doubt(tx: &Transaction<'_>, created: &str, (seq, stream_seq, subject)
 }
 
 /// Raises the versions in the example's table to their counters.
-pub(crate) fn advance_assets(tx: &Transaction<'_>) -> Result<()> {
+pub fn advance_assets(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "UPDATE assets SET version = v.version FROM outboxd_versions AS v
         WHERE v.aggregate_type = 'asset' AND v.aggregate_id = asset_id AND v.version > assets.version";
     // An error means that `assets` is the application's own table.
@@ -410,7 +410,7 @@ pub(crate) fn advance_assets(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Ensures that the next event gets a `seq` above `highest`.
-pub(crate) fn advance_seq(tx: &Transaction<'_>, highest: Seq) -> Result<()> {
+pub fn advance_seq(tx: &Transaction<'_>, highest: Seq) -> Result<()> {
     const CREATE: &str = "INSERT INTO sqlite_sequence (name, seq) SELECT 'outbox_events', 0
         WHERE NOT EXISTS (SELECT 1 FROM sqlite_sequence WHERE name = 'outbox_events')";
     const ADVANCE: &str = "UPDATE sqlite_sequence SET seq = max(seq, ?1) WHERE name = 'outbox_events'";

@@ -24,7 +24,7 @@ const CLOCK_SKEW: Millis = 600_000;
 
 /// The stream's newest event at the last reconciliation. Any older row may have been published.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Repeats {
+pub struct Repeats {
     /// Its sequence, which serves as a replay number that no earlier outbox has used for the same event. Zero if there
     /// was no reconciliation.
     stream_seq: u64,
@@ -32,19 +32,13 @@ pub(crate) struct Repeats {
 }
 
 impl Repeats {
-    pub(crate) fn read(conn: &Connection) -> Result<Self> {
+    pub fn read(conn: &Connection) -> Result<Self> {
         let (stream_seq, stored_at) = reconcile::reconciled_up_to(conn)?;
         Ok(Self { stream_seq, stored_at })
     }
 
     /// Returns where the stream has the event, if a reconciliation has found it there and its version is still free.
-    pub(crate) fn find_stored(
-        self,
-        conn: &Connection,
-        event_id: &str,
-        kind: &str,
-        id: &str,
-    ) -> Result<Option<StoredId>> {
+    pub fn find_stored(self, conn: &Connection, event_id: &str, kind: &str, id: &str) -> Result<Option<StoredId>> {
         const IS_TAKEN: &str =
             "SELECT 1 FROM outbox_events WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND aggregate_version = ?3";
         if self.stream_seq == 0 {
@@ -56,7 +50,7 @@ impl Repeats {
     }
 
     /// Gives a new event a message id of its own, if its row is from before the reconciliation.
-    pub(crate) fn mark_if_older(self, tx: &Transaction<'_>, event_id: &str, created_at: Millis) -> Result<()> {
+    pub fn mark_if_older(self, tx: &Transaction<'_>, event_id: &str, created_at: Millis) -> Result<()> {
         if self.may_include(created_at) { self.mark(tx, event_id) } else { Ok(()) }
     }
 
@@ -93,7 +87,7 @@ impl Repeats {
 }
 
 /// Returns whether the database was restored, and the lost one may have emitted for an inbound event of this time.
-pub(crate) fn may_precede_restore(conn: &Connection, occurred_at: Option<Millis>) -> Result<bool> {
+pub fn may_precede_restore(conn: &Connection, occurred_at: Option<Millis>) -> Result<bool> {
     if reconcile::is_unreconciled_backup(conn)? {
         return Ok(true);
     }
@@ -103,7 +97,7 @@ pub(crate) fn may_precede_restore(conn: &Connection, occurred_at: Option<Millis>
 
 /// Gives the events after `after` message ids of their own. A handler has emitted them for a message that it may
 /// have applied before, so the stream may have the same ids with other times and versions.
-pub(crate) fn mark_emitted_again(tx: &Transaction<'_>, after: Seq, now: Millis) -> Result<()> {
+pub fn mark_emitted_again(tx: &Transaction<'_>, after: Seq, now: Millis) -> Result<()> {
     const SQL: &str = "SELECT event_id FROM outbox_events WHERE seq > ?1";
     // The counter of replays was restored too, but no earlier restore had the same time.
     let number = (now / 1_000).max(1);

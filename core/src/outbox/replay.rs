@@ -25,15 +25,17 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{self, sql_seq};
 
 /// The condition for [`ERASED_PAYLOAD`](crate::event::ERASED_PAYLOAD). The length is checked first, because that does not read a long payload.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! is_erased {
     () => {
         r#"CASE WHEN octet_length(payload_json) <= 40 THEN payload_json IS '{"outboxd":"erased"}' ELSE 0 END"#
     };
 }
-pub(crate) use is_erased;
+pub use is_erased;
 
 /// Why an emptied row is not sent again.
-pub(crate) const WAS_ERASED: &str = "its payload was erased";
+pub const WAS_ERASED: &str = "its payload was erased";
 
 /// The columns of an event that identify its message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,7 +146,7 @@ fn read(
 }
 
 /// Returns the newest event of any status, without its payload.
-pub(crate) fn newest(conn: &Connection) -> Result<Option<OutboxRecord>> {
+pub fn newest(conn: &Connection) -> Result<Option<OutboxRecord>> {
     let sql = format!("SELECT {COLUMNS} FROM outbox_events ORDER BY seq DESC LIMIT 1");
     conn.fetch_optional(&sql, [], read_record).step("read the newest event")
 }
@@ -295,7 +297,7 @@ pub fn repair(tx: &Transaction<'_>, actor: &str, rows: &[MissingEvent]) -> Resul
 }
 
 /// Makes an event pending under a new message ID, whatever its status, because its payload has changed.
-pub(crate) fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+pub fn publish_anew(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     let event_id = status::reset(tx, seq)?;
     lost_locations::forget(tx, &event_id)?;
     mark_in_doubt(tx, &event_id, meta::REPLAYS.add(tx, 1)?, SKIP_LOOKUP)

@@ -160,8 +160,7 @@ pub fn read_ahead(conn: &Connection, scope: ReadScope, after: Seq) -> Result<Rea
 
 /// Reads up to `limit` events of any status after `after`, in commit order, and returns whether there may be more.
 /// Stops once [`limits::WEBHOOK_READ_BYTES`] is reached.
-#[expect(clippy::vec_box, reason = "each event moves on by itself, in its box")]
-pub(crate) fn read_after(conn: &Connection, after: Seq, limit: usize) -> Result<(Vec<Box<PendingEvent>>, bool)> {
+pub fn read_after(conn: &Connection, after: Seq, limit: usize) -> Result<(Vec<Box<PendingEvent>>, bool)> {
     const STEP: &str = "read events";
     let sql = format!("SELECT {} FROM outbox_events e WHERE e.seq > ?1 ORDER BY e.seq", columns(false));
     let mut statement = conn.prepare_cached(&sql).step(STEP)?;
@@ -193,7 +192,7 @@ pub fn read_event_by_id(conn: &Connection, id: &str) -> Result<Box<PendingEvent>
 }
 
 /// Reads one event of any status.
-pub(crate) fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
+pub fn read_event(conn: &Connection, seq: Seq) -> Result<Option<Box<PendingEvent>>> {
     static SQL: LazyLock<String> =
         LazyLock::new(|| format!("SELECT {} FROM outbox_events e WHERE e.seq = ?1", columns(false)));
     conn.fetch_optional(&SQL, [seq], |row| Ok(read_pending_row(conn, row, &mut PayloadBuffer::default())?.event))
@@ -224,11 +223,7 @@ pub fn read_rows(conn: &Connection, seqs: &[Seq], bytes: usize) -> Result<Vec<Ro
 }
 
 /// Returns the `seq` of the first `limit` pending rows of each aggregate.
-pub(crate) fn reload_aggregates(
-    conn: &Connection,
-    keys: &[AggregateKey],
-    limit: usize,
-) -> Result<Vec<ReloadedAggregate>> {
+pub fn reload_aggregates(conn: &Connection, keys: &[AggregateKey], limit: usize) -> Result<Vec<ReloadedAggregate>> {
     const PENDING: &str = "SELECT seq FROM outbox_events
         WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND status = 'pending' ORDER BY seq LIMIT ?3";
     const FAILED: &str = "SELECT min(seq) FROM outbox_events INDEXED BY outboxd_failed
@@ -283,32 +278,32 @@ pub fn read_key(conn: &Connection, seq: Seq) -> Result<Option<AggregateKey>> {
 }
 
 /// Reads an aggregate's type from `column` and its ID from the next column.
-pub(crate) fn key(row: &Row<'_>, column: usize) -> rusqlite::Result<AggregateKey> {
+pub fn key(row: &Row<'_>, column: usize) -> rusqlite::Result<AggregateKey> {
     Ok(AggregateKey::new(&text(row, column)?, &text(row, column + 1)?))
 }
 
 /// Parses a text column as a time. Returns `None` for any other value.
-pub(crate) fn timestamp(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
+pub fn timestamp(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<Millis>> {
     row.get_ref(column).map(|value| value.as_str().ok().and_then(time::parse))
 }
 
 /// Reads an integer column. Returns `None` for any other type.
-pub(crate) fn integer(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
+pub fn integer(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<i64>> {
     row.get_ref(column).map(|value| value.as_i64().ok())
 }
 
 /// The raw bytes of a text column, for binding as a parameter. Invalid UTF-8 is displayed with replacement characters,
 /// so the text that an operator copies from a list can differ from the stored value.
-pub(crate) struct StoredText(Vec<u8>);
+pub struct StoredText(Vec<u8>);
 
 impl StoredText {
     /// Finds the stored event ID that is displayed as `shown`.
-    pub(crate) fn event_id(conn: &Connection, shown: &str) -> rusqlite::Result<Self> {
+    pub fn event_id(conn: &Connection, shown: &str) -> rusqlite::Result<Self> {
         Self::find(conn, "SELECT event_id FROM outbox_events WHERE event_id >= ?1 ORDER BY 1", None, shown)
     }
 
     /// Finds the stored aggregate type and ID that are displayed as `kind` and `id`.
-    pub(crate) fn aggregate(conn: &Connection, kind: &str, id: &str) -> rusqlite::Result<[Self; 2]> {
+    pub fn aggregate(conn: &Connection, kind: &str, id: &str) -> rusqlite::Result<[Self; 2]> {
         const KINDS: &str = "SELECT DISTINCT aggregate_type FROM outbox_events WHERE aggregate_type >= ?1 ORDER BY 1";
         const IDS: &str = "SELECT DISTINCT aggregate_id FROM outbox_events
             WHERE aggregate_id >= ?1 AND aggregate_type = ?2 ORDER BY 1";
@@ -384,7 +379,7 @@ impl PayloadBuffer {
 ///
 /// Only a valid time after `created_at` delays an event. Otherwise it is due without consulting the clock. Parsed times
 /// are compared, because times with UTC offsets do not sort as text.
-pub(crate) fn due_at(available_at: &str, created_at: &str) -> Option<Millis> {
+pub fn due_at(available_at: &str, created_at: &str) -> Option<Millis> {
     let is_later = |due: &Millis| time::parse(created_at).is_none_or(|created| *due > created);
     if available_at == created_at { None } else { time::parse(available_at).filter(is_later) }
 }

@@ -80,7 +80,7 @@ pub(super) fn publish_found(
 }
 
 /// The row gets no stream sequence, so that it is not verified against a message that has another version or source.
-pub(crate) fn publish_carried_over(
+pub fn publish_carried_over(
     tx: &Transaction<'_>,
     (event_id, version): (&str, i64),
     stream: &dyn ToSql,
@@ -112,7 +112,7 @@ pub fn publish_delivered(tx: &Transaction<'_>, after: Seq, last: Seq, now: Milli
 }
 
 /// Marks one event that every webhook is done with. Returns whether it became published.
-pub(crate) fn publish_summary(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Result<bool> {
+pub fn publish_summary(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Result<bool> {
     const SQL: &str = "UPDATE outbox_events
         SET status = 'published', published_at = ?2, stream = ?3, last_error = NULL, failing_since = NULL,
             attempt_count = min(attempt_count, 9223372036854775806) + 1
@@ -121,15 +121,15 @@ pub(crate) fn publish_summary(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Re
 }
 
 /// The deliveries of an event that a webhook is owed, or that has failed at one.
-pub(crate) struct OpenDeliveries {
-    pub(crate) is_owed: bool,
-    pub(crate) blocks: bool,
-    pub(crate) attempts: i64,
-    pub(crate) last_error: Option<String>,
+pub struct OpenDeliveries {
+    pub is_owed: bool,
+    pub blocks: bool,
+    pub attempts: i64,
+    pub last_error: Option<String>,
 }
 
 /// A row that a stream has published or rejected keeps that status.
-pub(crate) fn reopen_summary(tx: &Transaction<'_>, seq: Seq, open: &OpenDeliveries) -> Result<()> {
+pub fn reopen_summary(tx: &Transaction<'_>, seq: Seq, open: &OpenDeliveries) -> Result<()> {
     const SQL: &str = "UPDATE outbox_events
         SET status = ?2, stream = iif(?2 = 'failed', ?3, NULL), published_at = NULL, attempt_count = ?4,
             last_error = ?5, holds = ?6
@@ -140,21 +140,21 @@ pub(crate) fn reopen_summary(tx: &Transaction<'_>, seq: Seq, open: &OpenDeliveri
     tx.execute_cached(SQL, values).map(drop).step(SUMMARIZE)
 }
 
-pub(crate) fn finish_erased(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+pub fn finish_erased(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
     const SQL: &str = "UPDATE outbox_events SET status = 'published', published_at = datetime('now', 'subsec')
         WHERE seq = ?1 AND status <> 'published'";
     tx.execute_cached(SQL, [seq]).map(drop).step("mark an erased event as finished")
 }
 
 /// The event is due immediately, with no attempts counted.
-pub(crate) fn retry(tx: &Transaction<'_>, event_id: &dyn ToSql) -> Result<()> {
+pub fn retry(tx: &Transaction<'_>, event_id: &dyn ToSql) -> Result<()> {
     const SQL: &str = "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,
         failing_since = NULL, last_error = NULL, holds = 1 WHERE event_id = ?1";
     tx.execute_cached(SQL, [event_id]).map(drop).step(REOPEN)
 }
 
 /// Resets every event that has failed only at a webhook.
-pub(crate) fn retry_summaries(tx: &Transaction<'_>) -> Result<()> {
+pub fn retry_summaries(tx: &Transaction<'_>) -> Result<()> {
     const SQL: &str = "UPDATE outbox_events INDEXED BY outboxd_failed
         SET status = 'pending', stream = NULL, attempt_count = 0, last_error = NULL, holds = 1
         WHERE status = 'failed' AND stream = ?1";

@@ -14,7 +14,7 @@ use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-pub(crate) const STORED_IDS: Family<Cache<StoredId>> = meta::STORED_ID.typed();
+pub const STORED_IDS: Family<Cache<StoredId>> = meta::STORED_ID.typed();
 
 /// How long the ids are kept after the last was recorded.
 const RETENTION: Millis = 30 * 86_400_000;
@@ -26,10 +26,10 @@ const STEP: &str = "record which events the stream has";
 
 /// Where the stream has an event.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct StoredId {
+pub struct StoredId {
     /// A hash of the aggregate, which distinguishes another event with the same id from a repeat.
     aggregate: u64,
-    pub(crate) version: i64,
+    pub version: i64,
     stream: String,
     stream_seq: u64,
     stored_at: Millis,
@@ -58,13 +58,13 @@ impl StoredId {
     }
 
     /// Marks the event as published, provided that it has the version of the stored one.
-    pub(crate) fn mark_published(&self, tx: &Transaction<'_>, event_id: &str) -> Result<()> {
+    pub fn mark_published(&self, tx: &Transaction<'_>, event_id: &str) -> Result<()> {
         status::publish_found(tx, (event_id, self.version), (&self.stream, self.stream_seq), self.stored_at)
     }
 }
 
 /// Deletes some of the ids, once they have expired. The key with the time goes last.
-pub(crate) fn expire(tx: &Transaction<'_>, now: Millis) -> Result<()> {
+pub fn expire(tx: &Transaction<'_>, now: Millis) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_meta WHERE key IN (
         SELECT key FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff' ORDER BY key DESC LIMIT ?2)";
     if meta::STORED_IDS_AT.get(tx)?.is_some_and(|at| at < now - RETENTION) {

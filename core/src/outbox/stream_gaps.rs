@@ -29,7 +29,7 @@ pub fn retains_all_events(conn: &Connection) -> Result<bool> {
 
 /// Returns whether events of a captured table have gone only to webhooks. No gap is recorded while the relay has no
 /// stream, or if an earlier release has added the stream.
-pub(crate) fn has_unrecorded_gap(conn: &Connection, aggregate_type: &str) -> Result<bool> {
+pub fn has_unrecorded_gap(conn: &Connection, aggregate_type: &str) -> Result<bool> {
     const LATEST_EVENT: &str = "SELECT 1 FROM outbox_events e CROSS JOIN outboxd_versions v
         WHERE e.aggregate_type = ?1 AND e.stream = ?2 AND e.event_type <> ?1 || '.deleted'
             AND v.aggregate_type = ?1 AND v.aggregate_id = e.aggregate_id AND v.version = e.aggregate_version";

@@ -36,13 +36,13 @@ pub fn next(tx: &Connection, aggregate_type: &str, aggregate_id: &str) -> Result
 }
 
 /// Like [`next`], with statements that stay prepared for the many events of one transaction.
-pub(crate) struct Allocator<'a> {
+pub struct Allocator<'a> {
     last: CachedStatement<'a>,
     set: CachedStatement<'a>,
 }
 
 impl<'a> Allocator<'a> {
-    pub(crate) fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
+    pub fn new(tx: &'a Transaction<'_>) -> rusqlite::Result<Self> {
         const LAST: &str = "SELECT max(
             coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2 AND version < ?3), 0),
             coalesce((SELECT max(aggregate_version) FROM outbox_events
@@ -50,20 +50,20 @@ impl<'a> Allocator<'a> {
         Ok(Self { last: tx.prepare_cached(LAST)?, set: tx.prepare_cached(SET)? })
     }
 
-    pub(crate) fn next(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
+    pub fn next(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
         let version = self.peek(aggregate_type, id)?;
         self.set(aggregate_type, id, version)?;
         Ok(version)
     }
 
     /// Returns the next version without allocating it.
-    pub(crate) fn peek(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
+    pub fn peek(&mut self, aggregate_type: &str, id: &impl ToSql) -> rusqlite::Result<i64> {
         let aggregate = (aggregate_type, id, limits::MAX_VERSION, limits::MAX_FOLLOWED_VERSION);
         let last: i64 = self.last.query_row(aggregate, |row| row.get(0))?;
         Ok(last + 1)
     }
 
-    pub(crate) fn set(&mut self, aggregate_type: &str, id: &impl ToSql, version: i64) -> rusqlite::Result<()> {
+    pub fn set(&mut self, aggregate_type: &str, id: &impl ToSql, version: i64) -> rusqlite::Result<()> {
         self.set.execute((aggregate_type, id, version)).map(drop)
     }
 }
@@ -77,12 +77,7 @@ pub(super) fn next_after_counter(tx: &Transaction<'_>, aggregate: &AggregateKey)
 }
 
 /// Raises a counter to `version`. Returns whether it was lower, or did not exist.
-pub(crate) fn raise(
-    tx: &Transaction<'_>,
-    aggregate_type: impl ToSql,
-    id: impl ToSql,
-    version: impl ToSql,
-) -> Result<bool> {
+pub fn raise(tx: &Transaction<'_>, aggregate_type: impl ToSql, id: impl ToSql, version: impl ToSql) -> Result<bool> {
     const SQL: &str = "INSERT INTO outboxd_versions (aggregate_type, aggregate_id, version) VALUES (?1, ?2, ?3)
         ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET version = excluded.version
         WHERE version < excluded.version";
@@ -90,7 +85,7 @@ pub(crate) fn raise(
 }
 
 /// Raises an aggregate's version counter to the versions of its events and to `at_least`, and returns it.
-pub(crate) fn secure(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i64) -> Result<i64> {
+pub fn secure(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i64) -> Result<i64> {
     const HIGHEST: &str = "SELECT max(?3,
         coalesce((SELECT version FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2), 0),
         coalesce((SELECT max(aggregate_version) FROM outbox_events
@@ -106,50 +101,50 @@ pub(crate) fn secure(tx: &Transaction<'_>, aggregate: &AggregateKey, at_least: i
 }
 
 /// Returns the number of aggregates of a type that have had an event.
-pub(crate) fn count(conn: &Connection, aggregate_type: &str) -> Result<i64> {
+pub fn count(conn: &Connection, aggregate_type: &str) -> Result<i64> {
     const SQL: &str = "SELECT count(*) FROM outboxd_versions WHERE aggregate_type = ?1";
     conn.fetch_one(SQL, [aggregate_type], |row| row.get(0)).step(READ)
 }
 
 /// Returns whether any aggregate of a type has had an event.
-pub(crate) fn exist(conn: &Connection, aggregate_type: &str) -> Result<bool> {
+pub fn exist(conn: &Connection, aggregate_type: &str) -> Result<bool> {
     conn.exists("SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(READ)
 }
 
 /// Returns whether an aggregate has had an event.
-pub(crate) fn has_counter(conn: &Connection, aggregate_type: &str, id: &OwnedValue) -> Result<bool> {
+pub fn has_counter(conn: &Connection, aggregate_type: &str, id: &OwnedValue) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_versions WHERE aggregate_type = ?1 AND aggregate_id = ?2";
     conn.exists(SQL, (aggregate_type, id)).step(READ)
 }
 
 /// Deletes the counters of a type, whose versions then begin at 1 again.
-pub(crate) fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+pub fn forget(tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_versions WHERE aggregate_type = ?1", [aggregate_type]).step(STEP).map(drop)
 }
 
 /// Some counters of one aggregate type, each an id with its version.
 #[derive(Debug)]
-pub(crate) struct VersionCounters(Vec<(OwnedValue, i64)>);
+pub struct VersionCounters(Vec<(OwnedValue, i64)>);
 
 impl VersionCounters {
     /// Reads the next page of the counters of a type.
-    pub(crate) fn read(conn: &Connection, aggregate_type: &str, after: Option<&OwnedValue>) -> Result<Self> {
+    pub fn read(conn: &Connection, aggregate_type: &str, after: Option<&OwnedValue>) -> Result<Self> {
         const SQL: &str = "SELECT aggregate_id, version FROM outboxd_versions
             WHERE aggregate_type = ?1 AND aggregate_id > coalesce(?2, '') ORDER BY aggregate_id LIMIT 5000";
         let counter = |row: &rusqlite::Row<'_>| Ok((OwnedValue::from(row.get_ref(0)?), row.get(1)?));
         conn.fetch_all(SQL, (aggregate_type, after), counter).map(Self).step(READ)
     }
 
-    pub(crate) fn last_id(&self) -> Option<&OwnedValue> {
+    pub fn last_id(&self) -> Option<&OwnedValue> {
         self.0.last().map(|(id, _)| id)
     }
 
-    pub(crate) fn total(&self) -> i64 {
+    pub fn total(&self) -> i64 {
         self.0.iter().fold(0, |total: i64, (_, version)| total.saturating_add(*version))
     }
 
     /// Raises the counters of another database to these.
-    pub(crate) fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    pub fn write(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         for (id, version) in &self.0 {
             raise(tx, aggregate_type, id, version)?;
         }

@@ -22,7 +22,7 @@ pub(crate) use os::{WriteWatch, is_open_for_writing, is_written_by, is_written_b
 pub(crate) use os::{current_path, file_system, group_list, is_mounted_file};
 
 /// Whether one file can carry an `flock` and a POSIX record lock that do not conflict. On macOS they do.
-pub(crate) const LOCK_KINDS_ARE_INDEPENDENT: bool = !cfg!(target_os = "macos");
+pub const LOCK_KINDS_ARE_INDEPENDENT: bool = !cfg!(target_os = "macos");
 
 /// Whether any user can find out that a file [is open for writing](is_open_for_writing).
 pub(crate) const HAS_LEASES: bool = !cfg!(target_os = "macos");

@@ -7,29 +7,29 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
 /// The prefix of the names of the triggers of inline captures.
-pub(crate) const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
+pub const CAPTURE_TRIGGER_PREFIX: &str = "outboxd_capture_";
 
 /// The prefix of the names of the triggers that write to the change log of an external capture.
-pub(crate) const LOG_TRIGGER_PREFIX: &str = "outboxd_log_";
+pub const LOG_TRIGGER_PREFIX: &str = "outboxd_log_";
 
 /// The kind of the no-op trigger that lists all columns. RENAME COLUMN rewrites the list and DROP COLUMN ignores it, so
 /// the list shows which columns were renamed or dropped. The trigger's body holds a copy of the capture's record, in
 /// case a tool drops `outboxd_captures`.
-pub(crate) const TRACKER: &str = "columns";
+pub const TRACKER: &str = "columns";
 
 /// The aggregate type of the two events that enclose a resync. No captured table has it by default, because the prefix
 /// `outboxd_` is reserved for outboxd's own tables.
-pub(crate) const MARKER_TYPE: &str = "outboxd_resync";
-pub(crate) const STARTED: &str = "outboxd_resync.started";
-pub(crate) const FINISHED: &str = "outboxd_resync.finished";
+pub const MARKER_TYPE: &str = "outboxd_resync";
+pub const STARTED: &str = "outboxd_resync.started";
+pub const FINISHED: &str = "outboxd_resync.finished";
 
 /// Returns whether a table belongs to outboxd, and is therefore neither captured nor copied.
-pub(crate) fn is_outboxd_table(lowercase_name: &str) -> bool {
+pub fn is_outboxd_table(lowercase_name: &str) -> bool {
     lowercase_name.starts_with("outboxd_") || ddl::objects().any(|object| object.name == lowercase_name)
 }
 
 /// Returns whether a trigger of an inline capture writes events for the changes that the inbox makes.
-pub(crate) fn captures_inbound(trigger: &str, sql: &str) -> bool {
+pub fn captures_inbound(trigger: &str, sql: &str) -> bool {
     let is_tracker = trigger.starts_with(&format!("{CAPTURE_TRIGGER_PREFIX}{TRACKER}_"));
     !is_tracker && !sql.contains(&format!("key = '{}'", meta::INBOX_APPLIES.name()))
 }

@@ -62,13 +62,13 @@ impl SchemaObject {
     }
 
     /// Returns whether the stored SQL is this view as earlier releases created it.
-    pub(crate) fn is_earlier_view(&self, stored: &str) -> bool {
+    pub fn is_earlier_view(&self, stored: &str) -> bool {
         self.sql.strip_suffix(recheck_schema!()).is_some_and(|earlier| normalize(stored) == normalize(earlier))
     }
 }
 
 /// Returns whether the stored SQL is our Debezium view, and not the application's own object named `outbox`.
-pub(crate) fn is_debezium_view(stored: &str) -> bool {
+pub fn is_debezium_view(stored: &str) -> bool {
     DEBEZIUM_VIEW.matches(stored) || DEBEZIUM_VIEW.is_earlier_view(stored)
 }
 
@@ -107,7 +107,7 @@ pub const CLASSIC_COLUMNS: [&str; 13] = [
 /// The payload is last, so that reading other columns does not traverse its overflow pages. The CHECK on `status`
 /// avoids IN, because SQLite would build a temporary table for a list of more than two values on every insert and
 /// update.
-pub(crate) const OUTBOX: SchemaObject = table(
+pub const OUTBOX: SchemaObject = table(
     "CREATE TABLE outbox_events (
     event_id          TEXT NOT NULL UNIQUE,
     aggregate_type    TEXT NOT NULL,
@@ -164,7 +164,7 @@ pub const ASSET_VERSIONS: SchemaObject = table(
 );
 
 /// Responses to requests that carried an `Idempotency-Key`. Created on first use.
-pub(crate) const IDEMPOTENCY: SchemaObject = table(
+pub const IDEMPOTENCY: SchemaObject = table(
     "CREATE TABLE outboxd_idempotency (
     id      INTEGER PRIMARY KEY AUTOINCREMENT,
     key     TEXT NOT NULL UNIQUE,
@@ -175,7 +175,7 @@ pub(crate) const IDEMPOTENCY: SchemaObject = table(
 );
 
 /// The state of an external capture. Created on first use.
-pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
+pub const LOG_TABLES: [SchemaObject; 3] = [
     table(
         "CREATE TABLE outboxd_log_captures (
     id             INTEGER PRIMARY KEY,
@@ -206,7 +206,7 @@ pub(crate) const LOG_TABLES: [SchemaObject; 3] = [
 /// - `stale` is the backlog. An entry is one document if `search` is -1, and otherwise the documents after `document` that
 ///   have made this search.
 /// - `faults` has the documents that cannot be computed.
-pub(crate) const QUERY_STATE: [SchemaObject; 5] = [
+pub const QUERY_STATE: [SchemaObject; 5] = [
     table(
         "CREATE TABLE outboxd_query_reads (
     capture  INTEGER NOT NULL,
@@ -253,7 +253,7 @@ pub(crate) const QUERY_STATE: [SchemaObject; 5] = [
 /// The first has an entry for each of its rows that has been read. The aggregate is set while the row has no event, and
 /// the reason if the row itself is at fault. The second has the ids of the events, each with a hash of its content
 /// unless that was erased, and the time at which its row has left the table.
-pub(crate) const EMIT_STATE: [SchemaObject; 4] = [
+pub const EMIT_STATE: [SchemaObject; 4] = [
     table(
         "CREATE TABLE outboxd_emit_rows (
     number    INTEGER PRIMARY KEY,
@@ -279,7 +279,7 @@ pub(crate) const EMIT_STATE: [SchemaObject; 4] = [
 ///
 /// The first has a row for each table of each source, where `label` is the value of the source column. The second has
 /// the last event of each of their rows, and keeps it after the row is deleted.
-pub(crate) const COPY_TABLES: [SchemaObject; 2] = [
+pub const COPY_TABLES: [SchemaObject; 2] = [
     table(
         "CREATE TABLE outboxd_copy_tables (
     id              INTEGER PRIMARY KEY,
@@ -319,7 +319,7 @@ pub(crate) const COPY_TABLES: [SchemaObject; 2] = [
 ];
 
 /// Optional tables. The last two are left over from schema 5, since an upgrade keeps them.
-pub(crate) const OPTIONAL_TABLES: [&str; 15] = [
+pub const OPTIONAL_TABLES: [&str; 15] = [
     IDEMPOTENCY.name,
     ASSET_VERSIONS.name,
     LOG_TABLES[0].name,
@@ -534,7 +534,7 @@ END",
 ///
 /// The content of a pending row cannot change either. The relay may already have read it, and would publish the old
 /// content.
-pub(crate) const GUARD_UPDATE: SchemaObject = trigger(
+pub const GUARD_UPDATE: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_guard_update BEFORE UPDATE OF seq, event_id, aggregate_type, aggregate_id,
     aggregate_version, event_type, schema_version, payload_json, headers_json ON outbox_events
 BEGIN

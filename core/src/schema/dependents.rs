@@ -40,7 +40,7 @@ pub struct Dependents {
 const STEP: &str = "find the objects that depend on the outbox";
 
 /// Finds the application's objects that refer to `outbox_events`.
-pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
+pub fn find(conn: &Connection) -> Result<Dependents> {
     const KEYS: &str = "SELECT m.name, f.\"from\", f.\"to\" FROM sqlite_master m, pragma_foreign_key_list(m.name) f
         WHERE m.type = 'table' AND lower(f.\"table\") = 'outbox_events' AND lower(m.name) <> 'outbox_events'";
     let mut found = Dependents::default();
@@ -63,7 +63,7 @@ pub(crate) fn find(conn: &Connection) -> Result<Dependents> {
 type StoredObject = (String, String, String, String);
 
 /// Returns the schema objects that are not ours.
-pub(crate) fn application_objects(conn: &Connection) -> Result<Vec<StoredObject>> {
+pub fn application_objects(conn: &Connection) -> Result<Vec<StoredObject>> {
     const SQL: &str = "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
     let mut objects: Vec<StoredObject> = conn.fetch_all(SQL, [], |r| r.try_into()).step(STEP)?;
     // A view named `outbox` may be the application's own.
@@ -72,7 +72,7 @@ pub(crate) fn application_objects(conn: &Connection) -> Result<Vec<StoredObject>
 }
 
 /// Returns whether the name belongs to one of our objects, including the classic index.
-pub(crate) fn is_ours(name: &str) -> bool {
+pub fn is_ours(name: &str) -> bool {
     let on_demand = [&ddl::DEBEZIUM_INSERT, &ddl::DEBEZIUM_DELETE];
     name.starts_with(crate::schema::captures::CAPTURE_TRIGGER_PREFIX)
         || ddl::OPTIONAL_TABLES.contains(&name)
@@ -84,7 +84,7 @@ pub(crate) type ProbeResults = BTreeMap<String, std::result::Result<i64, String>
 
 /// Compiles a query on every view and each kind of write to every table with triggers, without running them. Also
 /// counts foreign key violations.
-pub(crate) fn probe(conn: &Connection, dependents: &Dependents) -> Result<ProbeResults> {
+pub fn probe(conn: &Connection, dependents: &Dependents) -> Result<ProbeResults> {
     let mut results = ProbeResults::new();
     let names = |sql| conn.fetch_all(sql, [], |r| r.get::<_, String>(0)).step(STEP);
     let mut compile = |what: String, sql: &str| {
@@ -111,7 +111,7 @@ pub(crate) fn probe(conn: &Connection, dependents: &Dependents) -> Result<ProbeR
 }
 
 /// Returns an error if a probe that succeeded before fails afterwards.
-pub(crate) fn check_regressions(before: &ProbeResults, after: &ProbeResults) -> Result<()> {
+pub fn check_regressions(before: &ProbeResults, after: &ProbeResults) -> Result<()> {
     let mut broken = Vec::new();
     for (what, old) in before {
         match (old, after.get(what)) {
@@ -131,13 +131,13 @@ pub(crate) fn check_regressions(before: &ProbeResults, after: &ProbeResults) -> 
 }
 
 /// Counts the rows of every table that references the outbox.
-pub(crate) fn row_counts(conn: &Connection, dependents: &Dependents) -> Result<BTreeMap<String, i64>> {
+pub fn row_counts(conn: &Connection, dependents: &Dependents) -> Result<BTreeMap<String, i64>> {
     let count = |table: &str| conn.query_row(&format!("SELECT count(*) FROM {}", quote(table)), [], |r| r.get(0));
     dependents.references.iter().map(|r| Ok((r.table.clone(), count(&r.table).step(STEP)?))).collect()
 }
 
 /// Recreates the application's indexes and triggers on the outbox.
-pub(crate) fn recreate(conn: &Connection, dependents: &Dependents) -> Result<()> {
+pub fn recreate(conn: &Connection, dependents: &Dependents) -> Result<()> {
     for (name, sql) in dependents.indexes.iter().chain(&dependents.triggers) {
         conn.execute_batch(sql)
             .map_err(|e| StoreError::Refused(format!("cannot recreate {name}, so nothing was changed: {e}")))?;
@@ -147,7 +147,7 @@ pub(crate) fn recreate(conn: &Connection, dependents: &Dependents) -> Result<()>
 
 /// Adds `event_id` to foreign keys that omit the parent column. They referred to the old primary key, and would
 /// otherwise refer to `seq`.
-pub(crate) fn add_parent_columns(conn: &Connection, dependents: &Dependents) -> Result<()> {
+pub fn add_parent_columns(conn: &Connection, dependents: &Dependents) -> Result<()> {
     const STEP: &str = "update the foreign keys that reference the outbox";
     let implicit: Vec<&str> =
         dependents.references.iter().filter(|r| r.parent_column.is_none()).map(|r| r.table.as_str()).collect();
@@ -167,7 +167,7 @@ pub(crate) fn add_parent_columns(conn: &Connection, dependents: &Dependents) -> 
 
 /// Returns the definitions of the application's extra columns, each with a trailing comma, and the old table's
 /// constraints, each with a leading comma.
-pub(crate) fn extra_definitions(conn: &Connection, columns: &[String]) -> Result<(String, String)> {
+pub fn extra_definitions(conn: &Connection, columns: &[String]) -> Result<(String, String)> {
     const SQL: &str = "SELECT type, \"notnull\", dflt_value FROM pragma_table_xinfo('outbox_events') WHERE name = ?1";
     let mut text = String::new();
     for column in columns {

@@ -52,7 +52,7 @@ pub fn script() -> String {
 }
 
 /// Returns whether `outboxd_emit` is a table, and neither missing nor the view.
-pub(crate) fn exists(conn: &Connection) -> Result<bool> {
+pub fn exists(conn: &Connection) -> Result<bool> {
     Ok(stored_sql(conn, NAME)?.is_some_and(|(kind, _)| kind == "table"))
 }
 

@@ -30,7 +30,7 @@ const PRISMA: &str = "Prisma";
 
 impl MigrationTool {
     /// Returns true if the advice lists our tables by name, so that it must be updated when a table is added.
-    pub(crate) fn lists_tables(&self) -> bool {
+    pub fn lists_tables(&self) -> bool {
         self.name == PRISMA
     }
 }

@@ -7,7 +7,7 @@
 
 pub mod captures;
 pub mod ddl;
-pub(crate) mod dependents;
+pub mod dependents;
 pub mod emit_table;
 pub mod frameworks;
 pub mod meta;
@@ -125,7 +125,7 @@ pub fn ensure_meta(tx: &Transaction<'_>, source: &str) -> Result<()> {
 }
 
 /// Writes the initial rows of `outboxd_meta`. `origin` is the command that created our tables: `init` or `migrate`.
-pub(crate) fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Result<()> {
+pub fn write_meta(tx: &Transaction<'_>, source: &str, origin: &str) -> Result<()> {
     const SQL: &str = "INSERT INTO outboxd_meta (key, value) VALUES (?1, ?2) ON CONFLICT (key) DO NOTHING";
     const STEP: &str = "initialize outboxd_meta";
     let source = if source.is_empty() { uuid::Uuid::now_v7().to_string() } else { source.to_owned() };
@@ -188,7 +188,7 @@ pub fn differences(conn: &Connection) -> Result<Vec<String>> {
 
 /// Repairs the [`differences`] that need no change to rows: missing tables and columns, outdated table definitions, and
 /// missing or different indexes, triggers and views. Returns a message for each change.
-pub(crate) fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub fn repair_all(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "repair the schema";
     versions::add_columns(tx)?;
     let mut changes = portable::update_tables(tx)?;
@@ -230,7 +230,7 @@ fn missing_columns(conn: &Connection, object: &ddl::SchemaObject, sql: &str) -> 
 }
 
 /// Returns whether a compatible `processed_events` table exists. Fails if an incompatible one does.
-pub(crate) fn has_processed_table(conn: &Connection) -> Result<bool> {
+pub fn has_processed_table(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::PROCESSED.name).step("read the schema")?;
     if found.is_empty() {
         return Ok(false);
@@ -261,7 +261,7 @@ pub fn create_assets(conn: &Connection) -> Result<bool> {
 ///
 /// # Errors
 /// Returns [`StoreError::UnsupportedTable`] if the application has its own table with that name.
-pub(crate) fn has_assets(conn: &Connection) -> Result<bool> {
+pub fn has_assets(conn: &Connection) -> Result<bool> {
     let found = columns(conn, ddl::ASSETS.name).step("read the schema")?;
     let expected = ["asset_id", "name", "material", "version", "updated_at"];
     if found.is_empty() || expected.iter().all(|c| found.iter().any(|f| f == c)) {
@@ -280,25 +280,25 @@ pub fn cookie(conn: &Connection) -> Result<i64> {
 }
 
 /// Returns the column names of a table or view in order, or an empty list if it does not exist.
-pub(crate) fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+pub fn columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     conn.fetch_all("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid", [table], |r| r.get(0))
 }
 
 /// Returns the type and SQL of a schema object.
-pub(crate) fn stored_sql(conn: &Connection, name: &str) -> Result<Option<(String, String)>> {
+pub fn stored_sql(conn: &Connection, name: &str) -> Result<Option<(String, String)>> {
     const SQL: &str = "SELECT type, coalesce(sql, '') FROM sqlite_master
         WHERE lower(name) = lower(?1) AND type IN ('table', 'view', 'index', 'trigger')";
     conn.fetch_optional(SQL, [name], |r| r.try_into()).step("read the schema")
 }
 
 /// Returns the names of all triggers with the capture prefix, whether or not their capture is recorded.
-pub(crate) fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
+pub fn trigger_names(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM sqlite_master WHERE type = 'trigger' AND name GLOB ?1 ORDER BY name";
     conn.fetch_all(SQL, [format!("{}*", CAPTURE_TRIGGER_PREFIX)], |r| r.get(0)).step("read what is captured")
 }
 
 /// Returns whether any object remains that only outboxd creates.
-pub(crate) fn was_initialized(conn: &Connection) -> Result<bool> {
+pub fn was_initialized(conn: &Connection) -> Result<bool> {
     let exists = |name| stored_sql(conn, name).map(|found| found.is_some());
     let has_view = exists(ddl::EMIT_VIEW.name)? && !emit_table::exists(conn)?;
     Ok(!trigger_names(conn)?.is_empty() || has_view || exists("outboxd_meta")?)

@@ -21,7 +21,7 @@ pub use migration::{STATEMENT_SEPARATOR, migration_script};
 const SEPARATOR: &str = " /* expr */";
 
 /// Inserts a comment after each `DEFAULT` that is directly followed by nested parentheses.
-pub(crate) fn separate_defaults(sql: &str) -> String {
+pub fn separate_defaults(sql: &str) -> String {
     let mut edited = sql.to_owned();
     // In reverse, so that an insertion does not move the remaining offsets.
     for keyword in tokens(sql).iter().rev().filter(|token| token.text.eq_ignore_ascii_case("default")) {
@@ -47,7 +47,7 @@ pub(crate) fn definition(object: &ddl::SchemaObject, stored: &str) -> Option<Str
 }
 
 /// Updates outdated table definitions in place. Returns a message for each table.
-pub(crate) fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub fn update_tables(tx: &Transaction<'_>) -> Result<Vec<String>> {
     const STEP: &str = "update the table definitions";
     const UPDATE: &str = "UPDATE sqlite_master SET sql = ?2 WHERE type = 'table' AND lower(name) = ?1";
     let mut changes = Vec::new();

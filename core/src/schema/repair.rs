@@ -31,7 +31,7 @@ fn has_meta(conn: &Connection) -> Result<bool> {
 }
 
 /// Records that the database has the Debezium view, if it does, so that the view can be restored.
-pub(crate) fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
+pub fn record_debezium(tx: &Transaction<'_>) -> Result<()> {
     let exists = schema::stored_sql(tx, ddl::DEBEZIUM_VIEW.name)?.is_some_and(|(_, sql)| ddl::is_debezium_view(&sql));
     if exists && has_meta(tx)? && !meta::DEBEZIUM_VIEW.exists(tx)? {
         meta::DEBEZIUM_VIEW.set(tx)?;
@@ -68,7 +68,7 @@ pub fn describe(objects: &[&ddl::SchemaObject]) -> String {
 }
 
 /// Creates what is [`missing`], and replaces the slower triggers of an earlier release. Returns a message for each.
-pub(crate) fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
+pub fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let mut changes = Vec::new();
     if let Some(missing) = find_missing(tx)? {
         for object in missing {

@@ -18,7 +18,7 @@ use crate::sqlite::sql_text::normalize;
 
 const STEP: &str = "upgrade the schema";
 
-pub(crate) const SCHEMA_1B53C8F: i64 = 5;
+pub const SCHEMA_1B53C8F: i64 = 5;
 
 pub(crate) const SCHEMA_BC4FD0F: i64 = 1;
 
@@ -26,11 +26,11 @@ pub(crate) const SCHEMA_BC4FD0F: i64 = 1;
 pub(super) const RELEASED: [i64; 2] = [SCHEMA_1B53C8F, SCHEMA_BC4FD0F];
 
 /// A `NOT NULL` column that schema 5 lacks.
-pub(crate) struct AddedColumn {
-    pub(crate) table: &'static str,
-    pub(crate) name: &'static str,
+pub struct AddedColumn {
+    pub table: &'static str,
+    pub name: &'static str,
     pub(crate) sql_type: &'static str,
-    pub(crate) default: &'static str,
+    pub default: &'static str,
 }
 
 const ADDED_COLUMNS: &[AddedColumn] = &[
@@ -40,7 +40,7 @@ const ADDED_COLUMNS: &[AddedColumn] = &[
 ];
 
 /// Returns true for the schema version of an earlier release.
-pub(crate) fn is_released(version: i64) -> bool {
+pub fn is_released(version: i64) -> bool {
     RELEASED.contains(&version)
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn add_columns(tx: &Transaction<'_>) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn missing_columns(conn: &Connection) -> Result<Vec<&'static AddedColumn>> {
+pub fn missing_columns(conn: &Connection) -> Result<Vec<&'static AddedColumn>> {
     let mut missing = Vec::new();
     for added in ADDED_COLUMNS {
         let columns = schema::columns(conn, added.table).step(STEP)?;

@@ -13,7 +13,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
 
-pub(crate) mod resumes;
+pub mod resumes;
 
 /// The value of `outbox_events.stream` in a row whose status summarizes the webhooks. No stream can have this name.
 pub const SUMMARY_MARKER: &str = "<webhooks>";
@@ -51,7 +51,7 @@ pub const DELIVERIES: SchemaObject = table(
 );
 
 /// The tables and their indexes, in creation order.
-pub(crate) static OBJECTS: &[SchemaObject] = &[
+pub static OBJECTS: &[SchemaObject] = &[
     WEBHOOKS,
     DELIVERIES,
     index(
@@ -72,7 +72,7 @@ pub fn exist(conn: &Connection) -> Result<bool> {
 }
 
 /// Returns the objects that this database should have: all of them once it has had the tables, and otherwise none.
-pub(crate) fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
+pub fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
     let was_created = has_table(conn, WEBHOOKS.name)?
         || has_table(conn, DELIVERIES.name)?
         || has_table(conn, "outboxd_meta")? && meta::WEBHOOK_TABLES.exists(conn)?;
@@ -88,7 +88,7 @@ fn has_table(conn: &Connection, name: &str) -> Result<bool> {
 ///
 /// # Errors
 /// Returns [`StoreError::Refused`] if a table was dropped.
-pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
+pub fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
     if expected(conn)?.is_empty() {
         return Ok(false);
     }
@@ -106,7 +106,7 @@ pub(crate) fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
 /// Returns a `seq` after which all events are pending, and as many as possible. Returns `None` if none is pending.
 ///
 /// The table is read only where the index of pending events has a gap, so a large backlog costs little.
-pub(crate) fn start_position(conn: &Connection) -> Result<Option<i64>> {
+pub fn start_position(conn: &Connection) -> Result<Option<i64>> {
     const OLDEST: &str = "SELECT min(seq) FROM outbox_events INDEXED BY idx_outbox_delivery WHERE status = 'pending'";
     const SKIP: &str = "SELECT seq FROM outbox_events INDEXED BY idx_outbox_delivery
         WHERE status = 'pending' AND seq <= ?1 ORDER BY seq DESC LIMIT 1 OFFSET ?2";
@@ -131,7 +131,7 @@ pub(crate) fn start_position(conn: &Connection) -> Result<Option<i64>> {
 }
 
 /// Makes every webhook read the events after `position` again.
-pub(crate) fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
+pub fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
     const POSITIONS: &str = "UPDATE outboxd_webhooks
         SET position = ?1, position_event_id = (SELECT event_id FROM outbox_events WHERE seq = ?1) WHERE position > ?1";
     const ROWS: &str = "DELETE FROM outboxd_webhook_deliveries WHERE seq > ?1";
@@ -142,7 +142,7 @@ pub(crate) fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
 ///
 /// # Errors
 /// Dropped tables are left to `db init`, which tells the operator what was lost. See [`exist_unless_dropped`].
-pub(crate) fn create(tx: &Transaction<'_>) -> Result<bool> {
+pub fn create(tx: &Transaction<'_>) -> Result<bool> {
     let existed = exist_unless_dropped(tx)?;
     for object in OBJECTS {
         if super::stored_sql(tx, object.name)?.is_none() {
@@ -154,7 +154,7 @@ pub(crate) fn create(tx: &Transaction<'_>) -> Result<bool> {
 }
 
 /// Tells the leader that an operator has changed something that affects one webhook, or all if `name` is `None`.
-pub(crate) fn bump_revision(tx: &Transaction<'_>, name: Option<&str>) -> Result<()> {
+pub fn bump_revision(tx: &Transaction<'_>, name: Option<&str>) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_webhooks SET revision = revision + 1 WHERE ?1 IS NULL OR name = ?1";
     if exist(tx)? {
         tx.execute_cached(SQL, [name]).step("notify the webhooks")?;

@@ -2,7 +2,7 @@
 
 /// SQLite's INTEGER and NUMERIC affinities store values alike, so they are one here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Affinity {
+pub enum Affinity {
     Text,
     Numeric,
     Real,
@@ -10,7 +10,7 @@ pub(crate) enum Affinity {
 }
 
 impl Affinity {
-    pub(crate) fn of(declared: &str, is_strict: bool) -> Self {
+    pub fn of(declared: &str, is_strict: bool) -> Self {
         let declared = declared.to_ascii_uppercase();
         let has = |words: &[&str]| words.iter().any(|word| declared.contains(word));
         if has(&["INT"]) {

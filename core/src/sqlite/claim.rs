@@ -20,7 +20,7 @@ use crate::sqlite::descriptors::{self, KeptFile, Reservation};
 use crate::sqlite::error::{Result, StoreError, chain};
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal::MarkedBy;
-pub(crate) use crate::sqlite::orphaned_wal::has_frames;
+pub use crate::sqlite::orphaned_wal::has_frames;
 use crate::sqlite::{orphaned_wal, wal};
 
 /// How long a process that has found us in its way may take to finish closing the file.
@@ -62,17 +62,17 @@ impl FileClaim {
     }
 
     /// Returns the canonical path that the file had when it was claimed.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.reservation.path
     }
 
     /// Returns whether the path still names the claimed file.
-    pub(crate) fn is_in_place(&self) -> bool {
+    pub fn is_in_place(&self) -> bool {
         FileIdentity::from_path(self.path()) == Some(self.reservation.identity)
     }
 
     /// Returns whether another process has the file open.
-    pub(crate) fn is_shared(&self) -> bool {
+    pub fn is_shared(&self) -> bool {
         self.file.clone().is_some_and(|file| LockInspector::from(file).is_connected())
     }
 
@@ -98,7 +98,7 @@ impl FileClaim {
     }
 
     /// Empties the WAL if `conn` can write and no other process has the file open. This saves opening another connection.
-    pub(crate) fn truncate_abandoned_wal(&self, conn: &Connection) {
+    pub fn truncate_abandoned_wal(&self, conn: &Connection) {
         if is_writable(conn) && self.has_abandoned_wal() {
             truncate(conn);
         }
@@ -111,7 +111,7 @@ impl FileClaim {
 
     /// Empties the WAL although another process may have the file open. If that process has a transaction open, the WAL
     /// is only checkpointed. An `existing` connection is used if it can write.
-    pub(crate) fn empty_wal(&self, existing: Option<&Connection>) {
+    pub fn empty_wal(&self, existing: Option<&Connection>) {
         let settings = ConnectionSettings { busy_timeout: Duration::ZERO, autocheckpoint: true };
         let ensure_in_place =
             || if self.is_in_place() { Ok(()) } else { Err(StoreError::Replaced { path: self.path().into() }) };
@@ -129,13 +129,13 @@ impl FileClaim {
         }
     }
 
-    pub(crate) fn wal_state(&self) -> WalState {
+    pub fn wal_state(&self) -> WalState {
         // The process that has the file open deletes the WAL when it closes it.
         let is_settled = !has_frames(self.path()) || self.is_shared() && self.wal_index().header().is_checkpointed();
         if is_settled { WalState::Checkpointed } else { WalState::NeedsCheckpoint }
     }
 
-    pub(crate) fn wal_index(&self) -> LockInspector {
+    pub fn wal_index(&self) -> LockInspector {
         LockInspector::new(&sidecar(self.path(), "-shm"))
     }
 

@@ -88,7 +88,7 @@ pub fn disable_all_checkpoints() {
     NOTHING_IS_CHECKPOINTED.store(true, Ordering::Relaxed);
 }
 
-pub(crate) fn may_checkpoint(path: &Path) -> bool {
+pub fn may_checkpoint(path: &Path) -> bool {
     let files = NEVER_CHECKPOINTED.lock();
     !NOTHING_IS_CHECKPOINTED.load(Ordering::Relaxed)
         && !files
@@ -122,7 +122,7 @@ impl FileIdentity {
         std::fs::metadata(path).ok().map(|metadata| Self::of(&metadata))
     }
 
-    pub(crate) fn of(metadata: &std::fs::Metadata) -> Self {
+    pub fn of(metadata: &std::fs::Metadata) -> Self {
         Self { dev: metadata.dev(), ino: metadata.ino() }
     }
 }
@@ -166,11 +166,7 @@ pub fn open_outbox(path: &Path, settings: &ConnectionSettings) -> Result<OpenedC
 }
 
 /// Like [`open_outbox`], with any access mode.
-pub(crate) fn open_in_current_mode(
-    path: &Path,
-    access: Access,
-    settings: &ConnectionSettings,
-) -> Result<OpenedConnection> {
+pub fn open_in_current_mode(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<OpenedConnection> {
     open_with(path, access, || connect(path, access, settings))
 }
 
@@ -213,7 +209,7 @@ impl OpenedConnection {
 
     /// Like [`convert_to_wal`](Self::convert_to_wal), but only if `trial` succeeds in a transaction that is rolled
     /// back. The conversion cannot be part of a transaction, and a file that is refused must stay as it is.
-    pub(crate) fn convert_to_wal_after(
+    pub fn convert_to_wal_after(
         &mut self,
         path: &Path,
         trial: impl FnOnce(&Transaction<'_>) -> Result<()>,
@@ -225,7 +221,7 @@ impl OpenedConnection {
     }
 
     /// Like [`begin`], but reports a locked file in rollback-journal mode as its conversion would.
-    pub(crate) fn begin_trial(&mut self, path: &Path) -> Result<Transaction<'_>> {
+    pub fn begin_trial(&mut self, path: &Path) -> Result<Transaction<'_>> {
         let needs_conversion = needs_conversion(&self.conn)?;
         match begin(&mut self.conn, path) {
             Err(StoreError::Busy(_)) if needs_conversion => Err(in_use(path)),
@@ -248,11 +244,7 @@ pub fn wal_conversion_notice(path: &Path) -> Result<Option<String>> {
 }
 
 /// Like [`open`], but leaves the journal mode unchanged.
-pub(crate) fn open_without_conversion(
-    path: &Path,
-    access: Access,
-    settings: &ConnectionSettings,
-) -> Result<Connection> {
+pub fn open_without_conversion(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
     open_suitable(path, access, || connect(path, access, settings))
 }
 
@@ -304,7 +296,7 @@ fn open_suitable(path: &Path, access: Access, connect: impl FnOnce() -> Result<C
 }
 
 /// Opens and configures a connection, without checking that the file is suitable as a shared database.
-pub(crate) fn connect(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
+pub fn connect(path: &Path, access: Access, settings: &ConnectionSettings) -> Result<Connection> {
     let connect = |access| connect_once(path, access, settings);
     match connect(access) {
         // Another process crashed during a transaction. Recovery needs a writable connection.
@@ -338,7 +330,7 @@ fn connect_once(path: &Path, access: Access, settings: &ConnectionSettings) -> R
 ///
 /// The connection ignores the WAL and does not notice writes, so the caller must check that the WAL was empty and that
 /// neither file has changed when it is done.
-pub(crate) fn open_immutable(path: &Path) -> Result<Connection> {
+pub fn open_immutable(path: &Path) -> Result<Connection> {
     check_suitable(path)?;
     let conn = Connection::open(uri(path, Access::Read) + "&immutable=1").step("open the database")?;
     configure(&conn, Access::Read, &ConnectionSettings::default()).map(|()| conn)
@@ -605,7 +597,7 @@ fn busy_handler(calls: i32) -> bool {
 }
 
 /// Runs `work`, interrupting its statements after `limit`. Returns `None` if it was interrupted.
-pub(crate) fn with_time_limit<T>(
+pub fn with_time_limit<T>(
     conn: &Connection,
     limit: Option<Duration>,
     work: impl FnOnce() -> Result<T>,

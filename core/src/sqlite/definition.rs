@@ -25,39 +25,39 @@ const CONSTRAINTS: [&str; 12] = [
 ];
 
 #[derive(Debug)]
-pub(crate) struct TableDefinition {
-    pub(crate) columns: Vec<ColumnDefinition>,
+pub struct TableDefinition {
+    pub columns: Vec<ColumnDefinition>,
     /// An `INTEGER PRIMARY KEY` is listed too, although SQLite has no index for it.
-    pub(crate) indexes: Vec<IndexDefinition>,
-    pub(crate) is_without_rowid: bool,
-    pub(crate) is_strict: bool,
+    pub indexes: Vec<IndexDefinition>,
+    pub is_without_rowid: bool,
+    pub is_strict: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct ColumnDefinition {
-    pub(crate) name: String,
+pub struct ColumnDefinition {
+    pub name: String,
     /// The type as written, or empty.
-    pub(crate) declared: String,
-    pub(crate) collation: Option<String>,
-    pub(crate) default: Option<String>,
+    pub declared: String,
+    pub collation: Option<String>,
+    pub default: Option<String>,
     /// The expression of a generated column, in its parentheses.
-    pub(crate) expression: Option<String>,
-    pub(crate) is_stored: bool,
+    pub expression: Option<String>,
+    pub is_stored: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct IndexDefinition {
-    pub(crate) name: String,
-    pub(crate) is_unique: bool,
+pub struct IndexDefinition {
+    pub name: String,
+    pub is_unique: bool,
     /// The columns and their collations. `None` for an expression index or a partial index.
-    pub(crate) columns: Option<Vec<(String, String)>>,
+    pub columns: Option<Vec<(String, String)>>,
     /// The statement after the opening parenthesis of its terms. `None` if the index belongs to a constraint.
-    pub(crate) terms: Option<String>,
+    pub terms: Option<String>,
 }
 
 impl TableDefinition {
     /// Returns `None` if there is no such table.
-    pub(crate) fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
+    pub fn read(conn: &Connection, table: &str) -> Result<Option<Self>> {
         let Some(info) = TableInfo::read(conn, table).step(STEP)?.filter(TableInfo::is_ordinary) else {
             return Ok(None);
         };
@@ -76,12 +76,12 @@ impl TableDefinition {
     }
 
     /// Returns whether it has an `INTEGER PRIMARY KEY`.
-    pub(crate) fn has_rowid_alias(&self) -> bool {
+    pub fn has_rowid_alias(&self) -> bool {
         self.indexes.first().is_some_and(|key| key.name.is_empty())
     }
 
     /// Finds a column as SQLite does, ignoring ASCII case.
-    pub(crate) fn column(&self, name: &str) -> Option<&ColumnDefinition> {
+    pub fn column(&self, name: &str) -> Option<&ColumnDefinition> {
         self.columns.iter().find(|column| column.name.eq_ignore_ascii_case(name))
     }
 }

@@ -4,15 +4,15 @@ use std::path::Path;
 
 /// In bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct DiskSpace {
+pub struct DiskSpace {
     /// What a process without privileges can use.
-    pub(crate) free: u64,
+    pub free: u64,
     /// Zero on a file system that does not report its size.
-    pub(crate) total: u64,
+    pub total: u64,
 }
 
 impl DiskSpace {
-    pub(crate) fn of(path: &Path) -> Option<Self> {
+    pub fn of(path: &Path) -> Option<Self> {
         let disk = rustix::fs::statvfs(path).ok()?;
         Some(Self {
             free: disk.f_bavail.saturating_mul(disk.f_frsize),

@@ -149,7 +149,7 @@ pub enum StoreError {
 pub type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// Returns the path of the backup that an upgrade from schema `version` saves.
-pub(crate) fn upgrade_backup_path(database: &Path, version: i64) -> PathBuf {
+pub fn upgrade_backup_path(database: &Path, version: i64) -> PathBuf {
     super::connection::sidecar(database, &format!(".schema-{version}.bak"))
 }
 
@@ -282,7 +282,7 @@ impl StoreError {
 
     /// Returns whether a trigger or constraint of the application rejected a particular row, so that other rows may
     /// still succeed. A statement that fails to compile does not count, because it fails for every row.
-    pub(crate) fn is_row_rejection(&self) -> bool {
+    pub fn is_row_rejection(&self) -> bool {
         match self {
             Self::Constraint(_) | Self::UpdateIgnored { .. } => true,
             Self::Sqlite(fault) => matches!(&*fault.cause, rusqlite::Error::SqliteFailure(..)),
@@ -296,7 +296,7 @@ impl StoreError {
     }
 
     /// Returns the underlying SQLite error, if any.
-    pub(crate) fn sqlite_error(&self) -> Option<&SqliteError> {
+    pub fn sqlite_error(&self) -> Option<&SqliteError> {
         std::error::Error::source(self)?.downcast_ref()
     }
 

@@ -18,7 +18,7 @@ pub(crate) const PARAMETERS: [&str; 9] = [
 ];
 
 /// Returns why a statement may not have a parameter with this name, unless it is one of [`PARAMETERS`].
-pub(crate) fn parameter_problem(name: Option<&str>) -> Option<String> {
+pub fn parameter_problem(name: Option<&str>) -> Option<String> {
     let known = PARAMETERS.join(", ");
     match name {
         Some(name) if PARAMETERS.contains(&name) => None,
@@ -28,7 +28,7 @@ pub(crate) fn parameter_problem(name: Option<&str>) -> Option<String> {
 }
 
 /// Returns the value of one of [`PARAMETERS`], or why the event has none.
-pub(crate) fn parameter_value<'a>(
+pub fn parameter_value<'a>(
     name: &str,
     event: &'a InboundEvent<'_>,
     tenant: Option<&'a str>,

@@ -19,7 +19,7 @@ const MAX_PROBLEMS: usize = 20;
 
 /// How thorough a check is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CheckDepth {
+pub enum CheckDepth {
     /// `quick_check`, which does not compare indexes with their tables.
     Quick,
     /// `integrity_check`.
@@ -28,27 +28,27 @@ pub(crate) enum CheckDepth {
 
 /// The result of a check.
 #[derive(Debug, Default)]
-pub(crate) struct IntegrityReport {
+pub struct IntegrityReport {
     /// Corruption of the file.
-    pub(crate) corruption: Vec<String>,
+    pub corruption: Vec<String>,
     /// Virtual tables that fail their module's check. The pages that hold them may be intact.
-    pub(crate) inconsistent: Vec<InconsistentTable>,
+    pub inconsistent: Vec<InconsistentTable>,
     /// What could not be checked, each with the reason.
-    pub(crate) unchecked: Vec<String>,
+    pub unchecked: Vec<String>,
 }
 
 /// A virtual table that fails its module's check, such as a full-text index that does not match its content.
 #[derive(Debug)]
-pub(crate) struct InconsistentTable {
-    pub(crate) table: String,
-    pub(crate) detail: String,
+pub struct InconsistentTable {
+    pub table: String,
+    pub detail: String,
     /// Whether it indexes another table (`content=`). The application maintains such an index, so a difference may be
     /// intended.
-    pub(crate) has_external_content: bool,
+    pub has_external_content: bool,
 }
 
 /// Checks one snapshot of the database.
-pub(crate) fn check(conn: &Connection, depth: CheckDepth) -> Result<IntegrityReport> {
+pub fn check(conn: &Connection, depth: CheckDepth) -> Result<IntegrityReport> {
     let _snapshot = conn.is_autocommit().then(|| conn.unchecked_transaction()).transpose().step(STEP)?;
     let mut report = IntegrityReport::default();
     match report.fill(conn, depth) {
@@ -60,14 +60,14 @@ pub(crate) fn check(conn: &Connection, depth: CheckDepth) -> Result<IntegrityRep
 }
 
 /// Returns the names of the tables that are not virtual.
-pub(crate) fn ordinary_tables(conn: &Connection) -> Result<Vec<String>> {
+pub fn ordinary_tables(conn: &Connection) -> Result<Vec<String>> {
     const SQL: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0 ORDER BY name";
     conn.fetch_all(SQL, [], |row| row.get(0)).step(STEP)
 }
 
 /// Separates a statement that cannot run on this schema (the inner error, SQLite's message) from a failure of the file
 /// or an interrupt (the outer error).
-pub(crate) fn attempt<T>(result: rusqlite::Result<T>) -> Result<Result<T, String>> {
+pub fn attempt<T>(result: rusqlite::Result<T>) -> Result<Result<T, String>> {
     match result.step(STEP) {
         Err(StoreError::Sqlite(fault)) if fault.cause.sqlite_error_code() != Some(ErrorCode::OperationInterrupted) => {
             Ok(Err(message_of(&fault.cause)))

@@ -64,7 +64,7 @@ fn sync_with_rollback_journal(database: &Path) -> io::Result<()> {
 const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
 
 /// Why outboxd does not roll back a commit to several databases, and the remedy.
-pub(crate) const SUPER_JOURNAL: &str = "a crash has interrupted a commit to several attached databases, which only the \
+pub const SUPER_JOURNAL: &str = "a crash has interrupted a commit to several attached databases, which only the \
     application can roll back; start the application. Until then, do not delete the -journal file or open the database \
     with another program";
 
@@ -72,7 +72,7 @@ pub(crate) const SUPER_JOURNAL: &str = "a crash has interrupted a commit to seve
 ///
 /// Such a journal names a super-journal by the path that the application sees. SQLite takes a super-journal that it cannot
 /// find as proof of a finished commit, and deletes the journal without a rollback.
-pub(crate) fn has_super_journal(database: &Path) -> bool {
+pub fn has_super_journal(database: &Path) -> bool {
     let names_super_journal = || {
         let Some(journal) = open_journal(database) else { return false };
         let size = journal.metadata().map_or(0, |journal| journal.len());
@@ -140,7 +140,7 @@ impl DatabaseHeader {
 }
 
 /// Returns whether a read has found the journal of an interrupted transaction.
-pub(crate) fn is_hot_journal(error: &StoreError) -> bool {
+pub fn is_hot_journal(error: &StoreError) -> bool {
     let code = error.sqlite_error().and_then(|fault| fault.cause.sqlite_extended_error_code());
     code == Some(SQLITE_READONLY_ROLLBACK)
 }

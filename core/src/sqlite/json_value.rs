@@ -10,7 +10,7 @@ use crate::text::from_hex;
 
 impl<'a> SqlValue<'a> {
     /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.
-    pub(crate) fn decode(raw: &'a str, class: Option<&str>) -> Option<Self> {
+    pub fn decode(raw: &'a str, class: Option<&str>) -> Option<Self> {
         Some(match raw.as_bytes().first()? {
             b'"' => {
                 let text = if raw.contains('\\') { json::string(raw)? } else { raw.get(1..raw.len() - 1)?.into() };
@@ -28,7 +28,7 @@ impl<'a> SqlValue<'a> {
     }
 
     /// Reads a string that represents a value of this storage class.
-    pub(crate) fn of_class(text: &str, class: &str) -> Option<Self> {
+    pub fn of_class(text: &str, class: &str) -> Option<Self> {
         match (class, text) {
             ("blob", _) => from_hex(text).map(Self::Blob),
             (RAW_TEXT, _) => from_hex(text).map(Self::RawText),
@@ -40,7 +40,7 @@ impl<'a> SqlValue<'a> {
     }
 
     /// Returns the JSON and the class from which [`Self::decode`] restores the value.
-    pub(crate) fn encode(&self) -> (Json, Option<&'static str>) {
+    pub fn encode(&self) -> (Json, Option<&'static str>) {
         match self {
             Self::Null => (Json::Null, None),
             Self::Integer(number) => ((*number).into(), None),

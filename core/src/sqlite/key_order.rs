@@ -18,28 +18,28 @@ const SORTED_ROWS: usize = 256;
 
 /// The columns by which a table is read. A cursor has their values in the last row that was read, and is empty at first.
 #[derive(Clone, Debug)]
-pub(crate) struct KeyOrder {
+pub struct KeyOrder {
     /// The SQL of each column, and its COLLATE clause or an empty string.
-    pub(crate) columns: Vec<(String, String)>,
+    pub columns: Vec<(String, String)>,
     /// How many of the first columns are the first columns of an index.
-    pub(crate) indexed_columns: usize,
+    pub indexed_columns: usize,
 }
 
 /// The clauses of a SELECT after its result columns, and the values of their numbered parameters.
 #[derive(Clone, Debug)]
-pub(crate) struct RowSelection {
+pub struct RowSelection {
     from_and_where: String,
     order_by: String,
-    pub(crate) values: Vec<OwnedValue>,
+    pub values: Vec<OwnedValue>,
 }
 
 impl RowSelection {
     /// Further conditions are appended to `from_and_where` with AND.
-    pub(crate) fn new(from_and_where: String, values: Vec<OwnedValue>) -> Self {
+    pub fn new(from_and_where: String, values: Vec<OwnedValue>) -> Self {
         Self { from_and_where, order_by: String::new(), values }
     }
 
-    pub(crate) fn sql(&self) -> String {
+    pub fn sql(&self) -> String {
         format!("{} {}", self.from_and_where, self.order_by)
     }
 
@@ -67,22 +67,22 @@ fn list(columns: &[(String, String)]) -> String {
 
 impl KeyOrder {
     /// Returns the order of an index with these columns.
-    pub(crate) fn of_index(columns: Vec<(String, String)>) -> Self {
+    pub fn of_index(columns: Vec<(String, String)>) -> Self {
         Self { indexed_columns: columns.len(), columns }
     }
 
     /// Returns whether every read scans the whole table, however few rows it asks for.
-    pub(crate) fn scans_table(&self) -> bool {
+    pub fn scans_table(&self) -> bool {
         self.indexed_columns == 0
     }
 
     /// Returns the result columns that make up a cursor.
-    pub(crate) fn column_list(&self) -> String {
+    pub fn column_list(&self) -> String {
         list(&self.columns)
     }
 
     /// Restricts `rows` to those after a cursor, in no order. This is for counting them.
-    pub(crate) fn all_after(&self, mut rows: RowSelection, cursor: &[OwnedValue]) -> RowSelection {
+    pub fn all_after(&self, mut rows: RowSelection, cursor: &[OwnedValue]) -> RowSelection {
         if cursor.len() == self.columns.len() {
             rows.restrict(&self.columns, ">", cursor);
         }
@@ -90,7 +90,7 @@ impl KeyOrder {
     }
 
     /// Restricts a range to the rows up to and including this key.
-    pub(crate) fn up_to(&self, mut range: RowSelection, last: &[OwnedValue]) -> RowSelection {
+    pub fn up_to(&self, mut range: RowSelection, last: &[OwnedValue]) -> RowSelection {
         // The plus signs keep SQLite from choosing this bound, or another index for it, over those of the range.
         let unindexed = self.columns.iter().map(|(column, collate)| (format!("+{column}"), collate.clone()));
         range.restrict(&Vec::from_iter(unindexed), "<=", last);
@@ -98,18 +98,13 @@ impl KeyOrder {
     }
 
     /// Orders all `rows` in one statement. This is for checking that SQLite can compile the ranges.
-    pub(crate) fn all_in_order(&self, rows: RowSelection) -> RowSelection {
+    pub fn all_in_order(&self, rows: RowSelection) -> RowSelection {
         rows.ordered_by(&self.columns)
     }
 
     /// Divides the `rows` after a cursor into ranges, which must be read in one transaction. A cursor of other columns
     /// starts over.
-    pub(crate) fn ranges<'a>(
-        &'a self,
-        conn: &'a Connection,
-        rows: RowSelection,
-        cursor: &[OwnedValue],
-    ) -> KeyRanges<'a> {
+    pub fn ranges<'a>(&'a self, conn: &'a Connection, rows: RowSelection, cursor: &[OwnedValue]) -> KeyRanges<'a> {
         let longest_prefix = self.indexed_columns.saturating_sub(1);
         let mut unread = Vec::new();
         if cursor.len() == self.columns.len() {
@@ -133,7 +128,7 @@ struct UnreadRows {
 }
 
 /// The result of [`KeyOrder::ranges`].
-pub(crate) struct KeyRanges<'a> {
+pub struct KeyRanges<'a> {
     columns: &'a [(String, String)],
     /// With this many columns fixed, the index has the rows in order.
     longest_prefix: usize,
@@ -145,7 +140,7 @@ pub(crate) struct KeyRanges<'a> {
 
 impl KeyRanges<'_> {
     /// Returns the next range with its ORDER BY clause, or `None` at the end of the table. A range may have no rows.
-    pub(crate) fn next(&mut self) -> Result<Option<RowSelection>> {
+    pub fn next_range(&mut self) -> Result<Option<RowSelection>> {
         while let Some(unread) = self.unread.pop() {
             let mut range = self.select(&unread);
             let free_columns = &self.columns[unread.prefix.len()..];
@@ -172,14 +167,14 @@ impl KeyRanges<'_> {
     /// Runs `SELECT {output}` over the ranges, until `visit` returns a value for a row.
     ///
     /// `limit` is the most rows that `visit` takes, if that is known. It keeps sorting cheap if there is no index.
-    pub(crate) fn find_map<T>(
+    pub fn find_map<T>(
         mut self,
         output: &str,
         limit: Option<usize>,
         mut visit: impl FnMut(&Row<'_>) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
         let limit = OwnedValue::Integer(limit.map_or(-1, |rows| rows as i64));
-        while let Some(range) = self.next()? {
+        while let Some(range) = self.next_range()? {
             let sql = format!("SELECT {output} {} LIMIT ?{}", range.sql(), range.values.len() + 1);
             let mut statement = self.conn.prepare_cached(&sql)?;
             let mut rows = statement.query(params_from_iter(range.values.iter().chain([&limit])))?;

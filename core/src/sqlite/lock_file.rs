@@ -38,7 +38,7 @@ pub fn last_source(database: &Path) -> Option<String> {
 }
 
 /// Returns the path of a database's lock file.
-pub(crate) fn lock_path(database: &Path) -> PathBuf {
+pub fn lock_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.lock")
 }
 
@@ -73,7 +73,7 @@ impl LeaderLock {
     }
 
     /// Applies the database's ownership to a lock file that was created before the database.
-    pub(crate) fn copy_permissions(&self, database: &Path) {
+    pub fn copy_permissions(&self, database: &Path) {
         copy_permissions(&self.file, database);
     }
 
@@ -92,7 +92,7 @@ impl Drop for LeaderLock {
 
 /// Closing the file is not enough to release an `flock`: a child that another thread is spawning shares the lock until
 /// its `exec`.
-pub(crate) fn unlock(file: &File) {
+pub fn unlock(file: &File) {
     let _ = rustix::fs::flock(file, FlockOperation::Unlock);
 }
 
@@ -103,7 +103,7 @@ fn open(database: &Path, create: bool) -> io::Result<File> {
 /// Opens a lock file, rejecting links and special files: the directory may belong to another user, and we may be root.
 ///
 /// Anyone who can open the file can lock it and block every relay, so only users who may write the database get access.
-pub(crate) fn open_lock_file(path: &Path, database: &Path, create: bool) -> io::Result<File> {
+pub fn open_lock_file(path: &Path, database: &Path, create: bool) -> io::Result<File> {
     let file = File::options()
         .create(create)
         .truncate(false)
@@ -142,7 +142,7 @@ pub fn has_leader(conn: &Connection) -> bool {
 }
 
 /// Returns whether a process holds the leader's lock. Returns true if that cannot be determined.
-pub(crate) fn is_locked(database: &Path) -> bool {
+pub fn is_locked(database: &Path) -> bool {
     match open(database, false) {
         Ok(file) => rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared).map(|()| unlock(&file)).is_err(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,

@@ -73,13 +73,13 @@ impl LockInspector {
     }
 
     /// Describes another process that has the database open. The inspected file must be the database, not its -shm.
-    pub(crate) fn connected_process(&self) -> Option<String> {
+    pub fn connected_process(&self) -> Option<String> {
         self.describe_holder(LockKind::Exclusive, SHARED_FIRST, SHARED_SIZE)
     }
 
     /// Describes the process that has locked all others out, as the last connection does while it closes. The inspected
     /// file must be the database.
-    pub(crate) fn exclusive_holder(&self) -> Option<String> {
+    pub fn exclusive_holder(&self) -> Option<String> {
         self.describe_holder(LockKind::Shared, SHARED_FIRST, SHARED_SIZE)
     }
 

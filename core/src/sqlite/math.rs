@@ -44,7 +44,7 @@ const BINARY: [(&str, Binary); 4] =
     [("atan2", f64::atan2), ("mod", |x, y| x % y), ("pow", f64::powf), ("power", f64::powf)];
 
 /// Registers the functions. SQLite turns a NaN result into NULL, which covers domain errors.
-pub(crate) fn register(conn: &Connection) -> rusqlite::Result<()> {
+pub fn register(conn: &Connection) -> rusqlite::Result<()> {
     // Indexes and generated columns require deterministic functions; an untrusted schema requires innocuous ones.
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
     for (name, round) in ROUNDING {

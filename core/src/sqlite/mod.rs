@@ -5,41 +5,41 @@
 //! transaction.
 
 pub mod accounts;
-pub(crate) mod affinity;
+pub mod affinity;
 #[cfg(feature = "daemon")]
 pub mod claim;
 pub mod connection;
-pub(crate) mod definition;
+pub mod definition;
 pub(crate) mod descriptors;
 #[cfg(feature = "daemon")]
 pub mod disk_forecast;
-pub(crate) mod disk_space;
+pub mod disk_space;
 pub mod error;
 #[cfg(feature = "daemon")]
-pub(crate) mod event_parameters;
+pub mod event_parameters;
 pub mod guest;
-pub(crate) mod integrity;
+pub mod integrity;
 pub mod journal;
 mod json_value;
-pub(crate) mod key_order;
+pub mod key_order;
 pub mod lock_file;
 pub mod locks;
 mod lost_locks;
-pub(crate) mod math;
+pub mod math;
 pub mod orphaned_wal;
 pub mod permissions;
-pub(crate) mod range_order;
-pub(crate) mod secure_delete;
+pub mod range_order;
+pub mod secure_delete;
 pub mod separate_wal;
 pub(crate) mod span;
 pub mod sql_text;
-pub(crate) mod sql_value;
+pub mod sql_value;
 pub mod stamp;
 pub mod statements;
-pub(crate) mod table_info;
-pub(crate) mod transfer;
+pub mod table_info;
+pub mod transfer;
 #[cfg(feature = "daemon")]
-pub(crate) mod triggers;
-pub(crate) mod values;
+pub mod triggers;
+pub mod values;
 pub mod wal;
 pub mod writes;

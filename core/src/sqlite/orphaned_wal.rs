@@ -29,7 +29,7 @@ const INFIX: &str = ".replaced-";
 const MAX_MARKER_BYTES: u64 = 8_192;
 
 /// Returns whether the WAL of a database is not empty.
-pub(crate) fn has_frames(database: &Path) -> bool {
+pub fn has_frames(database: &Path) -> bool {
     sidecar(database, "-wal").metadata().is_ok_and(|wal| wal.len() > 0)
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn has_frames(database: &Path) -> bool {
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`].
-pub(crate) fn ensure_safe_to_open(database: &Path) -> Result<()> {
+pub fn ensure_safe_to_open(database: &Path) -> Result<()> {
     let target = link_target(database);
     // A new database gets its first page before its first frame, so the WAL must be checked first.
     if has_frames(&target) && target.metadata().is_ok_and(|file| file.len() == 0) {
@@ -52,7 +52,7 @@ pub(crate) fn ensure_safe_to_open(database: &Path) -> Result<()> {
 ///
 /// # Errors
 /// Returns [`StoreError::Unsuitable`].
-pub(crate) fn ensure_safe_to_write(database: &Path) -> Result<()> {
+pub fn ensure_safe_to_write(database: &Path) -> Result<()> {
     ensure_safe_to_open(database)?;
     let Some(wal) = missing_from(&link_target(database)) else { return Ok(()) };
     let why = format!("it was renamed without its WAL, which is now {}; {ADVICE}", wal.display());
@@ -91,7 +91,7 @@ pub(super) fn set_aside_with_index(database: &Path) -> Option<PathBuf> {
 }
 
 /// Takes the WAL away from the path of `database`. Returns its new path, or `None` if it was missing or empty.
-pub(crate) fn set_aside(database: &Path, now: Millis) -> io::Result<Option<PathBuf>> {
+pub fn set_aside(database: &Path, now: Millis) -> io::Result<Option<PathBuf>> {
     let wal = sidecar(database, "-wal");
     if !wal.exists() {
         return Ok(None);
@@ -123,7 +123,7 @@ fn reserve_name(database: &Path, mut at: Millis) -> io::Result<PathBuf> {
 }
 
 /// Returns the time for [`set_aside`], for a caller that has no clock. The time only names the file.
-pub(crate) fn system_time() -> Millis {
+pub fn system_time() -> Millis {
     let elapsed = UNIX_EPOCH.elapsed().unwrap_or_default();
     Millis::try_from(elapsed.as_millis()).unwrap_or_default()
 }
@@ -137,7 +137,7 @@ pub fn of_database(database: &Path) -> Vec<PathBuf> {
 }
 
 /// Lists the WALs that were set aside in a directory, sorted by name.
-pub(crate) fn in_directory(directory: &Path) -> Vec<PathBuf> {
+pub fn in_directory(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in directory.read_dir().into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -163,13 +163,13 @@ fn database_name(wal: &OsStr) -> Option<&OsStr> {
 }
 
 /// Returns the path beside which SQLite keeps the WAL, even if `database` is a dangling symbolic link.
-pub(crate) fn link_target(database: &Path) -> PathBuf {
+pub fn link_target(database: &Path) -> PathBuf {
     let Ok(target) = database.read_link() else { return database.to_owned() };
     database.canonicalize().unwrap_or_else(|_| parent_dir(database).join(target))
 }
 
 /// Returns the path of the marker that names the WAL which a renamed database lacks.
-pub(crate) fn marker_path(database: &Path) -> PathBuf {
+pub fn marker_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.incomplete")
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn mark_incomplete(database: &Path, file: &Metadata, by: MarkedBy, wa
 }
 
 /// Returns the WAL that `database` lacks, until that WAL is put back or deleted. The marker is removed then.
-pub(crate) fn missing_from(database: &Path) -> Option<PathBuf> {
+pub fn missing_from(database: &Path) -> Option<PathBuf> {
     let marker = lock_file::open_lock_file(&marker_path(database), database, false).ok()?;
     let mut contents = Vec::new();
     marker.take(MAX_MARKER_BYTES).read_to_end(&mut contents).ok()?;

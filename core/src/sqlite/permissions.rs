@@ -40,7 +40,7 @@ pub(crate) fn set_ownership(file: &File, (uid, gid): (u32, u32), mode: u32) -> i
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
-pub(crate) fn create_like(file: &Path, original: &Path) -> io::Result<()> {
+pub fn create_like(file: &Path, original: &Path) -> io::Result<()> {
     let metadata = std::fs::metadata(original)?;
     // The original may be read-only, but the copy has yet to be written.
     match set_ownership(&create_private_file(file)?, (metadata.uid(), metadata.gid()), metadata.mode() & 0o777 | 0o600)
@@ -55,7 +55,7 @@ pub(crate) fn create_like(file: &Path, original: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Fails if the file exists or cannot be created.
-pub(crate) fn create_database_file(file: &Path) -> io::Result<()> {
+pub fn create_database_file(file: &Path) -> io::Result<()> {
     let dir = std::fs::metadata(parent_dir(file))?;
     let created = create_private_file(file)?;
     let creator = created.metadata()?.uid();
@@ -125,12 +125,12 @@ pub(crate) fn diagnose_foreign_sidecars(database: &Path) -> Option<String> {
 }
 
 /// Returns whether `path` exists on a file system that is mounted read-only for this process.
-pub(crate) fn is_mounted_read_only(path: &Path) -> bool {
+pub fn is_mounted_read_only(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
 }
 
 /// The sandbox of the systemd unit mounts everything read-only that `ReadWritePaths=` does not list.
-pub(crate) fn explain_read_only_mount(path: &Path) -> String {
+pub fn explain_read_only_mount(path: &Path) -> String {
     format!(
         "{} is on a read-only file system; under systemd, add the directory to `ReadWritePaths=` in a drop-in, and \
          otherwise move the database to a writable location (in a container, a volume)",

@@ -14,25 +14,25 @@ use super::table_info;
 const STEP: &str = "read a range of a table";
 
 /// The values that a row has in the columns of an order. None is NULL.
-pub(crate) type Place = Vec<OwnedValue>;
+pub type Place = Vec<OwnedValue>;
 
 /// The rows after one place, up to and including another place. An empty place leaves that end open.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds<'a> {
-    pub(crate) after: &'a [OwnedValue],
-    pub(crate) last: &'a [OwnedValue],
+pub struct Bounds<'a> {
+    pub after: &'a [OwnedValue],
+    pub last: &'a [OwnedValue],
 }
 
 /// An order of the rows of a table, which has the alias `x`.
 #[derive(Debug)]
-pub(crate) struct RangeOrder {
+pub struct RangeOrder {
     order: KeyOrder,
     rows: RowSelection,
 }
 
 impl RangeOrder {
     /// Each column of `order` that can hold text must name its collation, and `rows` must have no NULL in the columns.
-    pub(crate) fn new(order: KeyOrder, rows: RowSelection) -> Self {
+    pub fn new(order: KeyOrder, rows: RowSelection) -> Self {
         Self { order, rows }
     }
 
@@ -41,7 +41,7 @@ impl RangeOrder {
     ///
     /// An application can redefine any collation but BINARY. A table that is stored in the order of another collation
     /// is therefore sorted by BINARY, which [scans the table](Self::scans_table).
-    pub(crate) fn of_storage(conn: &Connection, table: &str, rowid: Option<&str>) -> Result<Option<Self>> {
+    pub fn of_storage(conn: &Connection, table: &str, rowid: Option<&str>) -> Result<Option<Self>> {
         let rows = RowSelection::new(format!("FROM {} AS x WHERE 1", quote(table)), Vec::new());
         if let Some(rowid) = rowid {
             return Ok(Some(Self::new(KeyOrder::of_index(vec![(format!("x.{rowid}"), String::new())]), rows)));
@@ -60,17 +60,17 @@ impl RangeOrder {
     }
 
     /// Returns whether every read scans the whole table, however few rows it asks for.
-    pub(crate) fn scans_table(&self) -> bool {
+    pub fn scans_table(&self) -> bool {
         self.order.scans_table()
     }
 
     /// Returns the result columns that make up a place.
-    pub(crate) fn place_columns(&self) -> String {
+    pub fn place_columns(&self) -> String {
         self.order.column_list()
     }
 
     /// Returns the place in the last columns of a row.
-    pub(crate) fn place_of(&self, row: &Row<'_>) -> Place {
+    pub fn place_of(&self, row: &Row<'_>) -> Place {
         let count = row.as_ref().column_count();
         (count - self.order.columns.len()..count).map(|index| row.get_ref_unwrap(index).into()).collect()
     }
@@ -84,7 +84,7 @@ impl RangeOrder {
 
     /// Returns whether `place` is not after `last`. `conn` must be the table's connection, because the order of text
     /// depends on the encoding of the database.
-    pub(crate) fn is_up_to(&self, conn: &Connection, place: &[OwnedValue], last: &[OwnedValue]) -> Result<bool> {
+    pub fn is_up_to(&self, conn: &Connection, place: &[OwnedValue], last: &[OwnedValue]) -> Result<bool> {
         match (place, last) {
             (_, []) => Ok(true),
             ([OwnedValue::Integer(place)], [OwnedValue::Integer(last)]) => Ok(place <= last),
@@ -100,7 +100,7 @@ impl RangeOrder {
     ///
     /// Rows that have the same place cannot be separated, so they are visited even after a break. If no rows share a
     /// place, `max_rows` may promise a break within that many rows, which keeps sorting cheap.
-    pub(crate) fn read(
+    pub fn read(
         &self,
         conn: &Connection,
         output: &str,
@@ -112,7 +112,7 @@ impl RangeOrder {
         let limit = OwnedValue::Integer(max_rows.map_or(-1, |rows| rows as i64 + 1));
         let mut parts = self.order.ranges(conn, self.rows.clone(), bounds.after);
         let mut cut: Option<Place> = None;
-        while let Some(part) = parts.next().step(STEP)? {
+        while let Some(part) = parts.next_range().step(STEP)? {
             // As a condition, the bound would not stop SQLite if the order has several columns.
             let is_within = match bounds.last {
                 [] => "1".into(),

@@ -5,7 +5,7 @@ use rusqlite::Connection;
 use crate::sqlite::error::{Result, Step};
 
 /// Runs `work` with `PRAGMA secure_delete` on. Copies that earlier writes have left in free space are not affected.
-pub(crate) fn with<T>(conn: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub fn with<T>(conn: &Connection, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let pragma = |sql| conn.query_row(sql, [], |row| row.get::<_, bool>(0)).step("set PRAGMA secure_delete");
     if pragma("PRAGMA secure_delete")? {
         return work();

@@ -36,7 +36,7 @@ use crate::sqlite::wal::index::WalIndexHeader;
 use crate::sqlite::{descriptors, orphaned_wal};
 use suspicion::{Holders, Presence};
 use tracked_file::TrackedFile;
-pub(crate) use tracked_file::marker_path;
+pub use tracked_file::marker_path;
 
 /// What is wrong with the database, and the remedy.
 pub(super) const EXPLANATION: &str = "another program has used the database with a WAL that outboxd cannot see. If a \
@@ -67,7 +67,7 @@ static TRACKED_FILES: Mutex<BTreeMap<PathBuf, SharedSuspicion>> = Mutex::new(BTr
 
 /// Whether a check may change the files beside the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sidecars {
+pub enum Sidecars {
     /// The check keeps the marker up to date, and sets our WAL aside once that is stale.
     Maintained,
     Untouched,

@@ -4,16 +4,16 @@ use std::borrow::Cow;
 
 /// A token and its position in the statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Token<'a> {
+pub struct Token<'a> {
     /// As written, quotes included.
-    pub(crate) text: &'a str,
+    pub text: &'a str,
     /// The byte offset just past the token.
-    pub(crate) end: usize,
+    pub end: usize,
 }
 
 impl Token<'_> {
     /// Returns whether the token is this name, bare or quoted, in any case. Text in single quotes is a string.
-    pub(crate) fn is_name(&self, name: &str) -> bool {
+    pub fn is_name(&self, name: &str) -> bool {
         !self.text.starts_with('\'') && self.spells(name)
     }
 
@@ -22,13 +22,13 @@ impl Token<'_> {
         unquoted(self.text).eq_ignore_ascii_case(name)
     }
 
-    pub(crate) fn is_any_of(&self, words: &[&str]) -> bool {
+    pub fn is_any_of(&self, words: &[&str]) -> bool {
         words.iter().any(|word| self.text.eq_ignore_ascii_case(word))
     }
 }
 
 /// Tokenizes a statement, skipping white space and comments.
-pub(crate) fn tokens(sql: &str) -> Vec<Token<'_>> {
+pub fn tokens(sql: &str) -> Vec<Token<'_>> {
     let b = sql.as_bytes();
     let mut found = Vec::new();
     let mut at = 0;
@@ -91,7 +91,7 @@ fn strip_identifier_quotes(text: &str) -> &str {
 }
 
 /// Removes the quotes around a token and undoubles those inside it.
-pub(crate) fn unquoted(text: &str) -> Cow<'_, str> {
+pub fn unquoted(text: &str) -> Cow<'_, str> {
     for (quote, doubled) in [("\"", "\"\""), ("'", "''"), ("`", "``")] {
         if let Some(inner) = text.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
             return inner.replace(doubled, quote).into();
@@ -101,7 +101,7 @@ pub(crate) fn unquoted(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns whether a statement refers to this table or column.
-pub(crate) fn mentions(sql: &str, name: &str) -> bool {
+pub fn mentions(sql: &str, name: &str) -> bool {
     let tokens = tokens(sql);
     tokens.iter().any(|token| token.is_name(name)) || table_positions(&tokens).any(|token| token.spells(name))
 }
@@ -135,7 +135,7 @@ fn table_positions<'a>(tokens: &'a [Token<'a>]) -> impl Iterator<Item = &'a Toke
 }
 
 /// Counts the occurrences of a keyword in a statement.
-pub(crate) fn count_keyword(sql: &str, keyword: &str) -> usize {
+pub fn count_keyword(sql: &str, keyword: &str) -> usize {
     tokens(sql).iter().filter(|t| t.text.eq_ignore_ascii_case(keyword)).count()
 }
 
@@ -155,12 +155,12 @@ pub(crate) fn add_parent_column(sql: &str, parent: &str, column: &str) -> Option
 }
 
 /// Quotes an identifier.
-pub(crate) fn quote(name: &str) -> String {
+pub fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// Normalizes a statement for comparison: one space between tokens, and no double quotes around names.
-pub(crate) fn normalize(sql: &str) -> String {
+pub fn normalize(sql: &str) -> String {
     let words: Vec<&str> = tokens(sql)
         .iter()
         .map(|t| if t.text.starts_with('"') { strip_identifier_quotes(t.text) } else { t.text })
@@ -169,7 +169,7 @@ pub(crate) fn normalize(sql: &str) -> String {
 }
 
 /// Returns a text as an SQL literal.
-pub(crate) fn literal(text: &str) -> String {
+pub fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Its JSON, in which cursors are stored, loses nothing.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(from = "StoredValue", into = "StoredValue")]
-pub(crate) enum SqlValue<'a> {
+pub enum SqlValue<'a> {
     Null,
     Integer(i64),
     Real(f64),
@@ -18,21 +18,21 @@ pub(crate) enum SqlValue<'a> {
     Blob(Vec<u8>),
 }
 
-pub(crate) type OwnedValue = SqlValue<'static>;
+pub type OwnedValue = SqlValue<'static>;
 
 impl SqlValue<'_> {
-    pub(crate) fn text(bytes: &[u8]) -> Self {
+    pub fn text(bytes: &[u8]) -> Self {
         match String::from_utf8(bytes.into()) {
             Ok(text) => Self::Text(text.into()),
             Err(error) => Self::RawText(error.into_bytes()),
         }
     }
 
-    pub(crate) fn into_owned(self) -> OwnedValue {
+    pub fn into_owned(self) -> OwnedValue {
         self.as_value().into()
     }
 
-    pub(crate) fn as_value(&self) -> ValueRef<'_> {
+    pub fn as_value(&self) -> ValueRef<'_> {
         match self {
             Self::Null => ValueRef::Null,
             Self::Integer(number) => ValueRef::Integer(*number),

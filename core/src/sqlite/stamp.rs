@@ -85,13 +85,13 @@ impl FileStamp {
     }
 
     /// Returns the stamp of one file, without a WAL.
-    pub(crate) fn of_file(metadata: &Metadata) -> Self {
+    pub fn of_file(metadata: &Metadata) -> Self {
         let changed = Timestamp::new(metadata.ctime(), metadata.ctime_nsec());
         Self { database: Contents::new(metadata), changed, wal: None }
     }
 
     /// Returns whether there may have been a commit since the `earlier` stamp. A WAL that is merely gone shows none.
-    pub(crate) fn has_writes_since(&self, earlier: &Self) -> bool {
+    pub fn has_writes_since(&self, earlier: &Self) -> bool {
         self.has_wal_writes_since(earlier) || !self.has_same_database(earlier)
     }
 
@@ -109,13 +109,13 @@ impl FileStamp {
     }
 
     /// Returns for how long after a write another one can leave the stamp unchanged.
-    pub(crate) fn granularity(&self) -> Duration {
+    pub fn granularity(&self) -> Duration {
         self.changed.granularity()
     }
 
     /// Returns whether the database was changed while it had no WAL, which SQLite never does in WAL mode. SQLite deletes a
     /// WAL after its last checkpoint, and the directory is then at least as new as the database.
-    pub(crate) fn was_changed_without_wal(&self, path: &Path) -> bool {
+    pub fn was_changed_without_wal(&self, path: &Path) -> bool {
         let Ok(path) = path.canonicalize() else { return false };
         let is_older = |directory: Metadata| Contents::new(&directory).modified.0 < self.changed.0;
         !sidecar(&path, "-wal").exists() && parent_dir(&path).metadata().is_ok_and(is_older)

@@ -55,7 +55,7 @@ impl CachedStatements for Connection {
 }
 
 /// Returns SQLite's message without the statement, which rusqlite appends.
-pub(crate) fn message_of(error: &rusqlite::Error) -> String {
+pub fn message_of(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
         other => other.to_string(),

@@ -6,42 +6,42 @@ use super::statements::CachedStatements;
 
 /// A table or a view of the main schema.
 #[derive(Debug)]
-pub(crate) struct TableInfo {
+pub struct TableInfo {
     /// The name as spelled in the schema.
-    pub(crate) name: String,
+    pub name: String,
     /// `table`, `view`, `virtual` or `shadow`.
-    pub(crate) kind: String,
-    pub(crate) is_without_rowid: bool,
-    pub(crate) is_strict: bool,
+    pub kind: String,
+    pub is_without_rowid: bool,
+    pub is_strict: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct ColumnInfo {
-    pub(crate) name: String,
+pub struct ColumnInfo {
+    pub name: String,
     /// The declared type, or empty.
-    pub(crate) declared: String,
+    pub declared: String,
     /// The position in the primary key from 1, or 0.
-    pub(crate) pk: i64,
-    pub(crate) is_not_null: bool,
+    pub pk: i64,
+    pub is_not_null: bool,
     /// The expression of its default.
-    pub(crate) default: Option<String>,
-    pub(crate) is_generated: bool,
+    pub default: Option<String>,
+    pub is_generated: bool,
     /// It is generated and `STORED`.
-    pub(crate) is_stored: bool,
+    pub is_stored: bool,
 }
 
 /// An `INTEGER PRIMARY KEY` has no index.
 #[derive(Debug)]
-pub(crate) struct IndexInfo {
-    pub(crate) name: String,
-    pub(crate) is_unique: bool,
-    pub(crate) is_primary: bool,
-    pub(crate) is_partial: bool,
+pub struct IndexInfo {
+    pub name: String,
+    pub is_unique: bool,
+    pub is_primary: bool,
+    pub is_partial: bool,
 }
 
 impl TableInfo {
     /// Returns `None` if there is no table or view of this name, in any case.
-    pub(crate) fn read(conn: &Connection, name: &str) -> Result<Option<Self>> {
+    pub fn read(conn: &Connection, name: &str) -> Result<Option<Self>> {
         const SQL: &str =
             "SELECT name, type, wr, strict FROM pragma_table_list WHERE schema = 'main' AND name = ?1 COLLATE NOCASE";
         conn.fetch_optional(SQL, [name], |row| {
@@ -49,12 +49,12 @@ impl TableInfo {
         })
     }
 
-    pub(crate) fn is_ordinary(&self) -> bool {
+    pub fn is_ordinary(&self) -> bool {
         self.kind == "table"
     }
 
     /// Returns the `CREATE TABLE` statement.
-    pub(crate) fn sql(&self, conn: &Connection) -> Result<String> {
+    pub fn sql(&self, conn: &Connection) -> Result<String> {
         conn.fetch_one("SELECT sql FROM sqlite_master WHERE type = 'table' AND name = ?1", [&self.name], |row| {
             row.get(0)
         })
@@ -62,7 +62,7 @@ impl TableInfo {
 }
 
 /// Returns the columns in their order, without the hidden ones of a virtual table.
-pub(crate) fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
+pub fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>> {
     const SQL: &str = r#"SELECT name, type, pk, "notnull", dflt_value, hidden > 1, hidden = 3
         FROM pragma_table_xinfo(?1) WHERE hidden <> 1 ORDER BY cid"#;
     conn.fetch_all(SQL, [table], |row| {
@@ -79,12 +79,12 @@ pub(crate) fn columns(conn: &Connection, table: &str) -> Result<Vec<ColumnInfo>>
 }
 
 /// Returns whether every SQLite has this collation. Others exist only in the application's process.
-pub(crate) fn is_builtin_collation(name: &str) -> bool {
+pub fn is_builtin_collation(name: &str) -> bool {
     ["BINARY", "NOCASE", "RTRIM"].iter().any(|builtin| builtin.eq_ignore_ascii_case(name))
 }
 
 /// Returns the indexes in the order in which SQLite checks them.
-pub(crate) fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexInfo>> {
+pub fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexInfo>> {
     const SQL: &str = r#"SELECT name, "unique", origin = 'pk', partial FROM pragma_index_list(?1)"#;
     conn.fetch_all(SQL, [table], |row| {
         Ok(IndexInfo { name: row.get(0)?, is_unique: row.get(1)?, is_primary: row.get(2)?, is_partial: row.get(3)? })
@@ -92,20 +92,20 @@ pub(crate) fn indexes(conn: &Connection, table: &str) -> Result<Vec<IndexInfo>> 
 }
 
 /// Returns the position of the `INTEGER PRIMARY KEY`, which is an alias of the rowid.
-pub(crate) fn rowid_alias(columns: &[ColumnInfo], indexes: &[IndexInfo]) -> Option<usize> {
+pub fn rowid_alias(columns: &[ColumnInfo], indexes: &[IndexInfo]) -> Option<usize> {
     // Any other primary key has an index.
     if indexes.iter().any(|index| index.is_primary) { None } else { columns.iter().position(|column| column.pk > 0) }
 }
 
 impl IndexInfo {
     /// Returns the `CREATE INDEX` statement, which costs a scan of the schema. The index of a constraint has none.
-    pub(crate) fn sql(&self, conn: &Connection) -> Result<Option<String>> {
+    pub fn sql(&self, conn: &Connection) -> Result<Option<String>> {
         const SQL: &str = "SELECT sql FROM sqlite_master WHERE type = 'index' AND name = ?1";
         Ok(conn.fetch_optional(SQL, [&self.name], |row| row.get(0))?.flatten())
     }
 
     /// Returns the name and the collation of each column. `None` for a partial index, or one with an expression.
-    pub(crate) fn plain_columns(&self, conn: &Connection) -> Result<Option<Vec<(String, String)>>> {
+    pub fn plain_columns(&self, conn: &Connection) -> Result<Option<Vec<(String, String)>>> {
         const SQL: &str = "SELECT name, coalesce(coll, 'BINARY') FROM pragma_index_xinfo(?1) WHERE key ORDER BY seqno";
         if self.is_partial {
             return Ok(None);

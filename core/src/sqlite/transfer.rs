@@ -8,13 +8,13 @@ use super::error::{Result, Step};
 const STEP: &str = "copy a table";
 
 /// Replaces all rows of `table` by those in `from`.
-pub(crate) fn replace_table(tx: &Transaction<'_>, from: &Connection, table: &str) -> Result<()> {
+pub fn replace_table(tx: &Transaction<'_>, from: &Connection, table: &str) -> Result<()> {
     tx.execute(&format!("DELETE FROM {table}"), []).step(STEP)?;
     copy_rows(tx, from, table, "TRUE")
 }
 
 /// Copies the rows that meet an SQL condition. Each replaces the row that has its key.
-pub(crate) fn copy_rows(tx: &Transaction<'_>, from: &Connection, table: &str, condition: &str) -> Result<()> {
+pub fn copy_rows(tx: &Transaction<'_>, from: &Connection, table: &str, condition: &str) -> Result<()> {
     let mut select = from.prepare(&format!("SELECT * FROM {table} WHERE {condition}")).step(STEP)?;
     let width = select.column_count();
     let columns = select.column_names().join(", ");

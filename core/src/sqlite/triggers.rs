@@ -4,7 +4,7 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
 /// Runs `work` without triggers. SQLite compiles the connection's statements again afterwards.
-pub(crate) fn without<T>(conn: &Connection, work: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
+pub fn without<T>(conn: &Connection, work: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
     const TRIGGERS: DbConfig = DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER;
     let were_enabled = conn.db_config(TRIGGERS)?;
     conn.set_db_config(TRIGGERS, false)?;

@@ -13,7 +13,7 @@ use crate::event;
 use crate::sqlite::error::{Result, Step};
 
 /// Converts a stream sequence to an SQLite integer.
-pub(crate) fn sql_seq(seq: u64) -> i64 {
+pub fn sql_seq(seq: u64) -> i64 {
     i64::try_from(seq).unwrap_or(i64::MAX)
 }
 
@@ -31,16 +31,16 @@ pub(crate) fn register(conn: &Connection) -> Result<()> {
 }
 
 /// Reads a value of any type as text.
-pub(crate) fn text<'a>(row: &'a Row<'_>, column: usize) -> rusqlite::Result<Cow<'a, str>> {
+pub fn text<'a>(row: &'a Row<'_>, column: usize) -> rusqlite::Result<Cow<'a, str>> {
     row.get_ref(column).map(as_text)
 }
 
 /// Like [`text`], but returns `None` for NULL.
-pub(crate) fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
+pub fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
     row.get_ref(column).map(|value| (value != ValueRef::Null).then(|| as_text(value).into_owned()))
 }
 
-pub(crate) fn as_text(value: ValueRef<'_>) -> Cow<'_, str> {
+pub fn as_text(value: ValueRef<'_>) -> Cow<'_, str> {
     match value {
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => lossy(bytes),
         ValueRef::Integer(n) => n.to_string().into(),
@@ -50,6 +50,6 @@ pub(crate) fn as_text(value: ValueRef<'_>) -> Cow<'_, str> {
 }
 
 /// Like [`String::from_utf8_lossy`], but several times faster for valid UTF-8.
-pub(crate) fn lossy(bytes: &[u8]) -> Cow<'_, str> {
+pub fn lossy(bytes: &[u8]) -> Cow<'_, str> {
     std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }

@@ -168,7 +168,7 @@ pub fn truncate<T>(
 
 /// Truncates the WAL as soon as its readers have finished. Unlike [`truncate`], this also waits for the reader of an old
 /// snapshot, and so blocks all writers for up to `timeout`.
-pub(crate) fn truncate_after_readers(conn: &Connection, timeout: Duration) -> Result<TruncateResult> {
+pub fn truncate_after_readers(conn: &Connection, timeout: Duration) -> Result<TruncateResult> {
     set_busy_timeout(timeout);
     let (is_busy, ..) = run_checkpoint(conn, "TRUNCATE")?;
     Ok(if is_busy { TruncateResult::Busy } else { TruncateResult::Truncated })

@@ -68,7 +68,7 @@ pub fn insert(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Op
 }
 
 /// Gives an event a fresh delivery at its place in its queue, which may be in front of the head.
-pub(crate) fn requeue(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
+pub fn requeue(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
     const DEMOTE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
     if scheduled_at.is_none()
         && let Some(head) = head(tx, queue)?.filter(|head| *head > seq)

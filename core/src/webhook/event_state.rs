@@ -17,7 +17,7 @@ use crate::webhook::store::outcomes::DeliveryOutcome;
 
 /// An unfinished row of `outboxd_webhook_deliveries`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryRow {
+pub struct DeliveryRow {
     pub key: AggregateKey,
     /// Whether later events of the aggregate wait for this one.
     pub blocks: bool,
@@ -29,7 +29,7 @@ pub(crate) struct DeliveryRow {
 
 /// The state of an event at a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum EventState {
+pub enum EventState {
     /// The event is owed, and the position has not reached it.
     Unread,
     Pending(DeliveryRow),
@@ -45,12 +45,12 @@ pub(crate) enum EventState {
 
 impl EventState {
     /// Returns whether the event is owed or has failed.
-    pub(crate) fn is_unfinished(&self) -> bool {
+    pub fn is_unfinished(&self) -> bool {
         matches!(self, Self::Unread | Self::Pending(_) | Self::Scheduled(_) | Self::Failed(_))
     }
 
     /// Returns whether a request for the event has failed, and it is the next of its aggregate to be sent again.
-    pub(crate) fn is_retrying(&self) -> bool {
+    pub fn is_retrying(&self) -> bool {
         matches!(self, Self::Pending(row) if row.last_error.is_some() && row.due_at.is_some())
     }
 
@@ -58,7 +58,7 @@ impl EventState {
         EventStatus::from(self).as_str()
     }
 
-    pub(crate) fn row(&self) -> Option<&DeliveryRow> {
+    pub fn row(&self) -> Option<&DeliveryRow> {
         match self {
             Self::Pending(row) | Self::Scheduled(row) | Self::Failed(row) => Some(row),
             Self::Unread | Self::Discarded | Self::Done | Self::Unmatched => None,
@@ -90,7 +90,7 @@ impl EventStatus {
     }
 
     /// Returns the status for a person to read.
-    pub(crate) fn label(self, outcome: Option<DeliveryOutcome>) -> &'static str {
+    pub fn label(self, outcome: Option<DeliveryOutcome>) -> &'static str {
         outcome.map_or(self.as_str(), DeliveryOutcome::label)
     }
 }
@@ -131,19 +131,19 @@ impl From<&EventState> for EventStatus {
 }
 
 /// Returns the state of an event. `webhook` should come from the same snapshot.
-pub(crate) fn at(conn: &Connection, webhook: &StoredWebhook, seq: Seq, event_type: &str) -> Result<EventState> {
+pub fn at(conn: &Connection, webhook: &StoredWebhook, seq: Seq, event_type: &str) -> Result<EventState> {
     Ok(of_row(conn, webhook, seq)?.unwrap_or_else(|| without_row(webhook, seq, event_type)))
 }
 
 /// Returns the state of an event if it has a delivery row.
-pub(crate) fn of_row(conn: &Connection, webhook: &StoredWebhook, seq: Seq) -> Result<Option<EventState>> {
+pub fn of_row(conn: &Connection, webhook: &StoredWebhook, seq: Seq) -> Result<Option<EventState>> {
     const SQL: &str = "SELECT state, aggregate_type, aggregate_id, blocks, due_at, attempts, last_error, last_error_at
         FROM outboxd_webhook_deliveries WHERE webhook = ?1 AND seq = ?2";
     conn.fetch_optional(SQL, (&webhook.name, seq), read_state).step("read a delivery")
 }
 
 /// Returns the state of an event that has no delivery row.
-pub(crate) fn without_row(webhook: &StoredWebhook, seq: Seq, event_type: &str) -> EventState {
+pub fn without_row(webhook: &StoredWebhook, seq: Seq, event_type: &str) -> EventState {
     if !webhook.may_take(event_type) {
         EventState::Unmatched
     } else if seq > webhook.position {

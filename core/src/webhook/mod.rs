@@ -28,7 +28,7 @@
 
 pub mod batch;
 pub mod deliveries;
-pub(crate) mod event_state;
+pub mod event_state;
 pub mod expression;
 pub mod fence;
 pub mod headers;
@@ -44,7 +44,7 @@ pub mod sharing;
 pub mod state_machine;
 pub mod store;
 pub mod summary;
-pub(crate) mod sweep;
+pub mod sweep;
 mod throttle;
 pub mod types;
 mod window;

@@ -34,7 +34,7 @@ use crate::webhook::event_state::EventState;
 use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary};
 pub use backlog::discard_backlog;
-pub(crate) use discards::RecentDiscards;
+pub use discards::RecentDiscards;
 pub use selection::find_webhook;
 use selection::{SelectedEvent, Selection};
 
@@ -367,6 +367,6 @@ pub fn pause_has_taken_effect(conn: &Connection, webhook: &str, now: Millis) -> 
 }
 
 /// Returns whether the webhook has a pause of its own.
-pub(crate) fn is_paused(webhook: &store::StoredWebhook, now: Millis) -> bool {
+pub fn is_paused(webhook: &store::StoredWebhook, now: Millis) -> bool {
     webhook.paused_until.is_some_and(|until| until > now)
 }

@@ -27,7 +27,7 @@ pub enum SweepCursor {
 }
 
 impl SweepCursor {
-    pub(crate) const START: Self = SweepCursor::Deliveries(0);
+    pub const START: Self = SweepCursor::Deliveries(0);
 }
 
 /// What matters to a webhook about an existing event.
@@ -79,7 +79,7 @@ impl StoredDelivery {
 }
 
 /// Scans one page and adds the events that need a [`repair`] to `outdated`. Returns where to continue.
-pub(crate) fn scan(
+pub fn scan(
     conn: &Connection,
     webhook: &str,
     cursor: SweepCursor,

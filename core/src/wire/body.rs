@@ -8,7 +8,7 @@ use super::headers::SPEC_VERSION;
 use super::validation::InvalidEvent;
 use crate::event::PendingEvent;
 
-pub(crate) const JSON: &str = "application/json";
+pub const JSON: &str = "application/json";
 const STRUCTURED: &str = "application/cloudevents+json";
 
 /// The format of the message body.
@@ -22,7 +22,7 @@ pub enum BodyFormat {
 }
 
 /// Returns the content type and the body in the given format. `data_type` is the content type of the payload.
-pub(crate) fn encode_body<'a>(
+pub fn encode_body<'a>(
     event: &PendingEvent,
     source: &str,
     format: BodyFormat,

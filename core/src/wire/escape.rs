@@ -9,7 +9,7 @@ pub fn percent_encode_into(text: &str, out: &mut String) {
 }
 
 /// Appends `text`, writing each byte that does not satisfy `is_plain` as `%XX`. `is_plain` must accept only ASCII.
-pub(crate) fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
+pub fn escape(text: &str, is_plain: impl Fn(u8) -> bool, out: &mut String) {
     // This runs about ten times per event, and most values need no escaping. Unlike the scan in
     // `utf8_percent_encode`, this check is vectorized.
     if all_bytes(text, &is_plain) {

@@ -10,7 +10,7 @@ pub(super) const SPEC_VERSION: &str = "1.0";
 pub(crate) const CONTENT_TYPE: &str = "Content-Type";
 
 /// Receives the headers that describe an event.
-pub(crate) trait HeaderSink {
+pub trait HeaderSink {
     /// Appends a header whose value is known to be valid.
     fn push_plain(&mut self, name: &'static str, value: &str);
 
@@ -26,7 +26,7 @@ pub(crate) trait HeaderSink {
 
 /// Writes the headers that describe an event, which are the same for the stream and for webhooks. `content_type` must
 /// be a valid header value.
-pub(crate) fn describe(
+pub fn describe(
     event: &PendingEvent,
     source: &str,
     time: Option<&str>,
@@ -52,7 +52,7 @@ pub(crate) fn describe(
 }
 
 /// Writes the header that names the tenant whose file has the event, if there is one.
-pub(crate) fn describe_tenant(tenant: Option<&str>, headers: &mut impl HeaderSink) {
+pub fn describe_tenant(tenant: Option<&str>, headers: &mut impl HeaderSink) {
     if let Some(tenant) = tenant {
         headers.push_encoded("Outboxd-Tenant", tenant);
     }

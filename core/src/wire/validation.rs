@@ -22,7 +22,7 @@ pub enum InvalidEvent {
 }
 
 /// Checks the columns that every destination needs.
-pub(crate) fn check_columns(event: &PendingEvent) -> Result<(), InvalidEvent> {
+pub fn check_columns(event: &PendingEvent) -> Result<(), InvalidEvent> {
     for (name, version) in [("aggregate_version", event.aggregate_version), ("schema_version", event.schema_version)] {
         if version <= 0 {
             return Err(InvalidEvent::Version(name));

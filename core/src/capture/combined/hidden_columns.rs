@@ -10,11 +10,11 @@ use crate::event::Seq;
 use crate::sqlite::error::Result;
 
 /// Columns that must be removed from the events of an aggregate type, up to the event `until`.
-pub(crate) struct HiddenColumns {
-    pub(crate) aggregate_type: String,
+pub struct HiddenColumns {
+    pub aggregate_type: String,
     /// The names that the columns have had in events.
-    pub(crate) names: Vec<String>,
-    pub(crate) until: Seq,
+    pub names: Vec<String>,
+    pub until: Seq,
 }
 
 /// Returns each capture of either kind, with its table.
@@ -23,7 +23,7 @@ pub(super) fn recorded_specs(conn: &Connection) -> Result<Vec<(String, CaptureSp
     Ok(record::recorded(conn)?.into_iter().chain(external.map(|record| (record.table, record.spec))).collect())
 }
 
-pub(crate) fn hidden_columns(conn: &Connection) -> Result<Vec<HiddenColumns>> {
+pub fn hidden_columns(conn: &Connection) -> Result<Vec<HiddenColumns>> {
     let specs = recorded_specs(conn)?;
     let mut hidden = Vec::new();
     // An exclusion also covers a capture that has been removed, or whose new options have not been applied yet.

@@ -38,7 +38,7 @@ impl Captures {
     }
 
     /// Returns each captured table with its options.
-    pub(crate) fn specs(&self, outbox: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
+    pub fn specs(&self, outbox: &Connection) -> Result<Vec<(String, CaptureSpec)>> {
         match self {
             Self::Inline => inline::record::recorded(outbox),
             Self::External(report) => Ok(report.specs()),
@@ -47,7 +47,7 @@ impl Captures {
 
     /// Returns the captures of `tables`, or all captures if `tables` is empty. When all captures are requested, a
     /// capture that no longer fits its table is skipped. `source` is the database that has the tables.
-    pub(crate) fn published(&self, source: &Connection, tables: &[String]) -> Result<PublishedTables> {
+    pub fn published(&self, source: &Connection, tables: &[String]) -> Result<PublishedTables> {
         match self {
             Self::Inline => inline::views::published(source, tables),
             Self::External(report) => report.published(source, tables),

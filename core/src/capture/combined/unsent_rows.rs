@@ -19,7 +19,7 @@ const SAMPLED_ROWS: usize = 1_000;
 ///
 /// `conn` is the database that has the table. In the inline setup `outbox` is the same database, and in the external
 /// setup it is outboxd's file.
-pub(crate) fn count_if_some_have_no_event(
+pub fn count_if_some_have_no_event(
     table: &PublishedTable,
     conn: &Connection,
     outbox: &Connection,

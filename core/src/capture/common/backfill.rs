@@ -16,7 +16,7 @@ pub enum BackfillKind {
 }
 
 impl BackfillKind {
-    pub(crate) fn event_type(self, plan: &TriggerPlan) -> String {
+    pub fn event_type(self, plan: &TriggerPlan) -> String {
         let kind = match self {
             Self::Snapshot => "snapshot",
             Self::Updated => "updated",

@@ -48,7 +48,7 @@ fn independent_of_index(plan: &TriggerPlan) -> KeyOrder {
 
 /// Lets a connection read tables that need a collation which only the application defines, by registering a substitute
 /// collation. The connection must not write to those tables, and must not rely on the order of their indexes.
-pub(crate) fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
+pub fn substitute_collations(conn: &Connection) -> rusqlite::Result<()> {
     conn.collation_needed(|conn, name| conn.create_collation(name, str::cmp))
 }
 

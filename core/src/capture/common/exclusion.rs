@@ -14,7 +14,7 @@ use crate::outbox::{generation, versions};
 use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, StoreError};
 
-pub(crate) const EXCLUSIONS: Family<Json<Exclusion>> = meta::EXCLUSION.typed();
+pub const EXCLUSIONS: Family<Json<Exclusion>> = meta::EXCLUSION.typed();
 
 /// The removal of columns from the earlier events of a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ impl Exclusion {
         EXCLUSIONS.of(aggregate_type).get(conn)
     }
 
-    pub(crate) fn write(&self, tx: &Transaction<'_>) -> Result<()> {
+    pub fn write(&self, tx: &Transaction<'_>) -> Result<()> {
         EXCLUSIONS.of(&self.aggregate_type).set(tx, self)
     }
 

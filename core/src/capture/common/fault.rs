@@ -111,7 +111,7 @@ impl Difference {
     }
 
     /// Describes the difference after the capture was updated.
-    pub(crate) fn resolved(&self) -> String {
+    pub fn resolved(&self) -> String {
         match self {
             Self::MissingTriggers => "missing triggers reinstalled".into(),
             Self::ColumnsAdded(columns) => {

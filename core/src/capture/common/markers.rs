@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Millis;
 use crate::event::headers::RESYNC;
-pub(crate) use crate::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
+pub use crate::schema::captures::STARTED;
+pub(crate) use crate::schema::captures::{FINISHED, MARKER_TYPE};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
@@ -16,36 +17,36 @@ const STEP: &str = "write the events of a resync";
 
 /// The data of the first marker. The key and the columns have the names that events use.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Start {
-    pub(crate) table: String,
-    pub(crate) key: Vec<String>,
-    pub(crate) columns: Vec<String>,
+pub struct Start {
+    pub table: String,
+    pub key: Vec<String>,
+    pub columns: Vec<String>,
 }
 
 /// The data of the second marker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct End {
-    pub(crate) table: String,
-    pub(crate) rows: u64,
+pub struct End {
+    pub table: String,
+    pub rows: u64,
     /// When the scan began.
-    pub(crate) scanned_at: Millis,
+    pub scanned_at: Millis,
 }
 
 /// A scan that is in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Scan {
-    pub(crate) id: String,
+pub struct Scan {
+    pub id: String,
     /// The data of the second marker. Its `rows` counts the events that have been written so far.
-    pub(crate) end: End,
+    pub end: End,
 }
 
 impl Scan {
-    pub(crate) fn headers(&self) -> String {
+    pub fn headers(&self) -> String {
         headers(&self.id)
     }
 
     /// Writes the second marker.
-    pub(crate) fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
+    pub fn finish(&self, tx: &Transaction<'_>, aggregate_type: &str) -> Result<()> {
         meta::RESYNC_DUE.of(aggregate_type).delete(tx)?;
         meta::STREAM_GAP.of(aggregate_type).delete(tx)?;
         write_marker(tx, &self.id, None, (aggregate_type, FINISHED), &self.end)
@@ -54,7 +55,7 @@ impl Scan {
 
 impl Start {
     /// Writes the first marker. Its event id is the id of the resync.
-    pub(crate) fn write(&self, tx: &Transaction<'_>, id: &str, aggregate_type: &str) -> Result<()> {
+    pub fn write(&self, tx: &Transaction<'_>, id: &str, aggregate_type: &str) -> Result<()> {
         write_marker(tx, id, Some(id), (aggregate_type, STARTED), self)
     }
 }
@@ -79,7 +80,7 @@ fn write_marker(
 
 /// Returns the number of rows that the second marker of the resync `id` reports. The log reader has written that
 /// marker.
-pub(crate) fn marked_rows(conn: &Connection, id: &str) -> Result<u64> {
+pub fn marked_rows(conn: &Connection, id: &str) -> Result<u64> {
     const SQL: &str = "SELECT payload_json ->> '$.data.rows' FROM outbox_events
         WHERE aggregate_type = ?1 AND event_type = ?2 AND headers_json = ?3";
     let rows: Option<i64> = conn.fetch_optional(SQL, [MARKER_TYPE, FINISHED, &headers(id)], |r| r.get(0)).step(STEP)?;

@@ -8,14 +8,14 @@ use crate::sqlite::sql_text::quote;
 
 /// A column of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct KeyColumn {
-    pub(crate) name: String,
+pub struct KeyColumn {
+    pub name: String,
     /// Whether the column is the rowid or an `INTEGER PRIMARY KEY`, which holds only integers. Any other column can
     /// hold any storage class.
-    pub(crate) is_rowid: bool,
+    pub is_rowid: bool,
     pub(crate) is_nullable: bool,
     /// The collation of the index that finds a row by its key.
-    pub(crate) collation: String,
+    pub collation: String,
 }
 
 /// What an event carries.
@@ -33,10 +33,10 @@ pub enum Image {
 
 /// Everything that the text of the triggers depends on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TriggerPlan {
-    pub(crate) table: String,
-    pub(crate) aggregate_type: String,
-    pub(crate) key: Vec<KeyColumn>,
+pub struct TriggerPlan {
+    pub table: String,
+    pub aggregate_type: String,
+    pub key: Vec<KeyColumn>,
     /// The published columns, in the order of the table.
     pub(crate) columns: Vec<String>,
     /// The names in events of columns that are published under a former name.
@@ -73,7 +73,7 @@ pub(crate) struct TriggerPlan {
 pub(crate) const EMPTY_KEY: &str = "(empty)";
 
 /// Splits an aggregate id into the parts of its key. Returns `None` unless there are `length` parts.
-pub(crate) fn split_id(id: &str, length: usize) -> Option<Vec<String>> {
+pub fn split_id(id: &str, length: usize) -> Option<Vec<String>> {
     let parts = match length {
         1 if id == EMPTY_KEY => vec![String::new()],
         1 => vec![id.to_owned()],
@@ -150,6 +150,6 @@ impl TriggerPlan {
 }
 
 /// Returns `row.name`.
-pub(crate) fn column(row: &str, name: &str) -> String {
+pub fn column(row: &str, name: &str) -> String {
     format!("{row}.{}", quote(name))
 }

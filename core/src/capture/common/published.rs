@@ -7,27 +7,27 @@ use super::spec::CaptureSpec;
 use crate::sqlite::key_order::KeyOrder;
 
 /// The captured tables that a command has asked for.
-pub(crate) struct PublishedTables {
-    pub(crate) tables: Vec<PublishedTable>,
+pub struct PublishedTables {
+    pub tables: Vec<PublishedTable>,
     /// A message for each table that was skipped, with the reason.
-    pub(crate) skipped: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 /// A captured table as its events show it.
 #[derive(Clone, Debug)]
-pub(crate) struct PublishedTable {
-    pub(crate) name: String,
-    pub(crate) aggregate_type: String,
-    pub(crate) key: Vec<KeyColumn>,
+pub struct PublishedTable {
+    pub name: String,
+    pub aggregate_type: String,
+    pub key: Vec<KeyColumn>,
     /// The name in the table and the name in events of each published column.
-    pub(crate) columns: Vec<(String, String)>,
+    pub columns: Vec<(String, String)>,
     /// The order in which the table is read in chunks. The columns are qualified with the table alias `x`.
-    pub(crate) order: KeyOrder,
-    pub(crate) spec: CaptureSpec,
+    pub order: KeyOrder,
+    pub spec: CaptureSpec,
 }
 
 impl PublishedTable {
-    pub(crate) fn new(spec: CaptureSpec, plan: TriggerPlan) -> Self {
+    pub fn new(spec: CaptureSpec, plan: TriggerPlan) -> Self {
         let labelled = |name: &String| (name.clone(), plan.labels.get(name).unwrap_or(name).clone());
         let columns = plan.image_columns().into_iter().map(labelled).collect();
         let order = cursor::key_order(&plan);
@@ -35,7 +35,7 @@ impl PublishedTable {
     }
 
     /// Returns the names that the table, its key and its columns have in events.
-    pub(crate) fn names(&self) -> Start {
+    pub fn names(&self) -> Start {
         Start {
             table: self.name.clone(),
             key: self.key.iter().filter_map(|key| self.label(&key.name).map(String::from)).collect(),
@@ -44,7 +44,7 @@ impl PublishedTable {
     }
 
     /// Returns the name that events use for a column, or `None` if events do not carry the column.
-    pub(crate) fn label(&self, column: &str) -> Option<&str> {
+    pub fn label(&self, column: &str) -> Option<&str> {
         self.columns.iter().find(|(name, _)| name == column).map(|(_, label)| label.as_str())
     }
 }

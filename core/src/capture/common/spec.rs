@@ -52,18 +52,18 @@ pub struct CaptureOptions {
 ///
 /// The default of each field is the behavior of the releases that did not have the field.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CaptureSpec {
+pub struct CaptureSpec {
     #[serde(rename = "type")]
-    pub(crate) aggregate_type: String,
+    pub aggregate_type: String,
     /// The key columns. The list is empty until the table has been inspected, and an empty list means the primary key.
-    pub(crate) key: Vec<String>,
-    pub(crate) image: Image,
+    pub key: Vec<String>,
+    pub image: Image,
     #[serde(default)]
     pub(crate) exclude: Vec<String>,
     #[serde(default)]
     pub(crate) inbound: bool,
     /// All columns of the table when the triggers were created.
-    pub(crate) columns: Vec<String>,
+    pub columns: Vec<String>,
     /// Whether the key is the table's primary key. If so, the key changes when the table is rebuilt with another
     /// primary key.
     #[serde(default)]
@@ -82,7 +82,7 @@ pub(crate) struct CaptureSpec {
     pub(crate) allow_list: Option<Vec<String>>,
     /// Columns that may hold a secret and wait for the operator's decision.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) withheld: Vec<String>,
+    pub withheld: Vec<String>,
     /// The columns in which a secret value has been found. If such a column is not `withheld`, events omit only its
     /// secret values.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -111,7 +111,7 @@ pub(crate) struct CaptureSpec {
 }
 
 /// Returns the options of `capture add` that correspond to the stored record of `table`.
-pub(crate) fn flags_of_record(table: &str, record: &str) -> Vec<String> {
+pub fn flags_of_record(table: &str, record: &str) -> Vec<String> {
     serde_json::from_str::<CaptureSpec>(record).map(|spec| spec.flags(table)).unwrap_or_default()
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn lookup<'a>(names: &'a [String], name: &str) -> Option<&'a String> 
     names.iter().find(|candidate| candidate.eq_ignore_ascii_case(name))
 }
 
-pub(crate) fn contains(names: &[String], name: &str) -> bool {
+pub fn contains(names: &[String], name: &str) -> bool {
     lookup(names, name).is_some()
 }
 
@@ -165,7 +165,7 @@ impl CaptureSpec {
     }
 
     /// Returns the name of the rowid, if the rowid is the key and no column is an alias of the rowid.
-    pub(crate) fn rowid_key(&self) -> Option<&String> {
+    pub fn rowid_key(&self) -> Option<&String> {
         self.key.first().filter(|name| self.is_external && !contains(&self.columns, name))
     }
 
@@ -174,7 +174,7 @@ impl CaptureSpec {
     }
 
     /// Returns the flags of `capture add` that produce the same events for `table` in another file.
-    pub(crate) fn flags(&self, table: &str) -> Vec<String> {
+    pub fn flags(&self, table: &str) -> Vec<String> {
         let hidden = [&self.exclude[..], &self.withheld].concat();
         let image = match self.image {
             Image::After => None,

@@ -16,7 +16,7 @@ use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::Result;
 use crate::sqlite::sql_text::quote;
 
-pub(crate) const SURVEY: Key<Json<Survey>> = meta::SURVEY.typed();
+pub const SURVEY: Key<Json<Survey>> = meta::SURVEY.typed();
 
 /// The limits of a table that gets a [`checksum`]. The table is read in one snapshot, which must be short.
 const CHECKSUM_ROWS: usize = 1_000;

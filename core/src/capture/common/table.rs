@@ -216,7 +216,7 @@ fn capturable(conn: &Connection, table: &str) -> Result<TableInfo> {
 }
 
 /// Returns the name of a virtual table that has an unknown module, and that may use `table` as a shadow table.
-pub(crate) fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
+pub fn unknown_owner(conn: &Connection, table: &str) -> Result<Option<String>> {
     const VIRTUAL: &str = "SELECT name FROM sqlite_master WHERE type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE%'";
     let names: Vec<String> = conn.fetch_all(VIRTUAL, [], |r| r.get(0)).step(STEP)?;
     let unknown = |name: &String| conn.prepare(&format!("SELECT 1 FROM {}", quote(name))).is_err();

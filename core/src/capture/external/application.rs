@@ -57,7 +57,7 @@ pub(super) fn needs_rollback(path: &Path) -> StoreError {
 
 /// Opens the application's file for the writes of a command, if the [`gate`] allows a connection. `own` is the
 /// connection to outboxd's file, if the application's file has an outbox there.
-pub(crate) fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
+pub fn writer(path: &Path, own: Option<&Connection>) -> Result<GuestWriter> {
     let Some(own) = own else { return open_writer(path, false) };
     if CapturedFile::read(own)?.is_some_and(|file| file.is_read_only()) {
         let why = format!("the capture is read-only, so the application has to change {} itself", path.display());
@@ -85,7 +85,7 @@ pub(crate) fn remember_lock_directory(tx: &Transaction<'_>) -> Result<()> {
 
 /// Lets the daemon write to the application's file again, unless the lock directory shows that the application is still
 /// running. The application may restart with a driver that uses SQLite's own locks.
-pub(crate) fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
+pub fn forget_lock_directory(tx: &Transaction<'_>) -> Result<()> {
     if !uses_lock_directory(tx)? {
         return Ok(());
     }

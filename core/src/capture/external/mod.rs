@@ -43,14 +43,14 @@ pub mod application;
 pub(crate) mod changes;
 pub mod emit;
 pub mod erase;
-pub(crate) mod log;
+pub mod log;
 mod notice;
 pub(crate) mod plan;
 mod query;
 #[cfg(feature = "daemon")]
 pub mod reader;
 pub mod restore;
-pub(crate) mod store;
+pub mod store;
 #[cfg(feature = "daemon")]
 pub mod write;
 

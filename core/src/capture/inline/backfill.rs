@@ -32,7 +32,8 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::{schema, suggest};
 
-pub(crate) use rows::{WrittenRows, write_rows};
+pub(crate) use rows::WrittenRows;
+pub use rows::write_rows;
 
 const STEP: &str = "backfill a captured table";
 
@@ -131,7 +132,7 @@ pub(crate) fn clear_cursor(tx: &Transaction<'_>, table: &str) -> Result<()> {
 }
 
 /// Each kind of backfill has its own cursor.
-pub(crate) fn cursor_key(table: &str, kind: BackfillKind) -> Key<Cache<Vec<OwnedValue>>> {
+pub fn cursor_key(table: &str, kind: BackfillKind) -> Key<Cache<Vec<OwnedValue>>> {
     match kind {
         BackfillKind::Snapshot => meta::BACKFILL.typed().of(table),
         BackfillKind::Updated => meta::BACKFILL_UPDATED.typed().of(table),
@@ -145,7 +146,7 @@ fn load_cursor(conn: &Connection, table: &str, kind: BackfillKind) -> Result<Vec
 
 /// Returns the plan of a capture, provided that its triggers match its table. With outdated triggers, a row could
 /// change after its snapshot without producing a complete event.
-pub(crate) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
+pub fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) -> Result<TriggerPlan> {
     let drift = Drift::detect(conn, table.into(), spec, Initiator::Daemon)?;
     let (_, plan) = drift.plan(conn)?;
     if !drift.installed.matches(&plan) {
@@ -158,7 +159,7 @@ pub(crate) fn installed_plan(conn: &Connection, table: &str, spec: CaptureSpec) 
 }
 
 /// Returns the options and the [installed plan](installed_plan) of a captured table.
-pub(crate) fn plan_of(conn: &Connection, table: &str) -> Result<(CaptureSpec, TriggerPlan)> {
+pub fn plan_of(conn: &Connection, table: &str) -> Result<(CaptureSpec, TriggerPlan)> {
     let (table, spec) = find(conn, table)?.ok_or_else(|| not_captured(conn, table))?;
     Ok((spec.clone(), installed_plan(conn, &table, spec)?))
 }

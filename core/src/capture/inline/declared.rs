@@ -110,7 +110,7 @@ impl Differences {
 }
 
 /// Returns whether the daemon has anything to do for the declarations.
-pub(crate) fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
+pub fn has_work(conn: &Connection, declarations: &Declarations) -> Result<bool> {
     let stored = match Survey::read(conn) {
         // No declaration can be applied until the survey is repaired. The status reports it.
         Err(StoreError::Unreadable(_)) => return Ok(false),

@@ -78,7 +78,7 @@ impl TriggerPlan {
 
     /// Returns the statements that write an event with the current state of each row of
     /// `SELECT ... {rows}`, in which the table is called `x`.
-    pub(crate) fn snapshots(&self, event_type: &str, headers: Option<&str>, rows: &str) -> [String; 2] {
+    pub fn snapshots(&self, event_type: &str, headers: Option<&str>, rows: &str) -> [String; 2] {
         let source = self.distinct_by_id(&self.id("x"), &self.snapshot_data(), rows);
         let query = EventQuery { id: "r.id".into(), event_type: literal(event_type), data: "r.json".into(), source };
         self.emit_with_headers(&[query], headers.map(literal).as_deref())

@@ -26,10 +26,10 @@ pub mod health;
 pub(crate) mod install;
 mod installed;
 #[cfg(feature = "daemon")]
-pub(crate) mod reconcile;
+pub mod reconcile;
 pub(super) mod record;
 mod recover;
-pub(crate) mod redefined;
+pub mod redefined;
 #[cfg(feature = "daemon")]
 pub mod screen;
 pub mod sidecar;
@@ -55,7 +55,7 @@ use backfill::missed;
 use drift::{Drift, Initiator};
 use record::{Record, find, not_captured, recorded};
 pub use recover::{has_unregistered, register};
-pub(crate) use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
+pub use recover::{lost_tables, recover_captures, restore_lost, upgrade_triggers};
 use triggers::KINDS;
 
 /// A captured table whose changes may produce no events, because its capture triggers are missing or other triggers run

@@ -32,7 +32,7 @@ fn store(tx: &Transaction<'_>, actor: &str, records: Vec<Record>) -> Result<Vec<
 
 /// Like [`register`], but returns a message for each capture. A capture whose options cannot be recovered from its
 /// triggers gets a message too.
-pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+pub fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let recovered = register(tx, actor)?.into_iter().map(|table| format!("{table} is captured as before"));
     let unreadable = record::triggers_without_row(tx)?.into_iter().map(|table| {
         format!(
@@ -46,7 +46,7 @@ pub(crate) fn recover_captures(tx: &Transaction<'_>, actor: &str) -> Result<Vec<
 
 /// Restores the captures that only the sidecar file knows, and returns a message for each capture. If a table does not
 /// exist yet, the daemon creates its triggers later, as it does for a table that is being rebuilt.
-pub(crate) fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
+pub fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>> {
     let tables = store(tx, actor, sidecar::absent(tx, &record::recorded(tx)?)?)?;
     let updated = crate::capture::inline::follow(tx, actor, &tables)?;
     let describe = |table: &String| {
@@ -66,13 +66,13 @@ pub(crate) fn restore_lost(tx: &Transaction<'_>, actor: &str) -> Result<Vec<Stri
 }
 
 /// Returns the tables whose captures are lost.
-pub(crate) fn lost_tables(conn: &Connection) -> Result<Vec<String>> {
+pub fn lost_tables(conn: &Connection) -> Result<Vec<String>> {
     Ok(sidecar::lost(conn, &record::recorded(conn)?)?.into_iter().map(|(table, _)| table).collect())
 }
 
 /// Replaces the triggers of an earlier release with current triggers that publish the same columns under the same
 /// names. A capture that has lost triggers is left for the daemon, which restores the triggers and reports the gap.
-pub(crate) fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
+pub fn upgrade_triggers(tx: &Transaction<'_>) -> Result<()> {
     for (name, recorded) in record::recorded(tx)? {
         let drift = Drift::detect(tx, name, recorded, Initiator::Daemon)?;
         if drift.recorded.follow || !drift.installed.is_complete() {

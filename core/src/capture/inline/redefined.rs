@@ -16,7 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 /// table no longer has.
 type Definitions = BTreeMap<String, Option<String>>;
 
-pub(crate) const DEFINITIONS: Family<Cache<Definitions>> = meta::COLUMNS.typed();
+pub const DEFINITIONS: Family<Cache<Definitions>> = meta::COLUMNS.typed();
 
 fn current(conn: &Connection, table: &str) -> Result<Definitions> {
     const SQL: &str = "SELECT lower(name), upper(type) || ' ' || coalesce(dflt_value, '') FROM pragma_table_xinfo(?1)";

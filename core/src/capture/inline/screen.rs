@@ -30,7 +30,7 @@ use crate::text::from_hex;
 const STEP: &str = "look for secrets in captured events";
 
 /// Checks the events that the relay has fetched in one read of the outbox.
-pub(crate) struct Screen<'a> {
+pub struct Screen<'a> {
     conn: &'a Connection,
     /// The rules for each aggregate type. The value is `None` for a type whose events are not checked.
     rules: HashMap<SmolStr, Option<EventRules>>,
@@ -42,7 +42,7 @@ struct EventRules {
 }
 
 impl<'a> Screen<'a> {
-    pub(crate) fn new(conn: &'a Connection) -> Self {
+    pub fn new(conn: &'a Connection) -> Self {
         Self { conn, rules: HashMap::default() }
     }
 
@@ -50,7 +50,7 @@ impl<'a> Screen<'a> {
     ///
     /// The result of a [`NameLookup`] changes with the table, but all destinations must get the same payload. Such an
     /// event is therefore edited even if it omits nothing, and its empty `capture.omitted` prevents a second lookup.
-    pub(crate) fn judge(&mut self, event: &PendingEvent) -> Result<Option<Omitted>> {
+    pub fn judge(&mut self, event: &PendingEvent) -> Result<Option<Omitted>> {
         let aggregate_type = event.key.kind.as_str();
         let verb = event.event_type.strip_prefix(aggregate_type);
         if !matches!(verb, Some(".created" | ".updated" | ".deleted" | ".snapshot")) {
@@ -179,7 +179,7 @@ pub struct SecretColumns {
 }
 
 /// Notes in the record of a capture that events have omitted values of these columns.
-pub(crate) fn record_secrets(
+pub fn record_secrets(
     tx: &Transaction<'_>,
     aggregate_type: &str,
     mut columns: Vec<String>,

@@ -45,7 +45,7 @@ pub fn save(conn: &Connection) {
 }
 
 /// Deletes the sidecar file, and returns the captures that it named.
-pub(crate) fn discard(conn: &Connection) -> Vec<Record> {
+pub fn discard(conn: &Connection) -> Vec<Record> {
     let Some(database) = database_path(conn) else { return Vec::new() };
     let captures = read(database).into_iter().collect();
     let _ = std::fs::remove_file(path(database));

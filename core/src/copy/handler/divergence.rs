@@ -9,7 +9,7 @@ use crate::event::Millis;
 /// Evidence that a table may differ from its source. It stands until a later resync has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub(crate) enum Divergence {
+pub enum Divergence {
     MissedEvents,
     DiscardedEvents,
     RestartedVersions,

@@ -42,7 +42,7 @@ mod change;
 mod columns;
 mod copier;
 mod displaced;
-pub(crate) mod divergence;
+pub mod divergence;
 mod plan;
 pub(crate) mod registry;
 mod relay;
@@ -53,7 +53,7 @@ mod session;
 pub mod sources;
 mod state;
 pub mod status;
-pub(crate) mod sweep;
+pub mod sweep;
 mod target;
 mod versions;
 
@@ -77,7 +77,7 @@ pub(crate) use divergence::Divergence;
 use plan::{WritePlan, Written};
 use relay::Path;
 use state::{CopiedTable, Phase};
-pub(crate) use state::{has_source, record_discard};
+pub use state::{has_source, record_discard};
 use versions::{RowKey, Stamp, Succession};
 
 /// Applies captured changes to the receiver's tables.

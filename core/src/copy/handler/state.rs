@@ -297,13 +297,13 @@ pub(crate) fn record_new_position(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Returns whether a table is copied from these events.
-pub(crate) fn has_source(conn: &Connection, source: &str, aggregate_type: Option<&str>) -> Result<bool> {
+pub fn has_source(conn: &Connection, source: &str, aggregate_type: Option<&str>) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_copy_tables WHERE source = ?1 AND aggregate_type = ?2";
     Ok(exists(conn)? && conn.exists(SQL, (source, aggregate_type)).step(READ)?)
 }
 
 /// Records that an event will never be applied.
-pub(crate) fn record_discard(tx: &Transaction<'_>, source: Option<&str>, aggregate_type: Option<&str>) -> Result<()> {
+pub fn record_discard(tx: &Transaction<'_>, source: Option<&str>, aggregate_type: Option<&str>) -> Result<()> {
     const SQL: &str =
         "UPDATE outboxd_copy_tables SET divergence = ?3, is_recent = 1 WHERE source = ?1 AND aggregate_type = ?2";
     let divergence = to_json(&Divergence::DiscardedEvents);

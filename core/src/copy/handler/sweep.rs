@@ -29,10 +29,10 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::pacer::TIME_BUDGET;
 use crate::text;
 
-pub(crate) const SWEEPS: Family<Cache<Progress>> = meta::COPY_SWEEP.typed();
+pub const SWEEPS: Family<Cache<Progress>> = meta::COPY_SWEEP.typed();
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub struct Progress {
     inbox: String,
     copy: i64,
     cursor: Vec<OwnedValue>,

@@ -301,7 +301,7 @@ pub(crate) fn decode_base64(raw: &str) -> Option<Vec<u8>> {
 
 /// Decodes a header value as the HTTP and NATS bindings specify: removes double quotes around it, then the
 /// percent-encoding. Returns `None` if the result is not UTF-8.
-pub(crate) fn decode_header(raw: &str) -> Option<Cow<'_, str>> {
+pub fn decode_header(raw: &str) -> Option<Cow<'_, str>> {
     match raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         Some(text) if text.contains('\\') => percent_decode(&unescape(text)).map(|text| Cow::Owned(text.into_owned())),
         text => percent_decode(text.unwrap_or(raw)),

@@ -34,14 +34,14 @@ pub fn text(bytes: &[u8]) -> Result<&str, EncodingError> {
 ///
 /// # Errors
 /// The text is not a JSON object.
-pub(crate) fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) -> serde_json::Result<()> {
+pub fn members<'a>(object: &'a str, visit: impl FnMut(Cow<'a, str>, &'a str)) -> serde_json::Result<()> {
     let mut deserializer = serde_json::Deserializer::from_str(object);
     deserializer.deserialize_map(MemberVisitor(visit))?;
     deserializer.end()
 }
 
 /// Returns the content of a JSON string, or `None` for any other value.
-pub(crate) fn string(raw: &str) -> Option<Cow<'_, str>> {
+pub fn string(raw: &str) -> Option<Cow<'_, str>> {
     let is_plain = |content: &&str| content.bytes().all(|byte| byte >= b' ' && byte != b'"' && byte != b'\\');
     let plain = raw.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).filter(is_plain);
     plain.map(Cow::Borrowed).or_else(|| serde_json::from_str(raw).ok().map(|Text(text)| text))
@@ -69,7 +69,7 @@ impl<'de, F: FnMut(Cow<'de, str>, &'de str)> Visitor<'de> for MemberVisitor<F> {
 }
 
 /// Removes the white space between the tokens of a valid JSON text. Numbers, escapes and the order of members are kept.
-pub(crate) fn minify(json: &str) -> Cow<'_, str> {
+pub fn minify(json: &str) -> Cow<'_, str> {
     let bytes = json.as_bytes();
     if is_surely_compact(bytes) {
         return json.into();

@@ -43,13 +43,13 @@ pub struct EnforcementGuard<'a> {
 }
 
 impl<'a> EnforcementGuard<'a> {
-    pub(crate) fn new(conn: &'a Connection) -> Self {
+    pub fn new(conn: &'a Connection) -> Self {
         let current = Cell::new(Enforcement::FULL);
         Self { conn, current, has_foreign_keys: OnceCell::new(), kept_triggers: OnceCell::new() }
     }
 
     /// Changes the enforcement. Do not call this in a savepoint that may be rolled back before the guard is dropped.
-    pub(crate) fn set(&self, wanted: Enforcement) -> Result<()> {
+    pub fn set(&self, wanted: Enforcement) -> Result<()> {
         let before = self.current.replace(wanted);
         if before.foreign_keys != wanted.foreign_keys
             && *get_or_read(&self.has_foreign_keys, || has_foreign_keys(self.conn))?

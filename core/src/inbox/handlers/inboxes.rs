@@ -73,7 +73,7 @@ impl Inbox {
     }
 
     /// Returns where this event type is copied to, or `None` if it has no table handler.
-    pub(crate) fn table_target(&self, event_type: &str) -> Option<&TableTarget> {
+    pub fn table_target(&self, event_type: &str) -> Option<&TableTarget> {
         match self.configured_action(event_type) {
             Some(HandlerAction::Table(target)) => Some(target),
             _ => None,
@@ -112,7 +112,7 @@ impl Inbox {
     }
 
     /// Returns the name under which this inbox's rows are stored, which is empty for the first inbox.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         self.settings.stored_name()
     }
 
@@ -124,7 +124,7 @@ impl Inbox {
 
 /// All configured inboxes of a database, whether or not they are running.
 #[derive(Clone, Debug, Default)]
-pub struct Inboxes(pub(crate) Vec<Arc<Inbox>>);
+pub struct Inboxes(pub Vec<Arc<Inbox>>);
 
 impl Inboxes {
     /// Creates the inboxes from their settings, in configuration order, and adds the `custom` handlers to each. The

@@ -12,7 +12,7 @@ use crate::jetstream::inbound::InboundMessage;
 pub struct Fingerprint(u64);
 
 impl Fingerprint {
-    pub(crate) fn new(source: &str, event_id: &str) -> Self {
+    pub fn new(source: &str, event_id: &str) -> Self {
         Self::of_text(&[source, "\n", event_id].concat())
     }
 

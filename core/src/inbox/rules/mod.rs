@@ -6,6 +6,6 @@ pub(crate) mod digest;
 pub(crate) mod expiry;
 pub mod fingerprint;
 pub mod passed;
-pub(crate) mod routes;
+pub mod routes;
 pub mod selection;
 pub mod start;

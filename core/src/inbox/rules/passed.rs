@@ -207,7 +207,7 @@ impl Passed {
     }
 
     /// Records that the consumer has passed a stream up to `last`. The range gets a copy of the current history.
-    pub(crate) fn add_range(&mut self, stream_created: &str, last: MessageMarker) {
+    pub fn add_range(&mut self, stream_created: &str, last: MessageMarker) {
         if last.stream_seq == 0 {
             return;
         }
@@ -283,7 +283,7 @@ pub(crate) fn is_restored(message: MessageMarker, stream_created: Option<Millis>
 }
 
 /// Returns the marker for a message that was stored no later than during the millisecond `at`.
-pub(crate) fn stored_by(stream_seq: u64, at: Millis) -> MessageMarker {
+pub fn stored_by(stream_seq: u64, at: Millis) -> MessageMarker {
     MessageMarker { stream_seq, stored_at: at.saturating_add(1).saturating_mul(NANOS_PER_MILLI) - 1 }
 }
 

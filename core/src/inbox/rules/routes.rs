@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 /// Maps an event type to the index of its handler. An exact match wins, then the longest prefix, then `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HandlerRoutes {
+pub struct HandlerRoutes {
     exact: HashMap<String, usize>,
     /// Sorted longest first. `*` is the empty prefix.
     prefixes: Vec<(String, usize)>,
@@ -13,7 +13,7 @@ pub(crate) struct HandlerRoutes {
 
 impl HandlerRoutes {
     /// Builds the routes from patterns in configuration order. The first of two equal patterns wins.
-    pub(crate) fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
+    pub fn new<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Self {
         let mut routes = Self::default();
         for (index, pattern) in patterns.into_iter().enumerate() {
             match pattern.strip_suffix('*') {
@@ -29,7 +29,7 @@ impl HandlerRoutes {
     }
 
     /// Returns the index of the handler for an event type.
-    pub(crate) fn find(&self, event_type: &str) -> Option<usize> {
+    pub fn find(&self, event_type: &str) -> Option<usize> {
         let is_for = |(prefix, _): &&(String, usize)| event_type.starts_with(prefix);
         let by_prefix = || self.prefixes.iter().find(is_for).map(|(_, index)| index);
         self.exact.get(event_type).or_else(by_prefix).copied()

@@ -21,7 +21,7 @@ pub(crate) fn headers_object(headers: &InboundHeaders) -> serde_json::Map<String
     object
 }
 
-pub(crate) fn parse_headers(json: Option<&str>) -> InboundHeaders {
+pub fn parse_headers(json: Option<&str>) -> InboundHeaders {
     use serde_json::Value;
     let mut headers = InboundHeaders::default();
     if let Some(Ok(Value::Object(object))) = json.map(serde_json::from_str::<Value>) {
@@ -34,7 +34,7 @@ pub(crate) fn parse_headers(json: Option<&str>) -> InboundHeaders {
 }
 
 /// Reads a message from a row whose first columns are `stream_seq`, `subject`, `headers_json` and `payload`.
-pub(crate) fn read_message(row: &rusqlite::Row<'_>) -> rusqlite::Result<InboundMessage> {
+pub fn read_message(row: &rusqlite::Row<'_>) -> rusqlite::Result<InboundMessage> {
     Ok(InboundMessage {
         stream_seq: row.get::<_, Option<i64>>(0)?.unwrap_or(0).unsigned_abs(),
         subject: row.get(1)?,

@@ -30,7 +30,7 @@ pub(crate) fn record(tx: &Transaction<'_>, durable: &str, event: Fingerprint) ->
 }
 
 /// Records a row of `inbox_events` before it is removed, if it is the dead letter of an identified event.
-pub(crate) fn record_dead_letter(tx: &Transaction<'_>, id: i64) -> Result<()> {
+pub fn record_dead_letter(tx: &Transaction<'_>, id: i64) -> Result<()> {
     const SQL: &str = "SELECT durable, coalesce(source, ''), event_id FROM inbox_events
         WHERE id = ?1 AND state = 'dead' AND event_id IS NOT NULL";
     let found: Option<(String, String, String)> = tx.fetch_optional(SQL, [id], |row| row.try_into()).step(READ)?;

@@ -22,7 +22,7 @@ use crate::suggest;
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.
-pub(crate) const EMPTIED: &str = "{}";
+pub const EMPTIED: &str = "{}";
 
 /// A message, and who has received it from where.
 #[derive(Clone, Copy)]

@@ -1,16 +1,16 @@
 //! The inbox's stored records. `docs/design.md` says why each exists, who writes it and when it ends.
 
-pub(crate) mod columns;
+pub mod columns;
 pub(crate) mod dedupe_records;
 pub mod dedupe_table;
 pub mod durables;
 pub(crate) mod earlier_durables;
-pub(crate) mod given_up;
+pub mod given_up;
 pub(crate) mod given_up_index;
 pub mod messages;
 pub mod position;
 pub(crate) mod quota;
 pub(crate) mod record_summary;
 pub mod replay;
-pub(crate) mod skipped;
+pub mod skipped;
 pub mod waiting;

@@ -15,7 +15,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 
-pub(crate) const PASSED: Family<Cache<Passed>> = meta::INBOX_PASSED.typed();
+pub const PASSED: Family<Cache<Passed>> = meta::INBOX_PASSED.typed();
 
 /// Returns the recorded position of a durable consumer, or `None` if it is new.
 pub fn read(conn: &Connection, durable: &str) -> Result<Option<InboxPosition>> {
@@ -38,11 +38,11 @@ pub fn read_progress(conn: &Connection, durable: &str) -> Result<Option<Progress
 }
 
 /// Returns what a durable consumer has passed.
-pub(crate) fn read_passed(conn: &Connection, durable: &str) -> Result<Passed> {
+pub fn read_passed(conn: &Connection, durable: &str) -> Result<Passed> {
     Ok(PASSED.of(durable).get(conn)?.unwrap_or_default())
 }
 
-pub(crate) fn write_passed(tx: &Transaction<'_>, durable: &str, passed: &Passed) -> Result<()> {
+pub fn write_passed(tx: &Transaction<'_>, durable: &str, passed: &Passed) -> Result<()> {
     let key = PASSED.of(durable);
     if *passed == Passed::default() { key.delete(tx) } else { key.set(tx, passed) }
 }

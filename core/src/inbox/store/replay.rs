@@ -27,8 +27,8 @@ use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, StoreError};
 use crate::text;
 
-pub(crate) const REPLAYS: Family<Json<Replay>> = meta::INBOX_REPLAY.typed();
-pub(crate) const INTERRUPTED: Family<Json<Replay>> = meta::INBOX_INTERRUPTED_REPLAY.typed();
+pub const REPLAYS: Family<Json<Replay>> = meta::INBOX_REPLAY.typed();
+pub const INTERRUPTED: Family<Json<Replay>> = meta::INBOX_INTERRUPTED_REPLAY.typed();
 
 /// The stored state of an inbox's replay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,7 +32,7 @@ pub(crate) fn add(tx: &Transaction<'_>, durable: &str, skipped: SkippedCounts) -
 }
 
 /// Returns the counts of a durable consumer.
-pub(crate) fn read(conn: &Connection, durable: &str) -> Result<SkippedCounts> {
+pub fn read(conn: &Connection, durable: &str) -> Result<SkippedCounts> {
     let read = |counts: Family<Integer>| counts.of(durable).get(conn).map(|events| events.map_or(0, i64::unsigned_abs));
     Ok(SkippedCounts { own: read(meta::INBOX_SKIPPED_OWN)?, unmatched: read(meta::INBOX_SKIPPED_UNMATCHED)? })
 }

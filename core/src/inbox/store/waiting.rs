@@ -33,10 +33,10 @@ use unreached::Unreached;
 const STEP: &str = "store a waiting inbound event";
 
 /// The start of the `lane` of a displaced row of a copy. No source contains this character.
-pub(crate) const DISPLACED_LANE: &str = "\u{1}";
+pub const DISPLACED_LANE: &str = "\u{1}";
 
 /// An event that begins or continues to wait.
-pub(crate) struct Entry<'a> {
+pub struct Entry<'a> {
     /// Its row, if it has one.
     pub id: Option<i64>,
     pub inbox: &'a str,
@@ -49,7 +49,7 @@ pub(crate) struct Entry<'a> {
 
 /// A waiting event, loaded for processing.
 #[derive(Debug)]
-pub(crate) struct WaitingEvent {
+pub struct WaitingEvent {
     pub id: i64,
     pub failures: u32,
     /// Whether the event is ready for HTTP delivery.
@@ -75,7 +75,7 @@ pub(crate) fn has_earlier(conn: &Connection, inbox: &str, lane: &str, row: Optio
 /// Inserts a waiting event, or updates its row if its wait has changed. Returns the id of the row.
 ///
 /// The row of a dead letter takes the event's content and headers again.
-pub(crate) fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<i64> {
+pub fn upsert(tx: &Transaction<'_>, entry: &Entry<'_>, wait: &Wait, now: Millis) -> Result<i64> {
     const SQL: &str = "INSERT INTO outboxd_inbox_waiting
         (id, inbox, lane, retry_at, failures, reason, letter, stream, stream_seq, subject, headers_json, payload,
          bytes)
@@ -107,8 +107,7 @@ fn headers_with_note(message: &InboundMessage, since: Millis) -> String {
 
 /// Selects the next due event. It uses the index order to avoid sorting, since thousands can be due at once. That is
 /// safe because they all belong to different aggregates.
-pub(crate) const DUE: &str =
-    "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1, lane
+pub const DUE: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1, lane
     FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at BETWEEN 0 AND ?2 ORDER BY retry_at LIMIT 1";
 
 /// Returns the next event that is due for a retry.
@@ -142,14 +141,14 @@ pub(crate) fn next_blocked(conn: &Connection, inbox: &str, after: i64) -> Result
 }
 
 /// Returns the event in row `id`, or `None` if the row is gone or represents a dead letter.
-pub(crate) fn get(conn: &Connection, id: i64) -> Result<Option<WaitingEvent>> {
+pub fn get(conn: &Connection, id: i64) -> Result<Option<WaitingEvent>> {
     const SQL: &str = "SELECT stream_seq, subject, headers_json, payload, id, failures, stream, retry_at IS -1, lane
         FROM outboxd_inbox_waiting WHERE id = ?1 AND letter IS NULL";
     conn.fetch_optional(SQL, [id], read_event).step("read a waiting inbound event")
 }
 
 /// Returns the oldest event of a lane.
-pub(crate) fn first_of_lane(conn: &Connection, inbox: &str, lane: &str) -> Result<Option<WaitingEvent>> {
+pub fn first_of_lane(conn: &Connection, inbox: &str, lane: &str) -> Result<Option<WaitingEvent>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2 ORDER BY id";
     let id = conn.fetch_optional(SQL, [inbox, lane], |row| row.get(0)).step("read a waiting inbound event")?;
     id.map_or(Ok(None), |id| get(conn, id))
@@ -210,7 +209,7 @@ pub(crate) fn clamp_retry_times(tx: &Transaction<'_>, inbox: &str, now: Millis) 
 
 /// Removes a row. If it was the oldest of its aggregate, the next event becomes due, unless that is a dead letter. An
 /// earlier event keeps its retry time, or its place in the queue for HTTP delivery.
-pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<Option<RemovedRow>> {
+pub fn remove(tx: &Transaction<'_>, id: i64) -> Result<Option<RemovedRow>> {
     const SQL: &str = "DELETE FROM outboxd_inbox_waiting WHERE id = ?1 RETURNING inbox, lane, bytes";
     const NEXT: &str = "UPDATE outboxd_inbox_waiting SET retry_at = 0
         WHERE id = (SELECT min(id) FROM outboxd_inbox_waiting WHERE inbox = ?1 AND lane = ?2)
@@ -226,7 +225,7 @@ pub(crate) fn remove(tx: &Transaction<'_>, id: i64) -> Result<Option<RemovedRow>
 }
 
 /// Unblocks the aggregate of a dead letter that an operator has retried or discarded.
-pub(crate) fn unblock(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<()> {
+pub fn unblock(tx: &Transaction<'_>, dead_letter_id: i64) -> Result<()> {
     if let Some(id) = find_by_dead_letter(tx, dead_letter_id)? {
         remove(tx, id)?;
     }

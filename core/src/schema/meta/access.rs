@@ -39,7 +39,7 @@ pub struct Family<F> {
 }
 
 impl<F> Key<F> {
-    pub(super) const fn new(name: &'static str) -> Self {
+    pub const fn new(name: &'static str) -> Self {
         Self { name: Cow::Borrowed(name), format: PhantomData }
     }
 
@@ -51,25 +51,25 @@ impl<F> Key<F> {
     }
 
     /// Returns the key, for a statement that joins `outboxd_meta` with another table.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.name
     }
 
-    pub(crate) fn exists(&self, conn: &Connection) -> Result<bool> {
+    pub fn exists(&self, conn: &Connection) -> Result<bool> {
         conn.exists("SELECT 1 FROM outboxd_meta WHERE key = ?1", [self.name()]).step(READ)
     }
 
     /// Deletes the row, and returns whether it existed.
-    pub(crate) fn delete_if_exists(&self, conn: &Connection) -> Result<bool> {
+    pub fn delete_if_exists(&self, conn: &Connection) -> Result<bool> {
         Ok(conn.execute_cached("DELETE FROM outboxd_meta WHERE key = ?1", [self.name()]).step(WRITE)? > 0)
     }
 
-    pub(crate) fn delete(&self, conn: &Connection) -> Result<()> {
+    pub fn delete(&self, conn: &Connection) -> Result<()> {
         self.delete_if_exists(conn).map(drop)
     }
 
     /// Replaces the row by that of another database, without decoding it.
-    pub(crate) fn copy(&self, tx: &Transaction<'_>, from: &Connection) -> Result<()> {
+    pub fn copy(&self, tx: &Transaction<'_>, from: &Connection) -> Result<()> {
         self.delete(tx)?;
         transfer::copy_rows(tx, from, "outboxd_meta", &format!("key = {}", literal(&self.name)))
     }
@@ -97,22 +97,22 @@ impl<F> Key<F> {
 }
 
 impl Key<Flag> {
-    pub(crate) fn set(&self, conn: &Connection) -> Result<()> {
+    pub fn set(&self, conn: &Connection) -> Result<()> {
         self.write(conn, &1)
     }
 }
 
 impl Key<Integer> {
-    pub(crate) fn get(&self, conn: &Connection) -> Result<Option<i64>> {
+    pub fn get(&self, conn: &Connection) -> Result<Option<i64>> {
         self.select(conn, "SELECT CAST(value AS INTEGER) FROM outboxd_meta WHERE key = ?1")
     }
 
-    pub(crate) fn set(&self, conn: &Connection, value: i64) -> Result<()> {
+    pub fn set(&self, conn: &Connection, value: i64) -> Result<()> {
         self.write(conn, &value)
     }
 
     /// Adds to a counter that starts at zero, and returns the sum.
-    pub(crate) fn add(&self, conn: &Connection, amount: i64) -> Result<i64> {
+    pub fn add(&self, conn: &Connection, amount: i64) -> Result<i64> {
         let sum = self.get(conn)?.unwrap_or(0).saturating_add(amount);
         self.set(conn, sum)?;
         Ok(sum)
@@ -124,33 +124,33 @@ impl Key<Text> {
         self.select(conn, "SELECT CAST(value AS TEXT) FROM outboxd_meta WHERE key = ?1")
     }
 
-    pub(crate) fn set(&self, conn: &Connection, value: &str) -> Result<()> {
+    pub fn set(&self, conn: &Connection, value: &str) -> Result<()> {
         self.write(conn, &value)
     }
 }
 
 impl Key<Blob> {
-    pub(crate) fn get(&self, conn: &Connection) -> Result<Option<Vec<u8>>> {
+    pub fn get(&self, conn: &Connection) -> Result<Option<Vec<u8>>> {
         self.select(conn, "SELECT value FROM outboxd_meta WHERE key = ?1 AND typeof(value) = 'blob'")
     }
 
-    pub(crate) fn set(&self, conn: &Connection, value: &[u8]) -> Result<()> {
+    pub fn set(&self, conn: &Connection, value: &[u8]) -> Result<()> {
         self.write(conn, &value)
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Key<Json<T>> {
-    pub(crate) const fn typed<U>(self) -> Key<Json<U>> {
+    pub const fn typed<U>(self) -> Key<Json<U>> {
         self.with_format()
     }
 
     /// # Errors
     /// Returns [`StoreError::Unreadable`] if the record cannot be decoded.
-    pub(crate) fn get(&self, conn: &Connection) -> Result<Option<T>> {
+    pub fn get(&self, conn: &Connection) -> Result<Option<T>> {
         self.read_json(conn).step(READ)?.transpose().map_err(|error| Box::new(self.unreadable(&error)).into())
     }
 
-    pub(crate) fn set(&self, conn: &Connection, record: &T) -> Result<()> {
+    pub fn set(&self, conn: &Connection, record: &T) -> Result<()> {
         self.write_json(conn, record)
     }
 
@@ -179,11 +179,11 @@ impl<T: Serialize + DeserializeOwned> Key<Json<T>> {
 }
 
 impl<T: Serialize + DeserializeOwned> Key<Cache<T>> {
-    pub(crate) const fn typed<U>(self) -> Key<Cache<U>> {
+    pub const fn typed<U>(self) -> Key<Cache<U>> {
         self.with_format()
     }
 
-    pub(crate) fn get(&self, conn: &Connection) -> Result<Option<T>> {
+    pub fn get(&self, conn: &Connection) -> Result<Option<T>> {
         self.fetch(conn).step(READ)
     }
 
@@ -192,7 +192,7 @@ impl<T: Serialize + DeserializeOwned> Key<Cache<T>> {
         Ok(self.read_json(conn)?.and_then(std::result::Result::ok))
     }
 
-    pub(crate) fn set(&self, conn: &Connection, record: &T) -> Result<()> {
+    pub fn set(&self, conn: &Connection, record: &T) -> Result<()> {
         self.write_json(conn, record)
     }
 }
@@ -202,26 +202,26 @@ impl<F> Family<F> {
         Self { prefix, format: PhantomData }
     }
 
-    pub(crate) fn of(&self, suffix: impl std::fmt::Display) -> Key<F> {
+    pub fn of(&self, suffix: impl std::fmt::Display) -> Key<F> {
         Key { name: format!("{}{suffix}", self.prefix).into(), format: PhantomData }
     }
 
     /// Returns the prefix, for a statement that joins `outboxd_meta` with another table.
-    pub(crate) const fn prefix(&self) -> &'static str {
+    pub const fn prefix(&self) -> &'static str {
         self.prefix
     }
 
-    pub(crate) fn is_empty(&self, conn: &Connection) -> Result<bool> {
+    pub fn is_empty(&self, conn: &Connection) -> Result<bool> {
         const SQL: &str = "SELECT 1 FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'";
         Ok(!conn.exists(SQL, [self.prefix]).step(READ)?)
     }
 
     /// Returns what follows the prefix in each key, in order.
-    pub(crate) fn list(&self, conn: &Connection) -> Result<Vec<String>> {
+    pub fn list(&self, conn: &Connection) -> Result<Vec<String>> {
         self.list_first(conn, i64::MAX)
     }
 
-    pub(crate) fn list_first(&self, conn: &Connection, limit: i64) -> Result<Vec<String>> {
+    pub fn list_first(&self, conn: &Connection, limit: i64) -> Result<Vec<String>> {
         const SQL: &str = "SELECT substr(key, length(?1) + 1) FROM outboxd_meta
             WHERE key >= ?1 AND key < ?1 || x'ff' ORDER BY key LIMIT ?2";
         conn.fetch_all(SQL, (self.prefix, limit), |row| row.get(0)).step(READ)
@@ -229,26 +229,26 @@ impl<F> Family<F> {
 }
 
 impl Family<Json> {
-    pub(crate) const fn typed<T>(&self) -> Family<Json<T>> {
+    pub const fn typed<T>(&self) -> Family<Json<T>> {
         Family::new(self.prefix)
     }
 }
 
 impl Family<Cache> {
-    pub(crate) const fn typed<T>(&self) -> Family<Cache<T>> {
+    pub const fn typed<T>(&self) -> Family<Cache<T>> {
         Family::new(self.prefix)
     }
 }
 
 /// Deletes the rows whose keys start with `prefix`.
-pub(crate) fn delete_prefix(conn: &Connection, prefix: &str) -> Result<()> {
+pub fn delete_prefix(conn: &Connection, prefix: &str) -> Result<()> {
     conn.execute_cached("DELETE FROM outboxd_meta WHERE key >= ?1 AND key < ?1 || x'ff'", [prefix])
         .map(drop)
         .step(WRITE)
 }
 
 /// Replaces the rows whose keys start with `prefix` by those of another database.
-pub(crate) fn take(tx: &Transaction<'_>, from: &Connection, prefix: &str) -> Result<()> {
+pub fn take(tx: &Transaction<'_>, from: &Connection, prefix: &str) -> Result<()> {
     delete_prefix(tx, prefix)?;
     transfer::copy_rows(tx, from, "outboxd_meta", &format!("key GLOB {} || '*'", literal(prefix)))
 }

@@ -17,7 +17,7 @@ mod access;
 mod tests;
 
 pub use access::{Blob, Cache, Family, Flag, Integer, Json, Key, Text};
-pub(crate) use access::{delete_prefix, take};
+pub use access::{delete_prefix, take};
 
 macro_rules! keys {
     ($($(#[$doc:meta])* $vis:vis $name:ident: $kind:ident<$format:ident> = $key:literal;)*) => {
@@ -33,45 +33,45 @@ keys! {
     // The database.
 
     /// The [version](super::ddl::VERSION) of the schema.
-    pub(crate) SCHEMA_VERSION: Key<Integer> = "schema_version";
+    pub SCHEMA_VERSION: Key<Integer> = "schema_version";
     /// The name under which this outbox publishes.
     pub SOURCE: Key<Text> = "source";
     /// When our tables were created.
-    pub(crate) CREATED_AT: Key<Text> = "created_at";
+    pub CREATED_AT: Key<Text> = "created_at";
     /// The release that created our tables, or `db schema`.
     pub(crate) CREATED_BY: Key<Text> = "created_by";
     /// The command that created our tables: `init` or `migrate`.
-    pub(crate) ORIGIN: Key<Text> = "origin";
+    pub ORIGIN: Key<Text> = "origin";
     /// Present if the database had `processed_events` before it had our tables.
-    pub(crate) PROCESSED_EXISTED: Key<Json> = "processed_events existed";
+    pub PROCESSED_EXISTED: Key<Json> = "processed_events existed";
     /// Present if outboxd created the example table, which an uninstall then removes.
-    pub(crate) ASSETS: Key<Text> = "assets";
+    pub ASSETS: Key<Text> = "assets";
     /// The optional Debezium view was added, and is restored if it is dropped.
     pub(crate) DEBEZIUM_VIEW: Key<Flag> = "debezium_view";
     /// The name of the tenant that the file was last assigned to.
-    pub(crate) TENANT: Key<Text> = "tenant";
+    pub TENANT: Key<Text> = "tenant";
     /// Set before a tenant's first event is sent. Every other trace of that may be lost with the WAL, if the database
     /// is renamed by itself while it is open.
-    pub(crate) TENANT_HAS_EVENTS: Key<Flag> = "tenant_has_events";
+    pub TENANT_HAS_EVENTS: Key<Flag> = "tenant_has_events";
     /// The system time of two daemon starts, at least a day apart, separated by a space.
-    pub(crate) STARTS: Key<Text> = "started_at_ms";
+    pub STARTS: Key<Text> = "started_at_ms";
     /// The trusted time of the last round of retention that left expired rows behind.
-    pub(crate) LEFTOVERS_AT: Key<Integer> = "pruned_at_ms";
+    pub LEFTOVERS_AT: Key<Integer> = "pruned_at_ms";
     /// What `outboxd dev` has added. Only its advice on removing the additions depends on the record.
-    pub(crate) DEV_ADDITIONS: Key<Cache> = "dev_additions";
+    pub DEV_ADDITIONS: Key<Cache> = "dev_additions";
     /// The data of a test write, which is deleted before the commit.
     pub(crate) TRIAL: Key<Blob> = "trial";
 
     // The leader.
 
     /// The epoch of the current leader. A backup has none.
-    pub(crate) EPOCH: Key<Integer> = "epoch";
+    pub EPOCH: Key<Integer> = "epoch";
     /// The system time of the leader's last heartbeat.
-    pub(crate) LEADER_HEARTBEAT: Key<Integer> = "owner_seen_ms";
+    pub LEADER_HEARTBEAT: Key<Integer> = "owner_seen_ms";
     /// The system time of a standby's last heartbeat.
-    pub(crate) STANDBY_HEARTBEAT: Key<Integer> = "standby_seen_ms";
+    pub STANDBY_HEARTBEAT: Key<Integer> = "standby_seen_ms";
     /// The leader has taken over without the lock file.
-    pub(crate) LEADER_WITHOUT_LOCK: Key<Flag> = "leader_without_lock";
+    pub LEADER_WITHOUT_LOCK: Key<Flag> = "leader_without_lock";
     /// The end of the pause of all publishing.
     pub(crate) PAUSED_UNTIL: Key<Integer> = "paused_until_ms";
     /// The duration of that pause.
@@ -80,7 +80,7 @@ keys! {
     // The stream.
 
     /// The stream that the relay publishes to.
-    pub(crate) STREAM: Key<Text> = "stream";
+    pub STREAM: Key<Text> = "stream";
     /// The subject templates that have been used, newest first, separated by spaces.
     pub(crate) SUBJECTS: Key<Text> = "subjects";
     /// The streams and sources that have been used, which an erasure searches.
@@ -96,9 +96,9 @@ keys! {
     /// without the header that lets consumers pass over it.
     pub(crate) LOST_LOCATIONS: Family<Cache> = "lost places ";
     /// By aggregate type: the time until which the stream lacks its events.
-    pub(crate) STREAM_GAP: Family<Integer> = "stream gap ";
+    pub STREAM_GAP: Family<Integer> = "stream gap ";
     /// By event id: the commit time of a custom event that the application has dated otherwise.
-    pub(crate) COMMITTED_AT: Family<Text> = "committed at ";
+    pub COMMITTED_AT: Family<Text> = "committed at ";
 
     // Backups and their reconciliation.
 
@@ -106,9 +106,9 @@ keys! {
     pub(crate) BACKUP: Key<Text> = "copied_at_seq";
     /// The sequence and time of the stream's newest event at the last reconciliation, separated by a space. Later
     /// reconciliations stop there.
-    pub(crate) RECONCILED_UP_TO: Key<Text> = "compared_up_to";
+    pub RECONCILED_UP_TO: Key<Text> = "compared_up_to";
     /// By aggregate type: a restore has lost events whose changes copies still have.
-    pub(crate) RESYNC_DUE: Family<Flag> = "resync due ";
+    pub RESYNC_DUE: Family<Flag> = "resync due ";
     /// By aggregate type: the sum of the version counters that were taken over from another outbox.
     pub(crate) ADOPTED_VERSIONS: Family<Integer> = "adopted versions ";
     /// By event id: where the stream has an event that the outbox lacks. Without the record, the event is published
@@ -122,97 +122,97 @@ keys! {
     /// The webhook tables were created, so that their loss is noticed.
     pub(crate) WEBHOOK_TABLES: Key<Flag> = "webhook_tables";
     /// The relay has no stream, so that an event's status summarizes the webhooks.
-    pub(crate) WEBHOOKS_ONLY: Key<Flag> = "webhooks_only";
+    pub WEBHOOKS_ONLY: Key<Flag> = "webhooks_only";
     /// By webhook, while it is starting: the pending events up to this `seq` have yet to be queued.
-    pub(crate) WEBHOOK_START: Family<Integer> = "webhook_start:";
+    pub WEBHOOK_START: Family<Integer> = "webhook_start:";
     /// By webhook: how often it has been resumed.
-    pub(crate) WEBHOOK_RESUMES: Family<Integer> = "webhook_resumes:";
+    pub WEBHOOK_RESUMES: Family<Integer> = "webhook_resumes:";
     /// By `WEBHOOK:SEQ`: a page of the outcomes of finished events.
-    pub(crate) WEBHOOK_OUTCOMES: Family<Blob> = "webhook_outcomes:";
+    pub WEBHOOK_OUTCOMES: Family<Blob> = "webhook_outcomes:";
     /// By `WEBHOOK:`: when and at which position the webhook was added. Only reports about older events use the record.
-    pub(crate) WEBHOOK_ADDED: Family<Cache> = "webhook_outcomes:";
+    pub WEBHOOK_ADDED: Family<Cache> = "webhook_outcomes:";
     /// By `WEBHOOK:SEQ`: a page with a bit for each event that a filter has dropped, as earlier releases wrote it.
-    pub(crate) WEBHOOK_SKIPPED: Family<Blob> = "webhook_skipped:";
+    pub WEBHOOK_SKIPPED: Family<Blob> = "webhook_skipped:";
 
     // Captures of both kinds.
 
     /// The tables that were seen and skipped when the declarations were last applied.
-    pub(crate) SURVEY: Key<Json> = "declared";
+    pub SURVEY: Key<Json> = "declared";
     /// By aggregate type: the latest removal of excluded columns from its events.
-    pub(crate) EXCLUSION: Family<Json> = "exclusion ";
+    pub EXCLUSION: Family<Json> = "exclusion ";
     /// By table: its latest resync. Without the record, the resync has to be run again.
-    pub(crate) RESYNC: Family<Cache> = "backfill-resync ";
+    pub RESYNC: Family<Cache> = "backfill-resync ";
 
     // Inline captures.
 
     /// By table: the cursor of its backfill. Without the cursor, the backfill starts over and skips no row.
-    pub(crate) BACKFILL: Family<Cache> = "backfill ";
+    pub BACKFILL: Family<Cache> = "backfill ";
     /// By table: the same for a backfill with `updated` events.
-    pub(crate) BACKFILL_UPDATED: Family<Cache> = "backfill-updated ";
+    pub BACKFILL_UPDATED: Family<Cache> = "backfill-updated ";
     /// By table: the daemon has yet to backfill it.
-    pub(crate) OWED_BACKFILL: Family<Flag> = "owed backfill ";
+    pub OWED_BACKFILL: Family<Flag> = "owed backfill ";
     /// By aggregate type: `from` and `to`, the times between which changes had no event. Only SQL decodes the record.
-    pub(crate) MISSED: Family<Json> = "missed ";
+    pub MISSED: Family<Json> = "missed ";
     /// By aggregate type: the definitions of the columns, which are recorded again with the next triggers.
-    pub(crate) COLUMNS: Family<Cache> = "columns ";
+    pub COLUMNS: Family<Cache> = "columns ";
     /// By table, in lower case: its capture was removed deliberately.
-    pub(crate) UNCAPTURED: Family<Flag> = "uncaptured ";
+    pub UNCAPTURED: Family<Flag> = "uncaptured ";
     /// Suppresses the triggers while the inbox applies events. It is deleted before the commit.
-    pub(crate) INBOX_APPLIES: Key<Flag> = "inbox_applies";
+    pub INBOX_APPLIES: Key<Flag> = "inbox_applies";
 
     // External captures. The keys up to `CAPTURE_LOCK_DIRECTORY` start with `CAPTURE_PREFIX`.
 
     /// The application's file, and the settings for the whole file.
-    pub(crate) CAPTURE_SOURCE: Key<Json> = "capture source";
+    pub CAPTURE_SOURCE: Key<Json> = "capture source";
     /// The progress of the reader.
-    pub(crate) CAPTURE_CURSOR: Key<Json> = "capture cursor";
+    pub CAPTURE_CURSOR: Key<Json> = "capture cursor";
     /// The stamp of the application's file at the last verification. Without the stamp, the tables are verified again.
-    pub(crate) CAPTURE_STAMP: Key<Cache> = "capture stamp";
+    pub CAPTURE_STAMP: Key<Cache> = "capture stamp";
     /// By the id of a capture: the time and counts of its comparisons, which the next comparison records again.
-    pub(crate) CAPTURE_VERIFIED: Family<Cache> = "capture verified ";
+    pub CAPTURE_VERIFIED: Family<Cache> = "capture verified ";
     /// The outbox is a restored backup. Its first plan must look for tables whose capture began after the backup.
-    pub(crate) CAPTURE_RESTORED: Key<Flag> = "capture restored";
+    pub CAPTURE_RESTORED: Key<Flag> = "capture restored";
     /// Present once a lock directory has been seen beside the application's file.
-    pub(crate) CAPTURE_LOCK_DIRECTORY: Key<Json> = "capture lock directory";
+    pub CAPTURE_LOCK_DIRECTORY: Key<Json> = "capture lock directory";
     /// By aggregate type, which is empty for custom events: webhooks may have later events than this outbox knows.
-    pub(crate) RECEIVERS_AHEAD: Family<Flag> = "receivers ahead ";
+    pub RECEIVERS_AHEAD: Family<Flag> = "receivers ahead ";
     /// By `TYPE/ID`: the checksums of the states of an erased row.
-    pub(crate) TOMBSTONE: Family<Json> = "tombstone ";
+    pub TOMBSTONE: Family<Json> = "tombstone ";
     /// By `TYPE/ID`: the erased row has come back, and has not been erased again.
-    pub(crate) ERASED_ROW_RETURNED: Family<Flag> = "erased row returned ";
+    pub ERASED_ROW_RETURNED: Family<Flag> = "erased row returned ";
 
     // Inboxes and copies.
 
     /// By durable consumer: what it has passed in earlier streams. Without the record, no event counts as passed, so
     /// none is lost.
-    pub(crate) INBOX_PASSED: Family<Cache> = "inbox_passed:";
+    pub INBOX_PASSED: Family<Cache> = "inbox_passed:";
     /// By durable consumer: the name of its inbox, if that is not its own name.
-    pub(crate) INBOX_NAME: Family<Text> = "inbox_name:";
+    pub INBOX_NAME: Family<Text> = "inbox_name:";
     /// By the stored name of an inbox: its replay in progress.
-    pub(crate) INBOX_REPLAY: Family<Json> = "inbox_replay:";
+    pub INBOX_REPLAY: Family<Json> = "inbox_replay:";
     /// By the same: its latest interrupted replay, until that is repeated or cancelled.
-    pub(crate) INBOX_INTERRUPTED_REPLAY: Family<Json> = "inbox_interrupted_replay:";
+    pub INBOX_INTERRUPTED_REPLAY: Family<Json> = "inbox_interrupted_replay:";
     /// The time of the newest dedupe record that retention has deleted, or 0 if it is known to have deleted none.
-    pub(crate) INBOX_PRUNED_UNTIL: Key<Integer> = "inbox_pruned_until_ms";
+    pub INBOX_PRUNED_UNTIL: Key<Integer> = "inbox_pruned_until_ms";
     /// By durable consumer: the number of this database's own events that it has skipped.
-    pub(crate) INBOX_SKIPPED_OWN: Family<Integer> = "inbox_skipped_own:";
+    pub INBOX_SKIPPED_OWN: Family<Integer> = "inbox_skipped_own:";
     /// By durable consumer: the number of events without a handler that it has skipped.
-    pub(crate) INBOX_SKIPPED_UNMATCHED: Family<Integer> = "inbox_skipped_unmatched:";
+    pub INBOX_SKIPPED_UNMATCHED: Family<Integer> = "inbox_skipped_unmatched:";
     /// The divergence that every table has from a loss of events until its resync. The lost events may be those of a
     /// table that has had no other yet.
-    pub(crate) COPY_MISSED: Key<Json> = "copy missed";
+    pub COPY_MISSED: Key<Json> = "copy missed";
     /// By source, a newline and the aggregate type: the divergence from a discarded event, until the copy gets its
     /// table.
-    pub(crate) COPY_DISCARDED: Family<Json> = "copy discarded ";
+    pub COPY_DISCARDED: Family<Json> = "copy discarded ";
     /// By the id of a copied table: the cursor of its sweep. Without the cursor, the resync is reported as unfinished.
-    pub(crate) COPY_SWEEP: Family<Cache> = "copy sweep ";
+    pub COPY_SWEEP: Family<Cache> = "copy sweep ";
 }
 
 /// The start of the keys of webhooks.
-pub(crate) const WEBHOOK_PREFIX: &str = "webhook";
+pub const WEBHOOK_PREFIX: &str = "webhook";
 
 /// The start of the keys that belong to the row hashes of an external capture.
-pub(crate) const CAPTURE_PREFIX: &str = "capture ";
+pub const CAPTURE_PREFIX: &str = "capture ";
 
 /// The start of the keys of [`BACKFILL`], [`BACKFILL_UPDATED`] and [`RESYNC`].
 pub(crate) const BACKFILL_PREFIX: &str = "backfill";

@@ -10,12 +10,12 @@ use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 
-pub(crate) fn count(conn: &Connection, webhook: &str) -> Result<i64> {
+pub fn count(conn: &Connection, webhook: &str) -> Result<i64> {
     Ok(meta::WEBHOOK_RESUMES.of(webhook).get(conn)?.unwrap_or(0))
 }
 
 /// Records a `resume` of one webhook.
-pub(crate) fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
+pub fn record(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     meta::WEBHOOK_RESUMES.of(webhook).add(tx, 1)?;
     bump_revision(tx, Some(webhook))
 }

@@ -15,7 +15,7 @@ const HEADER_BYTES: usize = 12;
 
 /// The children of a page in ascending order, each with the highest rowid that leads to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Branches(Box<[(PageNumber, i64)]>);
+pub struct Branches(Box<[(PageNumber, i64)]>);
 
 impl Branches {
     /// Returns `None` for any other kind of page, and for a damaged page.
@@ -46,7 +46,7 @@ impl Branches {
     }
 
     /// Returns the children to which other rowids lead in the `later` state of the page, or none at all.
-    pub(crate) fn rerouted_children(&self, later: &Self) -> Vec<PageNumber> {
+    pub fn rerouted_children(&self, later: &Self) -> Vec<PageNumber> {
         let unchanged: HashSet<_> = later.routes().collect();
         self.routes().filter(|route| !unchanged.contains(route)).map(|(child, ..)| child).collect()
     }

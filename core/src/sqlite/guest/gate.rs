@@ -19,7 +19,7 @@ use crate::sqlite::{descriptors, lost_locks, permissions};
 use crate::{platform, suggest};
 
 /// How long the files must have been unchanged before the daemon opens them, if a restore may be in progress.
-pub(crate) const STABLE: Duration = Duration::from_secs(5);
+pub const STABLE: Duration = Duration::from_secs(5);
 
 /// Replaces [`STABLE`] for an operator's request, which is unlikely to coincide with a restore.
 const STABLE_ON_REQUEST: Duration = Duration::from_secs(1);
@@ -34,20 +34,20 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// What the caller knows about the file.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Request {
-    pub(crate) occasion: Occasion,
+pub struct Request {
+    pub occasion: Occasion,
     /// A lock directory has been seen beside the file.
-    pub(crate) uses_lock_directory: bool,
+    pub uses_lock_directory: bool,
 }
 
 impl Request {
-    pub(crate) fn explicit(uses_lock_directory: bool) -> Self {
+    pub fn explicit(uses_lock_directory: bool) -> Self {
         Self { occasion: Occasion::Explicit, uses_lock_directory }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Occasion {
+pub enum Occasion {
     /// A command, or the first installation of the triggers.
     Explicit,
     /// The daemon's own upkeep.
@@ -94,7 +94,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// Returns whether the refusal persists even if the application goes on using its database.
-    pub(crate) fn needs_operator(self) -> bool {
+    pub fn needs_operator(self) -> bool {
         matches!(self, Self::LostLocks | Self::LockDirectory | Self::SeparateWal)
     }
 
@@ -238,7 +238,7 @@ fn decide(
 ///
 /// # Errors
 /// The errors of [`check_access`].
-pub(crate) fn check(database: &Path, request: Request) -> Result<Option<Refusal>> {
+pub fn check(database: &Path, request: Request) -> Result<Option<Refusal>> {
     check_access(database)?;
     let database = &database.canonicalize().map_err(|error| explain(&error, database))?;
     let sample = || {
@@ -271,7 +271,7 @@ pub(super) fn wait(database: &Path, request: Request) -> Result<()> {
 }
 
 /// Fails unless this user can write the database without harm to its owner.
-pub(crate) fn check_access(database: &Path) -> Result<()> {
+pub fn check_access(database: &Path) -> Result<()> {
     let canonical = database.canonicalize().map_err(|error| explain(&error, database))?;
     // SQLite would delete the WAL or the journal of an empty file, although a restore may be about to fill that file.
     check_not_empty(database)?;
@@ -283,7 +283,7 @@ pub(crate) fn check_access(database: &Path) -> Result<()> {
     }
 }
 
-pub(crate) fn check_not_empty(database: &Path) -> Result<()> {
+pub fn check_not_empty(database: &Path) -> Result<()> {
     if database.metadata().is_ok_and(|file| file.len() == 0) {
         return Err(StoreError::Unsuitable {
             path: database.into(),

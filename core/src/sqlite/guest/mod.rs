@@ -16,19 +16,19 @@
 //! | `connection` | An ordinary connection that has passed the gate |
 //! | `writer` | Runs write transactions in the gaps between the transactions of the application |
 
-pub(crate) mod branches;
+pub mod branches;
 mod connection;
 mod files;
-pub(crate) mod gate;
+pub mod gate;
 mod index;
-pub(crate) mod pages;
+pub mod pages;
 mod reader;
 mod session;
 mod vfs;
-pub(crate) mod writer;
+pub mod writer;
 
 pub use super::journal::lock_directory;
 pub use gate::Refusal;
 pub use reader::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
-pub(crate) use reader::{LONG_LOCK, PATIENCE};
-pub(crate) use session::SchemaId;
+pub use reader::{LONG_LOCK, PATIENCE};
+pub use session::SchemaId;

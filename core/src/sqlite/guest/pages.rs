@@ -24,14 +24,14 @@ const MIN_PAGE_BYTES: u64 = 512;
 const MAX_READ_BYTES: u64 = 256 << 10;
 
 /// The number of a page, from 1.
-pub(crate) type PageNumber = u32;
+pub type PageNumber = u32;
 
 /// The header of a frame. Its checksum covers the salt and all earlier frames of the WAL.
 type FrameHeader = [u8; FRAME_HEADER_BYTES as usize];
 
 /// The state of the files in one snapshot, from which a later snapshot can find what has been written.
 #[derive(Clone, Debug)]
-pub(crate) struct FileMark {
+pub struct FileMark {
     database: Version,
     frames: Frames,
     last_frame: Option<FrameHeader>,
@@ -41,24 +41,24 @@ pub(crate) struct FileMark {
 
 /// The pages that may have changed between two snapshots.
 #[derive(Debug)]
-pub(crate) struct WrittenPages {
+pub struct WrittenPages {
     /// In ascending order.
-    pub(crate) pages: Vec<PageNumber>,
+    pub pages: Vec<PageNumber>,
     /// If false, any other page may have changed too.
-    pub(crate) is_complete: bool,
+    pub is_complete: bool,
 }
 
 /// What a page holds in one snapshot.
 #[derive(Debug)]
-pub(crate) struct PageContent {
-    pub(crate) number: PageNumber,
-    pub(crate) digest: u64,
+pub struct PageContent {
+    pub number: PageNumber,
+    pub digest: u64,
     /// Present for an interior page of a table.
-    pub(crate) branches: Option<Branches>,
+    pub branches: Option<Branches>,
 }
 
 /// Reads the pages that SQLite sees in one snapshot.
-pub(crate) struct Pages<'a> {
+pub struct Pages<'a> {
     conn: &'a UnlockedConnection,
     files: &'a Files,
     page_size: u64,
@@ -68,7 +68,7 @@ pub(crate) struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    pub(crate) fn of(&Snapshot { conn, files, .. }: &Snapshot<'a>) -> Self {
+    pub fn of(&Snapshot { conn, files, .. }: &Snapshot<'a>) -> Self {
         let mut frames = Frames::default();
         if files.has_wal() {
             frames = Frames::of_index(|region, bytes| conn.copy_index(region, bytes));
@@ -78,21 +78,21 @@ impl<'a> Pages<'a> {
     }
 
     /// Empties SQLite's page cache, because a cached page would not be recorded. No statement may be running.
-    pub(crate) fn empty_cache(&self) -> Result<()> {
+    pub fn empty_cache(&self) -> Result<()> {
         self.conn.conn().release_memory().step(STEP)
     }
 
-    pub(crate) fn start_recording(&self) {
+    pub fn start_recording(&self) {
         self.conn.start_recording();
     }
 
     /// Returns about how many pages have been recorded.
-    pub(crate) fn recorded_count(&self) -> usize {
+    pub fn recorded_count(&self) -> usize {
         self.conn.recorded_reads()
     }
 
     /// Returns the pages that SQLite has read since [`Self::start_recording`], in ascending order and without page 1.
-    pub(crate) fn finish_recording(&self) -> Vec<PageNumber> {
+    pub fn finish_recording(&self) -> Vec<PageNumber> {
         let reads = self.conn.finish_recording();
         let pages = reads.into_iter().filter_map(|(part, offset)| self.page_at(part, offset));
         sorted(pages.filter(|page| *page != 1))
@@ -114,7 +114,7 @@ impl<'a> Pages<'a> {
     }
 
     /// Reads these pages. Consecutive pages are read together.
-    pub(crate) fn contents(&self, pages: &[PageNumber]) -> Result<Vec<PageContent>> {
+    pub fn contents(&self, pages: &[PageNumber]) -> Result<Vec<PageContent>> {
         let is_in_database = |page: &PageNumber| !self.in_wal.contains_key(page);
         let runs = pages.chunk_by(|a, b| a.checked_add(1) == Some(*b) && is_in_database(a) && is_in_database(b));
         let pages_per_read = (MAX_READ_BYTES / self.page_size) as usize;
@@ -158,7 +158,7 @@ impl<'a> Pages<'a> {
         Ok(Some(header))
     }
 
-    pub(crate) fn mark(&self) -> Result<FileMark> {
+    pub fn mark(&self) -> Result<FileMark> {
         Ok(FileMark {
             database: self.files.version.clone(),
             frames: self.frames.clone(),
@@ -172,7 +172,7 @@ impl<'a> Pages<'a> {
     }
 
     /// Returns the pages that may have changed since the snapshot of an `earlier` mark.
-    pub(crate) fn written_since(&self, earlier: &FileMark) -> Result<WrittenPages> {
+    pub fn written_since(&self, earlier: &FileMark) -> Result<WrittenPages> {
         let is_same_database = self.files.version.is_same_as(&earlier.database);
         let known_frames = earlier.frames.pages.len();
         let continues_wal = earlier.last_frame.is_some()

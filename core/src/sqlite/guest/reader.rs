@@ -26,10 +26,10 @@ use crate::sqlite::stamp::FINE_GRANULARITY;
 use crate::sqlite::{descriptors, permissions};
 
 /// How long a reader retries without a lock before it reads a snapshot under SQLite's shared lock.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
+pub const PATIENCE: Duration = Duration::from_secs(5);
 
 /// An ordinary commit holds the exclusive lock for less time than this.
-pub(crate) const LONG_LOCK: Duration = Duration::from_secs(1);
+pub const LONG_LOCK: Duration = Duration::from_secs(1);
 
 /// The pause before a command repeats a snapshot.
 const RETRY: Duration = Duration::from_micros(500);
@@ -76,17 +76,17 @@ pub struct Snapshot<'a> {
     pub(super) conn: &'a UnlockedConnection,
     pub(super) files: &'a Files,
     pub journal: Journal,
-    pub(crate) identity: FileIdentity,
-    pub(crate) schema: SchemaId,
+    pub identity: FileIdentity,
+    pub schema: SchemaId,
     /// Changes with each commit.
-    pub(crate) commits: u32,
+    pub commits: u32,
     /// Another process had a write transaction open. The notification of that transaction's commit may already have
     /// arrived.
-    pub(crate) is_writing: bool,
+    pub is_writing: bool,
     /// The file is in WAL mode, and another process has it open.
-    pub(crate) is_shared: bool,
+    pub is_shared: bool,
     /// The last change to the database or its WAL was not a commit. The change may be the first part of a restore.
-    pub(crate) is_overwritten: bool,
+    pub is_overwritten: bool,
 }
 
 impl Deref for Snapshot<'_> {
@@ -135,11 +135,11 @@ impl GuestReader {
         &self.path
     }
 
-    pub(crate) fn locking(&self) -> Locking {
+    pub fn locking(&self) -> Locking {
         self.locking
     }
 
-    pub(crate) fn is_open(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.opened.is_some()
     }
 
@@ -152,7 +152,7 @@ impl GuestReader {
     }
 
     /// Like [`try_read`](Self::try_read), but holds SQLite's shared lock meanwhile if the gate allows that.
-    pub(crate) fn try_read_locked<T>(
+    pub fn try_read_locked<T>(
         &mut self,
         request: Request,
         mut job: impl FnMut(&Snapshot<'_>) -> Result<T>,
@@ -284,7 +284,7 @@ impl GuestReader {
     }
 
     /// See [`separate_wal::exists`]. A file that was closed stays closed.
-    pub(crate) fn has_separate_wal(&self, sidecars: Sidecars) -> bool {
+    pub fn has_separate_wal(&self, sidecars: Sidecars) -> bool {
         let Ok(path) = self.path.canonicalize() else { return false };
         let Some(identity) = FileIdentity::from_path(&path) else { return false };
         let exists = separate_wal::exists(&path, sidecars);
@@ -295,7 +295,7 @@ impl GuestReader {
     }
 
     /// Syncs every commit that a snapshot has shown to disk, whatever the application's `synchronous` setting.
-    pub(crate) fn sync(&mut self) -> Result<()> {
+    pub fn sync(&mut self) -> Result<()> {
         let path = self.path.canonicalize().map_err(|error| explain(&error, &self.path))?;
         Journal::Wal.sync(&path)?;
         // By now, a checkpoint may have moved those commits into the database file.

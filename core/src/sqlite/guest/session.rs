@@ -24,7 +24,7 @@ pub(super) const STEP: &str = "read the database";
 /// Identifies the contents of `sqlite_master`. The version alone is not enough: after a restore, a different schema can
 /// have the same version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SchemaId {
+pub struct SchemaId {
     version: i64,
     digest: u64,
 }

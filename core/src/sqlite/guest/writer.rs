@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_micros(200);
 
 /// What a write does if the application leaves no gap between its transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Urgency {
+pub enum Urgency {
     /// The write can be tried again later, so in rollback mode it gives up.
     Optional,
     /// The write waits for a gap, and then competes for the lock.
@@ -55,13 +55,13 @@ impl Urgency {
 }
 
 /// Returns whether a smaller transaction may succeed. SQLite reports an exhausted quota as an I/O error.
-pub(crate) fn may_lack_space(error: &StoreError) -> bool {
+pub fn may_lack_space(error: &StoreError) -> bool {
     matches!(error, StoreError::Full(_) | StoreError::Io(_))
 }
 
 /// Runs a series of write transactions, with a pause between them. The file stays open until the writer is dropped.
 #[derive(Debug)]
-pub(crate) struct GuestWriter {
+pub struct GuestWriter {
     path: PathBuf,
     request: Request,
     urgency: Urgency,
@@ -74,7 +74,7 @@ pub(crate) struct GuestWriter {
 
 impl GuestWriter {
     /// Creates a writer. The gate is asked and the file is opened on first use.
-    pub(crate) fn new(path: &Path, request: Request, urgency: Urgency) -> Self {
+    pub fn new(path: &Path, request: Request, urgency: Urgency) -> Self {
         Self {
             path: path.into(),
             request,
@@ -90,7 +90,7 @@ impl GuestWriter {
     ///
     /// # Errors
     /// If the gate refuses: [`StoreError::Unsuitable`] for a command, and otherwise [`StoreError::Conflict`].
-    pub(crate) fn connect(&mut self) -> Result<&Connection> {
+    pub fn connect(&mut self) -> Result<&Connection> {
         let opened = self.take_connection()?;
         let (connection, _) = self.connection.insert(opened);
         Ok(connection.conn())
@@ -122,7 +122,7 @@ impl GuestWriter {
     ///
     /// # Errors
     /// [`StoreError::Busy`] if the lock could not be acquired, and the errors of [`Self::connect`].
-    pub(crate) fn write<T>(&mut self, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
+    pub fn write<T>(&mut self, job: impl Fn(&Transaction<'_>) -> Result<T>) -> Result<T> {
         self.pause();
         loop {
             let (connection, journal) = self.take_connection()?;
@@ -139,7 +139,7 @@ impl GuestWriter {
 
     /// Like [`Self::write`], for a job that deletes at most the given number of rows. Even a deletion needs space for its
     /// journal, so `limit` is halved until the transaction fits on the disk.
-    pub(crate) fn delete_within<T>(
+    pub fn delete_within<T>(
         &mut self,
         limit: &mut usize,
         job: impl Fn(&Transaction<'_>, usize) -> Result<T>,
@@ -174,7 +174,7 @@ impl GuestWriter {
     }
 
     /// Closes the file and pauses, so that writers which waited for the last transaction get their turn.
-    pub(crate) fn close_and_pause(mut self) {
+    pub fn close_and_pause(mut self) {
         self.connection = None;
         self.pause();
     }
@@ -186,7 +186,7 @@ impl GuestWriter {
     }
 
     /// Syncs the committed transactions to disk.
-    pub(crate) fn sync(&self) -> Result<()> {
+    pub fn sync(&self) -> Result<()> {
         self.connection.as_ref().map_or(Ok(()), |(connection, journal)| journal.sync(&connection.path))
     }
 

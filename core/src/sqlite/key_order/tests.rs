@@ -43,7 +43,7 @@ fn walk(conn: &Connection, order: &KeyOrder, size: usize, mut after_chunk: impl 
         let end = keys.len() + size;
         let mut ranges = order.ranges(conn, all_but_one(), keys.last().map_or(&[], Vec::as_slice));
         while keys.len() < end {
-            let Some(range) = ranges.next().unwrap() else { return keys };
+            let Some(range) = ranges.next_range().unwrap() else { return keys };
             keys.extend(fetch(conn, range, end - keys.len()));
         }
         after_chunk();

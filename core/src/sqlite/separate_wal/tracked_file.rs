@@ -18,7 +18,7 @@ use crate::sqlite::{descriptors, lock_file, orphaned_wal};
 /// A marker has about 30 bytes for each page in our WAL.
 const MAX_MARKER_BYTES: u64 = 64 << 20;
 
-pub(crate) fn marker_path(database: &Path) -> PathBuf {
+pub fn marker_path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.separate")
 }
 

@@ -15,7 +15,7 @@ const MAX_AUDIT_ROWS: u32 = 5_000;
 
 /// The discards at one webhook that the newest audit entries record.
 #[derive(Debug, Default)]
-pub(crate) struct RecentDiscards {
+pub struct RecentDiscards {
     /// The ID of the last discard entry of each event.
     discards: HashMap<String, i64>,
     /// The discards of backlogs, each with the range of its events.
@@ -38,7 +38,7 @@ impl ListEntry {
 }
 
 impl RecentDiscards {
-    pub(crate) fn read(conn: &Connection, webhook: &str) -> Result<Self> {
+    pub fn read(conn: &Connection, webhook: &str) -> Result<Self> {
         const SQL: &str = "SELECT id, verb = ?2, target, backlog ->> 'first_seq', backlog ->> 'last_seq'
             FROM (SELECT id, verb, target, iif(verb = ?3, detail, NULL) AS backlog
                 FROM outboxd_audit ORDER BY id DESC LIMIT ?1)
@@ -63,7 +63,7 @@ impl RecentDiscards {
     }
 
     /// Returns whether the event was discarded and not replayed since.
-    pub(crate) fn contains(&self, seq: Seq, event_id: &str) -> bool {
+    pub fn contains(&self, seq: Seq, event_id: &str) -> bool {
         let backlog = self.backlogs.iter().rfind(|(seqs, entry)| seqs.contains(&seq) && entry.names(event_id));
         let discard = self.discards.get(event_id).copied().max(backlog.map(|(_, entry)| entry.id));
         let is_in_effect = |discard| !self.replays.iter().any(|replay| replay.id > discard && replay.names(event_id));

@@ -184,12 +184,12 @@ impl Changes {
 
 /// When a webhook was added. It is owed none of the events up to `position` unless they were pending.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Added {
+pub struct Added {
     position: Seq,
     at: Millis,
 }
 
-pub(crate) fn added_key(webhook: &str) -> Key<Cache<Added>> {
+pub fn added_key(webhook: &str) -> Key<Cache<Added>> {
     meta::WEBHOOK_ADDED.typed().of(format_args!("{webhook}:"))
 }
 
@@ -201,7 +201,7 @@ pub(super) fn record_start(tx: &Transaction<'_>, webhook: &str, position: Seq) -
 }
 
 /// Deletes the pages that are unused after the events from `first` to `last` were deleted, or those right before them.
-pub(crate) fn prune(tx: &Transaction<'_>, first: Seq, last: Seq) -> Result<()> {
+pub fn prune(tx: &Transaction<'_>, first: Seq, last: Seq) -> Result<()> {
     const PREVIOUS: &str = "SELECT coalesce(max(seq), 0) FROM outbox_events WHERE seq < ?1";
     if !webhooks::exist_unless_dropped(tx)? {
         return Ok(());

@@ -15,10 +15,10 @@ pub(crate) mod harmless;
 pub(crate) mod name_lookup;
 mod names;
 pub(crate) mod related;
-pub(crate) mod rows;
+pub mod rows;
 pub(crate) mod sample;
 pub(crate) mod settings;
-pub(crate) mod values;
+pub mod values;
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,7 @@ pub(crate) use names::{extends, may_be_secret, suggests_secret, words};
 /// Which version of the rules applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum SecretRules {
+pub enum SecretRules {
     Current,
     /// The stricter rules of earlier releases. They apply to the tables and queries that such a release has held back,
     /// so that an upgrade does not publish them. The records of those releases have no version, hence the default.

@@ -23,7 +23,7 @@ pub enum Evidence {
 
 /// What is known about a name that a row has and its event lacks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum UnsentName {
+pub enum UnsentName {
     /// The event lacks no name.
     #[default]
     None,
@@ -35,11 +35,11 @@ pub(crate) enum UnsentName {
 
 /// The labels of the columns whose values an event omits.
 #[derive(Debug, Default)]
-pub(crate) struct Omitted {
+pub struct Omitted {
     /// The columns that are omitted from the whole event.
-    pub(crate) everywhere: Vec<String>,
+    pub everywhere: Vec<String>,
     /// The columns that are omitted from the row before an update. Their new values may still be sent.
-    pub(crate) before: Vec<String>,
+    pub before: Vec<String>,
 }
 
 impl Omitted {
@@ -48,7 +48,7 @@ impl Omitted {
     }
 
     /// Returns each label once, in alphabetical order.
-    pub(crate) fn labels(&self) -> Vec<String> {
+    pub fn labels(&self) -> Vec<String> {
         let mut labels = [&self.everywhere[..], &self.before].concat();
         labels.sort();
         labels.dedup();
@@ -59,7 +59,7 @@ impl Omitted {
 /// Checks the rows of one capture for secrets. The rules know each column by every name that the column has had in
 /// events.
 #[derive(Debug)]
-pub(crate) struct RowRules {
+pub struct RowRules {
     settings: SettingColumns,
     names: NameRules,
     /// The columns that are never omitted: the key, and the columns that the declaration names.
@@ -68,7 +68,7 @@ pub(crate) struct RowRules {
 
 impl RowRules {
     /// Returns `None` if the rows of this capture are not judged.
-    pub(crate) fn of(table: &str, spec: &CaptureSpec, version: SecretRules) -> Option<Self> {
+    pub fn of(table: &str, spec: &CaptureSpec, version: SecretRules) -> Option<Self> {
         if !has_judged_rows(spec) {
             return None;
         }
@@ -90,7 +90,7 @@ impl RowRules {
     }
 
     /// Returns the columns with the names by which the values of `columns` are judged.
-    pub(crate) fn names_for(&self, columns: &[String]) -> &[String] {
+    pub fn names_for(&self, columns: &[String]) -> &[String] {
         let needs_name = |column: &String| contains(&self.settings.values, column) && !contains(&self.exempt, column);
         if columns.iter().any(needs_name) { &self.settings.names } else { &[] }
     }
@@ -111,7 +111,7 @@ impl RowRules {
     }
 
     /// Returns the labels of a row's secrets, given the label and the value of each column.
-    pub(crate) fn judge<'a>(
+    pub fn judge<'a>(
         &self,
         row: impl Iterator<Item = (&'a str, ValueRef<'a>)> + Clone,
         unsent: UnsentName,

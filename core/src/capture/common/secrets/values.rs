@@ -52,7 +52,7 @@ fn is_secret(value: &[u8]) -> bool {
 }
 
 /// Like [`is_secret`], but also finds a PEM key inside other text, such as JSON.
-pub(crate) fn contains_secret(value: &[u8]) -> bool {
+pub fn contains_secret(value: &[u8]) -> bool {
     value.len() >= MIN_BYTES && (is_secret(value) || pem_key_bodies(value).any(has_key_material))
 }
 

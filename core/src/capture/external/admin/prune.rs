@@ -143,7 +143,7 @@ pub(crate) fn read_if_owned<T>(
 }
 
 /// Opens the application's file for writing. Returns `None` if the file is gone or is captured by another outbox.
-pub(crate) fn writer_if_owned(own: &Connection, path: &Path) -> Result<Option<GuestWriter>> {
+pub fn writer_if_owned(own: &Connection, path: &Path) -> Result<Option<GuestWriter>> {
     let Some(report) = report_if_present(own, path)? else { return Ok(None) };
     let mut writer = application::writer(path, Some(own))?;
     let is_owned = report.owns(own, writer.connect()?)?;

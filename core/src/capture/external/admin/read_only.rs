@@ -69,7 +69,7 @@ pub fn enable(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Removes the triggers, the log and the delivered custom events. This is the only write of a read-only capture.
-pub(crate) fn remove_triggers(own: &Connection, path: &Path) -> Result<()> {
+pub fn remove_triggers(own: &Connection, path: &Path) -> Result<()> {
     let mut writer = application::open_writer(path, application::uses_lock_directory(own)?)?;
     prune::delete_finished_events(own, &mut writer)?;
     writer.write(report::uninstall)?;

@@ -34,4 +34,4 @@ pub(super) mod intake;
 pub(crate) mod removal;
 pub mod report;
 pub(super) mod scan;
-pub(crate) mod store;
+pub mod store;

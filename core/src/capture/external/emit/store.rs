@@ -136,7 +136,7 @@ pub(super) fn remembered(conn: &Connection, event_id: &str) -> Result<Option<Rem
 }
 
 /// Returns the `seq` of the newest custom event, if it is among the last 10,000 events.
-pub(crate) fn recent_event(conn: &Connection) -> Result<Option<i64>> {
+pub fn recent_event(conn: &Connection) -> Result<Option<i64>> {
     const SQL: &str = "SELECT seq FROM outbox_events CROSS JOIN outboxd_emit_ids USING (event_id)
         WHERE seq > (SELECT max(seq) FROM outbox_events) - 10000 ORDER BY seq DESC LIMIT 1";
     if !exists(conn)? {
@@ -146,7 +146,7 @@ pub(crate) fn recent_event(conn: &Connection) -> Result<Option<i64>> {
 }
 
 /// Returns whether the event with this id has a row in the emit table.
-pub(crate) fn has_row(conn: &Connection, event_id: &str) -> Result<bool> {
+pub fn has_row(conn: &Connection, event_id: &str) -> Result<bool> {
     const SQL: &str = "SELECT 1 FROM outboxd_emit_ids WHERE event_id = ?1 AND removed_at IS NULL";
     Ok(exists(conn)? && conn.exists(SQL, [event_id]).step(READ)?)
 }
@@ -186,7 +186,7 @@ pub(super) fn is_finished(conn: &Connection) -> Result<String> {
 
 /// During a restore, copies the ids of finished events from the `replaced` database into the `backup`, so that the rows
 /// of those events are not sent again.
-pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     if !exists(replaced)? {
         return Ok(());
     }
@@ -202,7 +202,7 @@ pub(crate) fn keep_finished_ids(backup: &Transaction<'_>, replaced: &Connection)
 
 /// During a restore, copies into the `backup` the ids of the events that were carried over from the `replaced`
 /// database. Such an event may be delivered or discarded, and then leave the outbox, before its row is read again.
-pub(crate) fn keep_carried_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn keep_carried_ids(backup: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     const IDS: &str = "SELECT event_id, content FROM outboxd_emit_ids";
     const IS_CARRIED: &str = "SELECT 1 FROM outbox_events WHERE event_id = ?1";
     if !exists(replaced)? {

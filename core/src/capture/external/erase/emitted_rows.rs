@@ -83,10 +83,7 @@ impl EmittedRows {
 
 /// Returns the wanted aggregates that have a row in the emit table. The result is empty unless the database has an
 /// external capture.
-pub(crate) fn aggregates(
-    own: &Connection,
-    is_wanted: impl Fn(&AggregateKey) -> bool,
-) -> Result<BTreeSet<AggregateKey>> {
+pub fn aggregates(own: &Connection, is_wanted: impl Fn(&AggregateKey) -> bool) -> Result<BTreeSet<AggregateKey>> {
     const SQL: &str = "SELECT aggregate_type, aggregate_id FROM outboxd_emit";
     let Some(CapturedFile { path, .. }) = CapturedFile::read(own)? else { return Ok(BTreeSet::new()) };
     let search = |snapshot: &Connection| {
@@ -109,7 +106,7 @@ pub(crate) fn aggregates(
 
 /// Prevents the row with this event id from getting an event, even if a restore brings the row back. Returns false if
 /// the row has got an event since the erasure found it.
-pub(crate) fn suppress(tx: &Transaction<'_>, event_id: &str) -> Result<bool> {
+pub fn suppress(tx: &Transaction<'_>, event_id: &str) -> Result<bool> {
     const HAS_EVENT: &str = concat!("SELECT 1 FROM outbox_events WHERE event_id = ?1 AND NOT ", is_erased!());
     store::create_tables(tx)?;
     store::remember_removed(tx, event_id, None)?;

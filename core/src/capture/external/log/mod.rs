@@ -127,13 +127,13 @@ fn read_marker(conn: &Connection) -> Result<Option<(Position, Marker)>> {
 }
 
 /// Returns the `seq` of the last row.
-pub(crate) fn end(conn: &Connection) -> Result<i64> {
+pub fn end(conn: &Connection) -> Result<i64> {
     conn.fetch_one("SELECT coalesce(max(seq), 0) FROM outboxd_changes", [], |row| row.get(0)).step(STEP)
 }
 
 /// Sets the `headers_json` for the events of the log rows whose `seq` is above `after`. Call this in the transaction
 /// that has logged the rows.
-pub(crate) fn set_headers(tx: &Transaction<'_>, after: i64, headers: &str) -> Result<()> {
+pub fn set_headers(tx: &Transaction<'_>, after: i64, headers: &str) -> Result<()> {
     const SQL: &str = "UPDATE outboxd_changes SET replaced = coalesce(replaced, '') || ?2 || ?3 WHERE seq > ?1";
     tx.execute_cached(SQL, (after, HEADERS, headers)).step(WRITE).map(drop)
 }

@@ -116,7 +116,7 @@ impl KeyScanner {
         let mut ranges = self.order.ranges(application, self.rows.clone(), &cursor);
         let mut visited = HashSet::new();
         let mut last: Option<DocumentKey> = None;
-        while let Some(range) = ranges.next().step(STEP)? {
+        while let Some(range) = ranges.next_range().step(STEP)? {
             let sql = format!("SELECT {} {}", self.output, range.sql());
             let mut statement = application.prepare_cached(&sql).step(STEP)?;
             let mut rows = statement.query(params_from_iter(range.values)).step(STEP)?;

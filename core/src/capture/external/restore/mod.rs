@@ -7,6 +7,6 @@
 //! | `returned` | Notice an erased row that a restore of the application's file has brought back |
 
 pub mod restored;
-pub(crate) mod returned;
+pub mod returned;
 #[cfg(feature = "daemon")]
-pub(crate) mod succession;
+pub mod succession;

@@ -31,7 +31,7 @@ const CUSTOM_EVENTS: &str = "";
 
 /// Marks all tables and the custom events of a backup as unsettled, because the receivers of webhooks will be ahead of
 /// the backup. Also makes the backup require a new plan.
-pub(crate) fn mark_backup(conn: &Connection) -> Result<()> {
+pub fn mark_backup(conn: &Connection) -> Result<()> {
     const SQL: &str = "INSERT OR IGNORE INTO outboxd_meta (key, value)
         SELECT ?1 || aggregate_type, 1 FROM outboxd_log_captures";
     const REQUIRE_PLAN: &str =
@@ -77,12 +77,12 @@ pub(crate) fn resume_capture(tx: &Transaction<'_>, capture: i64, record: &Record
 }
 
 /// Marks all tables as settled, which undoes the marks of [`mark_backup`].
-pub(crate) fn settle_all(tx: &Transaction<'_>) -> Result<()> {
+pub fn settle_all(tx: &Transaction<'_>) -> Result<()> {
     meta::delete_prefix(tx, meta::RECEIVERS_AHEAD.prefix())
 }
 
 /// Takes the list of unsettled tables from the `replaced` database, all of whose events were carried over.
-pub(crate) fn take_unsettled(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn take_unsettled(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     meta::take(tx, replaced, meta::RECEIVERS_AHEAD.prefix())
 }
 
@@ -147,14 +147,14 @@ fn add_invalid_hash(tx: &Transaction<'_>, capture: i64, id: &[u8], layout: i64, 
 }
 
 /// The captures of a backup, and the database that the backup replaces.
-pub(crate) struct Restored<'a> {
+pub struct Restored<'a> {
     state: State,
     replaced: &'a Connection,
 }
 
 impl<'a> Restored<'a> {
     /// Returns `None` unless both databases have an external capture.
-    pub(crate) fn read(backup: &Connection, replaced: &'a Connection) -> Result<Option<Self>> {
+    pub fn read(backup: &Connection, replaced: &'a Connection) -> Result<Option<Self>> {
         let has_hashes = schema::stored_sql(replaced, ddl::LOG_TABLES[2].name)?.is_some();
         let Some(state) = State::read(backup, None)? else { return Ok(None) };
         if !has_hashes {
@@ -165,12 +165,12 @@ impl<'a> Restored<'a> {
 
     /// Returns whether the replaced database is a later state of the same outbox as the backup, and was not created
     /// anew.
-    pub(crate) fn is_continued(&self) -> Result<bool> {
+    pub fn is_continued(&self) -> Result<bool> {
         Ok(CapturedFile::read(self.replaced)?.is_some_and(|file| file.owner == self.state.file.owner))
     }
 
     /// Gives a row the hash [`DOUBTED`], so that the next comparison sends the row's state or its deletion.
-    pub(crate) fn doubt(&self, tx: &Transaction<'_>, aggregate_type: &[u8], id: &[u8]) -> Result<()> {
+    pub fn doubt(&self, tx: &Transaction<'_>, aggregate_type: &[u8], id: &[u8]) -> Result<()> {
         let mut records = self.state.records.iter();
         let Some((capture, record)) =
             records.find(|(_, record)| record.spec.aggregate_type.as_bytes() == aggregate_type)

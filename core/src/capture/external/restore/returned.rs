@@ -7,7 +7,7 @@
 //! reported, unless the reuse of the id has an ordinary explanation, such as rowids that SQLite has renumbered.
 
 mod history;
-pub(crate) mod tombstone;
+pub mod tombstone;
 
 use std::collections::HashSet;
 
@@ -69,10 +69,10 @@ pub(crate) fn is_reported(conn: &Connection, aggregate: &AggregateKey) -> Result
     meta::ERASED_ROW_RETURNED.of(name(aggregate)).exists(conn)
 }
 
-pub(crate) fn forget(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
+pub fn forget(tx: &Transaction<'_>, aggregate: &AggregateKey) -> Result<()> {
     meta::ERASED_ROW_RETURNED.of(name(aggregate)).delete(tx)
 }
 
-pub(crate) fn list(conn: &Connection) -> Result<Vec<String>> {
+pub fn list(conn: &Connection) -> Result<Vec<String>> {
     meta::ERASED_ROW_RETURNED.list_first(conn, LISTED)
 }

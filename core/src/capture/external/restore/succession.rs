@@ -16,7 +16,7 @@ use crate::sqlite::transfer;
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BackupRelation {
+pub enum BackupRelation {
     /// Both databases are states of the same outbox.
     SameOutbox,
     /// The replaced database was created anew, for the same application.
@@ -25,7 +25,7 @@ pub(crate) enum BackupRelation {
 
 impl BackupRelation {
     /// Returns `None` unless both databases capture the same application's file.
-    pub(crate) fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
+    pub fn read(backup: &Connection, replaced: &Connection) -> Result<Option<Self>> {
         let (Some(older), Some(newer)) = (CapturedFile::read(backup)?, CapturedFile::read(replaced)?) else {
             return Ok(None);
         };
@@ -39,7 +39,7 @@ impl BackupRelation {
 /// Takes the captures of `replaced`, with their row hashes and their position in the log.
 ///
 /// The emit table is read from its start again, which finds any custom event that was not carried over.
-pub(crate) fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn take_state(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     const HAS_ALL_HASHES: &str =
         "SELECT 1 WHERE (SELECT total(known_rows) FROM outboxd_log_captures) = (SELECT count(*) FROM outboxd_log_rows)";
     let incomplete = || {
@@ -89,7 +89,7 @@ fn doubted_rows(conn: &Connection) -> Result<Vec<AggregateKey>> {
 
 /// Takes only the log position of `replaced`, which skips the changes that `replaced` has turned into events. Begins a
 /// comparison of all tables with the backup's hashes.
-pub(crate) fn take_position(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
+pub fn take_position(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     let Some(State { mut cursor, records, .. }) = State::read(tx, None)? else { return Ok(()) };
     for capture in records.keys() {
         store::begin_comparison(tx, *capture, Purpose::Repair(Repair { has_gap: true, ..Repair::default() }))?;

@@ -12,7 +12,7 @@ pub(crate) mod event_kind;
 pub(crate) mod read_sets;
 pub(crate) mod segments;
 pub(crate) mod stored_hashes;
-pub(crate) mod verified;
+pub mod verified;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -42,8 +42,8 @@ use comparison::{Comparison, Purpose};
 pub(super) const READ: &str = "read the state of the captures";
 pub(super) const WRITE: &str = "record the state of the captures";
 
-pub(crate) const FILE: Key<Json<CapturedFile>> = meta::CAPTURE_SOURCE.typed();
-pub(crate) const CURSOR: Key<Json<Cursor>> = meta::CAPTURE_CURSOR.typed();
+pub const FILE: Key<Json<CapturedFile>> = meta::CAPTURE_SOURCE.typed();
+pub const CURSOR: Key<Json<Cursor>> = meta::CAPTURE_CURSOR.typed();
 
 /// The version of the rules for keys, hashes and secrets.
 ///
@@ -54,7 +54,7 @@ pub(crate) const RULES: u32 = 3;
 
 /// The file that is captured, and the settings that apply to the whole file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CapturedFile {
+pub struct CapturedFile {
     /// The application's file.
     pub(crate) path: PathBuf,
     /// A random number that identifies this outbox in the log.
@@ -81,7 +81,7 @@ pub(crate) struct CapturedFile {
 
 /// The reader's progress. Every transaction of the reader writes the cursor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Cursor {
+pub struct Cursor {
     /// A counter that each transaction increments. A transaction that was prepared for an earlier revision fails.
     pub(crate) revision: i64,
     /// The last revision that changed the [`CapturedFile`], a [`Record`] or a [`Layout`]. Cached copies of these values
@@ -201,7 +201,7 @@ impl CapturedFile {
     }
 
     /// Returns `None` unless the database has an external capture.
-    pub(crate) fn read(conn: &Connection) -> Result<Option<Self>> {
+    pub fn read(conn: &Connection) -> Result<Option<Self>> {
         FILE.get(conn)
     }
 
@@ -213,11 +213,11 @@ impl CapturedFile {
 impl Cursor {
     /// Returns whether the position is in a log. This is false before the first plan, and after the plan of a read-only
     /// capture.
-    pub(crate) fn follows_log(&self) -> bool {
+    pub fn follows_log(&self) -> bool {
         self.position.is_some_and(|position| position.seq > 0)
     }
 
-    pub(crate) fn read(conn: &Connection) -> Result<Self> {
+    pub fn read(conn: &Connection) -> Result<Self> {
         Ok(CURSOR.get(conn)?.unwrap_or_default())
     }
 
@@ -355,7 +355,7 @@ fn comparisons(conn: &Connection) -> Result<Vec<(i64, Comparison)>> {
     Ok(all)
 }
 
-pub(crate) fn create_tables(tx: &Transaction<'_>) -> Result<()> {
+pub fn create_tables(tx: &Transaction<'_>) -> Result<()> {
     for table in ddl::LOG_TABLES {
         if schema::stored_sql(tx, table.name)?.is_none() {
             tx.execute_batch(table.sql).step(WRITE)?;

@@ -7,12 +7,12 @@ use crate::event::Millis;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::Result;
 
-pub(crate) const VERIFIED: Family<Cache<Verified>> = meta::CAPTURE_VERIFIED.typed();
+pub const VERIFIED: Family<Cache<Verified>> = meta::CAPTURE_VERIFIED.typed();
 
 /// What the comparisons of one table have found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Verified {
+pub struct Verified {
     /// When the last comparison ended.
     pub(crate) at: Option<Millis>,
     /// The number of rows that cannot have events, because their key is NULL or has the same id as another row's key.

@@ -22,7 +22,7 @@ use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::stamp::FileStamp;
 
 /// The stamp that the last [`Work::Verify`] has recorded.
-pub(crate) const STAMP: Key<Cache<FileStamp>> = meta::CAPTURE_STAMP.typed();
+pub const STAMP: Key<Cache<FileStamp>> = meta::CAPTURE_STAMP.typed();
 
 /// One transaction of the reader. A job can be run again after a rollback.
 #[derive(Debug)]

@@ -66,7 +66,7 @@ pub(crate) fn statement(table: &str, aggregate_type: &str) -> String {
 }
 
 /// Removes the gap of `table`, if there is a gap. The table must still be captured.
-pub(crate) fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
+pub fn clear(tx: &Transaction<'_>, table: &str) -> Result<()> {
     const SQL: &str = "DELETE FROM outboxd_meta
         WHERE key IN (SELECT ?2 || (spec ->> 'type') FROM outboxd_captures WHERE lower(table_name) = lower(?1))";
     tx.execute_cached(SQL, [table, meta::MISSED.prefix()])

@@ -17,15 +17,15 @@ const BATCH: i64 = 256;
 
 /// What one transaction has written.
 #[derive(Default)]
-pub(crate) struct WrittenRows {
+pub struct WrittenRows {
     pub(super) rows: i64,
     /// Can be less than `rows`, because two rows with the same aggregate id get only one event.
-    pub(crate) events: u64,
-    pub(crate) is_finished: bool,
+    pub events: u64,
+    pub is_finished: bool,
 }
 
 /// Writes events with these `headers` for the rows after `cursor` until `budget` is used up, and advances the cursor.
-pub(crate) fn write_rows(
+pub fn write_rows(
     tx: &Transaction<'_>,
     plan: &TriggerPlan,
     event_type: &str,
@@ -78,7 +78,7 @@ impl BatchWriter<'_> {
         let mut ranges = self.order.ranges(self.conn, rows_with_key(self.plan), cursor);
         let mut missing = size;
         let mut elapsed = Duration::ZERO;
-        while let Some(range) = ranges.next()? {
+        while let Some(range) = ranges.next_range()? {
             // Reading one extra key shows whether the table has more rows.
             let mut keys = self.read_keys(&range, missing + 1)?;
             let has_more = keys.len() as i64 > missing;

@@ -60,12 +60,12 @@ pub(super) struct SavedCapture {
     pub(super) had_pending_events: bool,
 }
 
-pub(crate) fn path(database: &Path) -> PathBuf {
+pub fn path(database: &Path) -> PathBuf {
     sidecar(database, ".outboxd.baseline")
 }
 
 /// Saves the baseline from one snapshot of the database. A table that cannot be read is left out, with a warning.
-pub(crate) fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
+pub fn save(conn: &Connection, database: &Path, observer: &dyn Observer) -> Result<()> {
     let path = path(database);
     // Like a lock file, the baseline is accessible to the users who may write the database.
     lock_file::open_lock_file(&path, database, true).map_err(|error| unusable(&path, &error))?;
@@ -134,7 +134,7 @@ fn event_id(conn: &Connection, seq: Seq) -> Result<Option<String>> {
 }
 
 /// An exclusive claim on finishing the comparison, since several daemons may find the same baseline.
-pub(crate) struct BaselineClaim {
+pub struct BaselineClaim {
     path: PathBuf,
     _lock: Option<File>,
 }
@@ -144,7 +144,7 @@ impl BaselineClaim {
     ///
     /// # Errors
     /// [`StoreError::Maintenance`] if another process has the claim.
-    pub(crate) fn acquire(database: &Path) -> Result<Option<Self>> {
+    pub fn acquire(database: &Path) -> Result<Option<Self>> {
         let path = path(database);
         let file = match lock_file::open_lock_file(&path, database, false) {
             Ok(file) => file,
@@ -173,7 +173,7 @@ impl BaselineClaim {
     }
 
     /// Returns whether the baseline belongs to an earlier database that had the same path as `conn`.
-    pub(crate) fn is_of_other_database(&self, conn: &Connection) -> Result<bool> {
+    pub fn is_of_other_database(&self, conn: &Connection) -> Result<bool> {
         // The comparison reports a baseline that cannot be read.
         let Ok(Some((_, header))) = self.open() else { return Ok(false) };
         match header.source {
@@ -184,7 +184,7 @@ impl BaselineClaim {
         }
     }
 
-    pub(crate) fn delete(self) -> Result<()> {
+    pub fn delete(self) -> Result<()> {
         delete(&self.path).map_err(|error| unusable(&self.path, &error))
     }
 }

@@ -9,7 +9,7 @@
 //! event, and is skipped. The events that are written here are applied to the baseline like any other events, so an
 //! interrupted run resumes where it stopped.
 
-pub(crate) mod baseline;
+pub mod baseline;
 mod rows;
 
 use std::cell::RefCell;
@@ -48,7 +48,7 @@ const EVENT_SUFFIXES: [&str; 4] = ["created", "updated", "deleted", "snapshot"];
 /// # Errors
 /// Returns an error of the observer, [`StoreError::Busy`], or an error that concerns all tables. Any other error that
 /// concerns one table is reported as a warning.
-pub(crate) fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, observer: &dyn Observer) -> Result<()> {
+pub fn run(conn: &Connection, database: &Path, claim: &BaselineClaim, observer: &dyn Observer) -> Result<()> {
     let Some((baseline, header)) = claim.open()? else { return Ok(()) };
     let snapshot = conn.unchecked_transaction().step(STEP)?;
     let comparison = Comparison {

@@ -83,7 +83,7 @@ pub fn describe_failure(error: &StoreError, path: &Path) -> String {
 
 /// Returns the kind and the name of each object that outboxd has installed in the application's file, in the order of
 /// their removal.
-pub(crate) fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
+pub fn objects(application: &Connection) -> Result<Vec<(&'static str, String)>> {
     let triggers = Schema::read(application)?.log_triggers().into_iter().map(|name| ("trigger", name));
     let mut objects = Vec::from_iter(triggers);
     if log::exists(application)? {
@@ -98,7 +98,7 @@ pub fn drop_triggers(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Removes the triggers and the log from the application's file.
-pub(crate) fn uninstall(tx: &Transaction<'_>) -> Result<()> {
+pub fn uninstall(tx: &Transaction<'_>) -> Result<()> {
     drop_triggers(tx)?;
     tx.execute_batch("DROP TABLE IF EXISTS outboxd_changes").step("remove the change log")
 }

@@ -39,8 +39,8 @@ use application_file::file_of;
 pub use application_file::{
     describe_failure, drop_triggers, has_pending_events, outbox_path, recorded_outbox, require_only_emit_table,
 };
-pub(crate) use application_file::{objects, uninstall};
-pub(crate) use requests::{continue_resync, request_verification};
+pub use application_file::{objects, uninstall};
+pub use requests::{continue_resync, request_verification};
 pub use requests::{request_backfill, settle_custom_events};
 pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count_captures};
 
@@ -88,7 +88,7 @@ impl Report {
         Unattended::read(application, &Schema::read(application)?, &self.state.file)
     }
 
-    pub(crate) fn has_unattended_triggers(&self) -> Result<bool> {
+    pub fn has_unattended_triggers(&self) -> Result<bool> {
         if application::is_missing_or_empty(self.application_path()) {
             return Ok(false);
         }
@@ -110,7 +110,7 @@ impl Report {
     }
 
     /// Returns the tables whose webhooks may have later events than this outbox. The emit table can be among them.
-    pub(crate) fn receivers_ahead(&self, own: &Connection) -> Result<Vec<String>> {
+    pub fn receivers_ahead(&self, own: &Connection) -> Result<Vec<String>> {
         let mut tables = restored::unsettled(own, self.captured())?;
         if self.has_unsettled_custom_events(own)? {
             tables.push(emit_table::NAME.into());
@@ -134,7 +134,7 @@ impl Report {
     }
 
     /// Returns each captured table with its record, as in `outboxd_captures`.
-    pub(crate) fn records_as_json(&self) -> impl Iterator<Item = (String, String)> {
+    pub fn records_as_json(&self) -> impl Iterator<Item = (String, String)> {
         self.captured().map(|record| (record.table.clone(), record.spec.to_json()))
     }
 
@@ -228,7 +228,7 @@ impl Report {
 
     /// Returns whether the log in the application's file belongs to this outbox, or to no outbox. A copy of the outbox
     /// does not own the log of the original.
-    pub(crate) fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
+    pub fn owns(&self, own: &Connection, application: &Connection) -> Result<bool> {
         let is_elsewhere =
             |outbox: &Path| FileIdentity::from_path(outbox).is_some_and(|file| Some(file) != file_of(own));
         let marker = log::marker(application)?;

@@ -21,7 +21,7 @@ use crate::sqlite::sql_text::quote;
 
 impl Report {
     /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.
-    pub(crate) fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
+    pub fn start_resync(&self, tx: &Transaction<'_>, table: &str) -> Result<(CaptureSpec, Start)> {
         let (id, record) = self.find_table(table)?;
         if let Some(unfinished) = self.state.comparison(id).filter(|comparison| comparison.resync.is_some()) {
             let mut comparison = unfinished.clone();
@@ -83,7 +83,7 @@ fn check_readable(table: &str, comparison: Option<&Comparison>) -> Result<()> {
 }
 
 /// Makes the reader compare all tables. Does nothing unless the database has an external capture.
-pub(crate) fn request_verification(tx: &Transaction<'_>) -> Result<()> {
+pub fn request_verification(tx: &Transaction<'_>) -> Result<()> {
     let Some(report) = Report::read(tx)? else { return Ok(()) };
     for (id, _) in report.state.sorted() {
         store::begin_comparison(tx, id, Purpose::Verification)?;
@@ -114,7 +114,7 @@ pub fn settle_custom_events(tx: &Transaction<'_>, actor: &str) -> Result<()> {
 
 /// Hands the scan of a resync to the reader if the scan `is_new`. Returns the number of events that the scan has
 /// written so far, or `None` once the scan has ended.
-pub(crate) fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
+pub fn continue_resync(tx: &Transaction<'_>, scan: &Scan, is_new: bool) -> Result<Option<u64>> {
     let report =
         Report::read(tx)?.ok_or_else(|| StoreError::NotFound("this database has no external capture".into()))?;
     let (id, _) = report.find(&scan.end.table)?;

@@ -17,7 +17,7 @@ use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 
-pub(crate) const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
+pub const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
 
 /// Whether a row existed at its erasure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub(crate) enum RowStatus {
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Tombstone {
+pub struct Tombstone {
     pub(crate) status: RowStatus,
     pub(crate) erased_at: Millis,
     /// The aggregate's last version at the time of the erasure.
@@ -157,7 +157,7 @@ pub(crate) fn stored_hash(conn: &Connection, aggregate: &AggregateKey) -> Result
 
 /// Records the states of a row whose events are about to be erased. Does nothing unless the aggregate belongs to an
 /// external capture.
-pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
+pub fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
     const NOW: &str = "SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER)";
     if !is_captured(tx, aggregate)? {
         return Ok(());
@@ -181,7 +181,7 @@ pub(crate) fn record_erasure(tx: &Transaction<'_>, aggregate: &AggregateKey, ver
 }
 
 /// Records that a row has belonged to somebody else after `version`, and makes the reader send its state.
-pub(crate) fn record_reassignment(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
+pub fn record_reassignment(tx: &Transaction<'_>, aggregate: &AggregateKey, version: i64) -> Result<()> {
     let hash = stored_hash(tx, aggregate)?.unwrap_or(restored::DOUBTED);
     let mut tombstone = Tombstone::read(tx, aggregate)?.unwrap_or_default();
     tombstone.status = RowStatus::Reassigned { hash };
@@ -192,7 +192,7 @@ pub(crate) fn record_reassignment(tx: &Transaction<'_>, aggregate: &AggregateKey
 }
 
 /// Copies a tombstone to a backup that predates the erasure, and makes the reader check whether the row is back.
-pub(crate) fn carry_over(
+pub fn carry_over(
     backup: &Transaction<'_>,
     replaced: &Connection,
     aggregate: &AggregateKey,
