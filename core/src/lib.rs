@@ -78,6 +78,9 @@ pub mod sqlite;
 pub mod suggestion;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
+pub mod test_support;
+#[cfg(feature = "rusqlite")]
+#[doc(hidden)]
 pub mod text;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]

@@ -24,6 +24,7 @@ const CORE_LAYERS: Layers = &[
     ("inbound", &["event", "jetstream", "limits", "wire"]),
     ("sqlite", &["event", "inbound", "limits", "platform", "suggestion", "text"]),
     ("schema", &["event", "limits", "sqlite"]),
+    ("test_support", &["schema", "sqlite"]),
     ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
     ("enqueue", &["event", "outbox", "schema", "sqlite"]),
     ("capture", &["backoff", "event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),

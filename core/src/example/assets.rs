@@ -186,8 +186,8 @@ fn write_event(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
+    use crate::test_support::create_outbox;
     use rusqlite::TransactionBehavior;
 
     const NOW: Millis = 1_791_336_000_250;
@@ -195,7 +195,7 @@ mod tests {
     fn new_database() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }

@@ -55,14 +55,14 @@ pub fn store(tx: &Transaction<'_>, key: &str, stored: &StoredResponse, now: Mill
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
+    use crate::test_support::create_outbox;
 
     #[test]
     fn response_expires_and_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let mut conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         assert_eq!(find(&conn, "k", 0).unwrap(), None, "no table yet");
         let stored = |n: i64| StoredResponse { request: format!("request {n}"), response: format!("answer {n}") };

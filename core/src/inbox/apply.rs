@@ -307,6 +307,3 @@ impl<'a> ApplyJob<'a> {
         Ok(ApplyResult { dispositions, copy_notices, is_sweeping, ..self.result })
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -525,11 +525,21 @@ impl LeaderElection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbox::generation::tests;
     use crate::publisher::settings::tests::test_settings;
 
     const LEASE: Duration = Duration::from_secs(30);
     const SECOND: Duration = Duration::from_secs(1);
+
+    /// Returns three generations of one outbox, each separated by a change of the schema.
+    fn of_three_schemas() -> [OutboxGeneration; 3] {
+        let mut conn = rusqlite::Connection::open_in_memory().unwrap();
+        let tx = conn.transaction().unwrap();
+        crate::schema::create(&tx, "test").unwrap();
+        ["a", "b", "c"].map(|table| {
+            tx.execute_batch(&format!("CREATE TABLE {table} (id)")).unwrap();
+            OutboxGeneration::read(&tx).unwrap()
+        })
+    }
 
     /// Simulates the environment of one daemon and replies to its effects immediately.
     struct Harness {
@@ -751,7 +761,7 @@ mod tests {
 
     #[test]
     fn restore_stops_publishers_immediately() {
-        let [older, taken, newer] = tests::of_three_schemas();
+        let [older, taken, newer] = of_three_schemas();
         let mut harness = Harness::new(Some(false));
         let Role::Leader(active) = &mut harness.owner.role else { panic!("expected to be the leader") };
         active.outbox_generation = taken;

@@ -205,4 +205,27 @@ mod tests {
         let fresh = take_at(LeadershipClaim::Lock { crashed: false }, 12, 0);
         assert_eq!(fresh, Some(12_000_000), "the clock is used if the last epoch is unknown");
     }
+
+    #[test]
+    fn backup_from_before_the_first_ack_records_the_stream() {
+        use crate::outbox::reconcile::{Reconciliation, mark_as_backup};
+        const EVENT: &str =
+            "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type) VALUES ('o', 'a', 'o.made');
+            UPDATE outbox_events SET status = 'published', stream_seq = 10, stream = NULL";
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.db");
+        crate::test_support::create_outbox(&path, "test").unwrap();
+        let conn = rusqlite::Connection::open(&path).unwrap();
+        conn.execute_batch(EVENT).unwrap();
+        let take_over_for = |stream: &str| {
+            let tx = conn.unchecked_transaction().unwrap();
+            let settings = RelaySettings { stream: stream.into(), ..test_settings("events.{event}") };
+            take_over(&tx, LeadershipClaim::Lock { crashed: false }, &settings, Instant::now(), 7, 0).unwrap();
+            tx.commit().unwrap();
+        };
+        take_over_for("BEFORE");
+        mark_as_backup(&conn).unwrap();
+        take_over_for("NOW");
+        assert_eq!(Reconciliation::begin(&conn, None).unwrap().former_stream.as_deref(), Some("BEFORE"));
+    }
 }

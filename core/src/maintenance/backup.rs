@@ -192,3 +192,32 @@ pub fn sync_parent_dir(file: &Path) -> io::Result<()> {
         other => other,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::maintenance;
+
+    #[test]
+    fn new_databases_and_backups_inherit_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let set = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o777;
+        for (dir_mode, expected) in [(0o700, 0o600), (0o755, 0o600), (0o2770, 0o660)] {
+            let parent = dir.path().join(format!("{dir_mode:o}"));
+            std::fs::create_dir(&parent).unwrap();
+            set(&parent, dir_mode);
+            let path = parent.join("a.db");
+            maintenance::init(&path, "test", false).unwrap();
+            assert_eq!(mode(&path), expected, "directory mode {dir_mode:o}");
+            for file_mode in [0o600, 0o640, 0o664] {
+                set(&path, file_mode);
+                let copy = parent.join(format!("{file_mode:o}.db"));
+                backup(&path, &copy).unwrap();
+                assert_eq!(mode(&copy), file_mode);
+            }
+        }
+    }
+}

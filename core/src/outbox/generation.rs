@@ -96,17 +96,12 @@ fn fingerprint(conn: &Connection, seq: Seq) -> Result<Option<u64>> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
-    use crate::maintenance;
     use crate::sqlite::connection;
+    use crate::test_support::create_outbox;
 
     const EMPTY: &str = "DELETE FROM outbox_events; DELETE FROM sqlite_sequence WHERE name = 'outbox_events';";
-
-    /// Returns three generations of one outbox, each separated by a restore.
-    pub(crate) fn of_three_schemas() -> [OutboxGeneration; 3] {
-        [1, 2, 3].map(|version| OutboxGeneration { schema: Some(version), ..OutboxGeneration::default() })
-    }
 
     fn insert(conn: &Connection, events: std::ops::RangeInclusive<i64>) {
         const SQL: &str = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version,
@@ -124,7 +119,7 @@ pub(crate) mod tests {
     fn reset_changes_the_generation_but_inserts_and_deletes_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let conn = connection::open(&path, connection::Access::Write, &connection::ConnectionSettings::default())
             .unwrap()
             .conn;

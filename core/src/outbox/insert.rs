@@ -163,15 +163,15 @@ mod tests {
     use crate::event::envelope;
     use crate::event::envelope::SubmittedEvent;
     use crate::jetstream::message;
-    use crate::maintenance;
     use crate::outbox::submit::Submission;
+    use crate::test_support::create_outbox;
 
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }

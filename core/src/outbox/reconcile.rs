@@ -449,17 +449,12 @@ fn renumber(tx: &Transaction<'_>, key: &AggregateKey, seen: i64, scanned: (&str,
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use rusqlite::TransactionBehavior;
 
     use super::*;
-    use crate::leader::store::{self, LeadershipClaim};
-    use crate::maintenance;
     use crate::outbox::operations;
-    use crate::publisher::settings::RelaySettings;
-    use crate::publisher::settings::tests::test_settings;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
+    use crate::test_support::create_outbox;
 
     struct TestDb {
         _dir: tempfile::TempDir,
@@ -470,7 +465,7 @@ mod tests {
     fn file() -> TestDb {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         let file = TestDb { _dir: dir, conn };
         file.emit("known", "a");
@@ -610,22 +605,6 @@ mod tests {
         // The first page is from the former stream, the second from the current one.
         assert!(file.compare(&[&[recalled(11, "waits", "a", 2, 2), known.clone()], &[known]]).is_done());
         assert!(file.conn.exists("SELECT 1 FROM outboxd_suspects WHERE seq = 2 AND floor = 10", []).unwrap());
-    }
-
-    #[test]
-    fn backup_from_before_the_first_ack_records_the_stream() {
-        let mut file = file();
-        file.run("UPDATE outbox_events SET stream = NULL");
-        let take_over = |file: &mut TestDb, stream: &str| {
-            let tx = file.conn.transaction().unwrap();
-            let settings = RelaySettings { stream: stream.into(), ..test_settings("events.{event}") };
-            store::take_over(&tx, LeadershipClaim::Lock { crashed: false }, &settings, Instant::now(), 7, 0).unwrap();
-            tx.commit().unwrap();
-        };
-        take_over(&mut file, "BEFORE");
-        mark_as_backup(&file.conn).unwrap();
-        take_over(&mut file, "NOW");
-        assert_eq!(Reconciliation::begin(&file.conn, None).unwrap().former_stream.as_deref(), Some("BEFORE"));
     }
 
     #[test]

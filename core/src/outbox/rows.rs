@@ -464,16 +464,16 @@ fn read_in_doubt_state(conn: &Connection, event: &mut PendingEvent) -> rusqlite:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use crate::schema;
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
+    use crate::test_support::create_outbox;
 
     const ALL: ReadScope = ReadScope { publisher: 0, publishers: 1, rows: 100, bytes: 1 << 20 };
 
     fn fresh() -> (tempfile::TempDir, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "test", false).unwrap();
+        create_outbox(&path, "test").unwrap();
         let conn = connection::open(&path, Access::Write, &ConnectionSettings::default()).unwrap().conn;
         (dir, conn)
     }

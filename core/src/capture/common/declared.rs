@@ -10,9 +10,7 @@ use super::identity;
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
-#[cfg(test)]
-pub(crate) use super::survey::SURVEY;
-pub use super::survey::{SkippedTable, Survey};
+pub use super::survey::{SURVEY, SkippedTable, Survey};
 use super::{fallback_key, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};

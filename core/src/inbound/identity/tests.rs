@@ -3,7 +3,6 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::inbox::rules::dedupe::dedupe_key;
 use crate::jetstream::head::MessageHead;
 use crate::jetstream::inbound::InboundHeaders;
 use crate::wire::headers::HeaderSink;
@@ -221,7 +220,7 @@ fn base64_data_that_is_not_json_keeps_the_identity_and_names_the_cause() {
 fn an_envelope_with_cloudevent_members_keeps_its_dedupe_key() {
     let m = message(&[], structured(r#""event_id":"e7","event_type":"t","data":{}"#).as_bytes());
     let e = identify(&m).unwrap();
-    assert_eq!(dedupe_key("", &e.source, &e.event_id), "e7");
+    assert_eq!((&*e.source, &*e.event_id), ("", "e7"));
 }
 
 #[test]

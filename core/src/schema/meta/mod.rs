@@ -13,8 +13,6 @@
 //! comment says why that is safe. Later releases read these rows, so neither a key nor its format may change.
 
 mod access;
-#[cfg(all(test, feature = "daemon"))]
-mod tests;
 
 pub use access::{Blob, Cache, Family, Flag, Integer, Json, Key, Text};
 pub use access::{delete_prefix, take};
@@ -24,8 +22,7 @@ macro_rules! keys {
         $($(#[$doc])* $vis const $name: $kind<$format> = $kind::new($key);)*
 
         /// Each key or prefix, with the name of its format.
-        #[cfg(all(test, feature = "daemon"))]
-        const ALL: &[(&str, &str)] = &[$(($key, stringify!($format)),)*];
+        pub const ALL: &[(&str, &str)] = &[$(($key, stringify!($format)),)*];
     };
 }
 

@@ -1,9 +1,10 @@
-//! Tests of the core crate against real SQLite databases. The simulation tests the relay as a whole.
+//! Tests of the SQL and the state machines against real SQLite databases. The simulation tests the relay as a whole.
 
 mod capture;
 mod erase;
 mod guest_reader;
 mod holes;
+mod inbox;
 mod inbox_docs;
 mod lease;
 mod migrate;
@@ -14,6 +15,7 @@ mod ordering;
 mod own_records;
 mod publisher;
 mod replay;
+mod stored_records;
 mod support;
 mod table_copy;
 mod tenants;

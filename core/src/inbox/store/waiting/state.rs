@@ -93,7 +93,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::maintenance;
+    use crate::test_support::create_outbox;
 
     #[test]
     fn cause_does_not_depend_on_the_wording_of_the_reason() {
@@ -102,7 +102,7 @@ mod tests {
             VALUES ('', ?1, ?2, ?3, 'EVENTS', 1, 's', x'', 0)";
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        maintenance::init(&path, "hub", false).unwrap();
+        create_outbox(&path, "hub").unwrap();
         let conn = Connection::open(&path).unwrap();
         let select = format!("SELECT cause FROM {} ORDER BY id DESC", events());
         let cause = |retry_at: Option<Millis>, failures: u32, reason: &str| {

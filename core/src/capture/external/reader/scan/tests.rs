@@ -15,9 +15,10 @@ use crate::capture::external::notice::Notice;
 use crate::capture::external::reader::context::Context;
 use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
 use crate::capture::external::write::job::Job;
-use crate::maintenance::{self, direct};
+use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use crate::test_support::create_outbox;
 
 struct World {
     application: Connection,
@@ -37,6 +38,10 @@ fn query(aggregate_type: &str, sql: &str) -> QueryDeclaration {
     QueryDeclaration { aggregate_type: aggregate_type.into(), sql: sql.into(), ..QueryDeclaration::default() }
 }
 
+fn open_to_read(outbox: &std::path::Path) -> Connection {
+    connection::open(outbox, Access::Read, &ConnectionSettings::default()).unwrap().conn
+}
+
 impl World {
     /// Captures all tables that `setup` creates. The reader has not taken a step.
     fn with(setup: impl FnOnce(&Connection), configure: impl FnOnce(&mut ReaderSettings)) -> Self {
@@ -45,14 +50,14 @@ impl World {
         let application = Connection::open(&path).unwrap();
         application.execute_batch("PRAGMA synchronous = OFF").unwrap();
         setup(&application);
-        maintenance::init(&outbox, "test", false).unwrap();
+        create_outbox(&outbox, "test").unwrap();
         let declarations = Declarations { tables: vec!["*".into()], ..Declarations::default() };
         let mut settings = ReaderSettings::new(path, outbox.clone(), declarations);
         settings.read_only = true;
         settings.barrier = false;
         settings.verify = false;
         configure(&mut settings);
-        let reader = LogReader::new(settings.clone(), direct::open(&outbox).unwrap());
+        let reader = LogReader::new(settings.clone(), open_to_read(&outbox));
         let outbox = Connection::open(outbox).unwrap();
         outbox.execute_batch("PRAGMA synchronous = OFF").unwrap();
         Self { application, outbox, settings, reader, now: Instant::now(), is_written: false, _dir: dir }
@@ -72,7 +77,7 @@ impl World {
     }
 
     fn restart(&mut self) {
-        self.reader = LogReader::new(self.settings.clone(), direct::open(&self.settings.outbox).unwrap());
+        self.reader = LogReader::new(self.settings.clone(), open_to_read(&self.settings.outbox));
     }
 
     fn run(&mut self, sql: &str) {

@@ -1,21 +1,23 @@
+//! Tests that the records in `outboxd_meta` decode as releases have stored them.
+
 use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{ALL, Key};
-use crate::capture::backfill::BackfillKind;
-use crate::capture::declared::SURVEY;
-use crate::capture::exclusion::EXCLUSIONS;
-use crate::capture::external::restore::returned::tombstone::TOMBSTONES;
-use crate::capture::external::store::{CURSOR, FILE, verified::VERIFIED};
-use crate::capture::external::write::job::STAMP;
-use crate::capture::inline::backfill::{cursor_key, missed};
-use crate::capture::inline::redefined::DEFINITIONS;
-use crate::copy::handler::{divergence::Divergence, sweep::SWEEPS};
-use crate::outbox::destinations::{self, DESTINATIONS, Destination};
-use crate::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
-use crate::sqlite::error::{Result, StoreError};
-use crate::{copy, dev, inbox, schema, webhook};
+use outboxd_core::capture::backfill::BackfillKind;
+use outboxd_core::capture::declared::SURVEY;
+use outboxd_core::capture::exclusion::EXCLUSIONS;
+use outboxd_core::capture::external::restore::returned::tombstone::TOMBSTONES;
+use outboxd_core::capture::external::store::{CURSOR, FILE, verified::VERIFIED};
+use outboxd_core::capture::external::write::job::STAMP;
+use outboxd_core::capture::inline::backfill::{cursor_key, missed};
+use outboxd_core::capture::inline::redefined::DEFINITIONS;
+use outboxd_core::copy::handler::{divergence::Divergence, sweep::SWEEPS};
+use outboxd_core::outbox::destinations::{self, DESTINATIONS, Destination};
+use outboxd_core::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
+use outboxd_core::schema::meta::{self, ALL, Key};
+use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_core::{copy, dev, inbox, schema, webhook};
 
 /// Records as releases have stored them. Add a line when a record gets a field, and never edit one.
 const SAMPLES: &str = r#"
@@ -75,7 +77,7 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         Ok(serde_json::to_value(record?).unwrap())
     }
     match key {
-        "processed_events existed" => json(super::PROCESSED_EXISTED.typed::<bool>().get(conn)),
+        "processed_events existed" => json(meta::PROCESSED_EXISTED.typed::<bool>().get(conn)),
         "dev_additions" => json(dev::ADDITIONS.get(conn)),
         "destinations" => json(DESTINATIONS.get(conn)),
         "checked_stream" => json(CHECKED_STREAM.get(conn)),
@@ -97,13 +99,13 @@ fn decode(conn: &Connection, key: &str) -> Result<Value> {
         "capture cursor" => json(CURSOR.get(conn)),
         "capture stamp" => json(STAMP.get(conn)),
         "capture verified 1" => json(VERIFIED.of(1).get(conn)),
-        "capture lock directory" => json(super::CAPTURE_LOCK_DIRECTORY.typed::<bool>().get(conn)),
+        "capture lock directory" => json(meta::CAPTURE_LOCK_DIRECTORY.typed::<bool>().get(conn)),
         "tombstone t/1" => json(TOMBSTONES.of("t/1").get(conn)),
         "inbox_passed:hub" => json(inbox::store::position::PASSED.of("hub").get(conn)),
         "inbox_replay:audit" => json(inbox::store::replay::REPLAYS.of("audit").get(conn)),
         "inbox_interrupted_replay:audit" => json(inbox::store::replay::INTERRUPTED.of("audit").get(conn)),
-        "copy missed" => json(super::COPY_MISSED.typed::<Divergence>().get(conn)),
-        "copy discarded shop" => json(super::COPY_DISCARDED.typed::<Divergence>().of("shop").get(conn)),
+        "copy missed" => json(meta::COPY_MISSED.typed::<Divergence>().get(conn)),
+        "copy discarded shop" => json(meta::COPY_DISCARDED.typed::<Divergence>().of("shop").get(conn)),
         "copy sweep 1" => json(SWEEPS.of(1).get(conn)),
         other => panic!("{other} has no reader"),
     }
@@ -149,5 +151,5 @@ fn unreadable_destinations_are_kept_and_do_not_stop_the_relay() {
     let mut conn = database_with("destinations", "[{");
     let tx = conn.transaction().unwrap();
     destinations::record(&tx, Destination { stream: "EVENTS".into(), source: "shop".into() }).unwrap();
-    assert_eq!(Key::<super::Text>::new("destinations").get(&tx).unwrap().unwrap(), "[{");
+    assert_eq!(Key::<meta::Text>::new("destinations").get(&tx).unwrap().unwrap(), "[{");
 }

@@ -1,8 +1,8 @@
 //! Tests of the times and sources that a preview suggests.
 
 use super::*;
-use crate::inbox::commands::replay::preview::LostPeriod;
-use crate::inbox::rules::passed::{self, Passed};
+use outboxd_core::inbox::commands::replay::preview::LostPeriod;
+use outboxd_core::inbox::rules::passed::{self, Passed};
 
 impl Fixture {
     fn change_passed(&mut self, change: impl FnOnce(&mut Passed)) {

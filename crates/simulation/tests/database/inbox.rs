@@ -7,31 +7,42 @@ mod order;
 mod replays;
 mod returning;
 
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction};
 
-use super::retries::{CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver};
-use super::*;
-use crate::copy::TableCopier;
-use crate::example::assets;
-use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
-use crate::inbox::commands::waiting::RetryState;
-use crate::inbox::commands::{self, dead_letters};
-use crate::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
-use crate::inbox::handlers::inboxes::Inboxes;
-use crate::inbox::handlers::{self, Handlers};
-use crate::inbox::store::{messages, position};
-use crate::inbox::types::{
+use outboxd_core::copy::TableCopier;
+use outboxd_core::event::{Millis, time};
+use outboxd_core::example::assets;
+use outboxd_core::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use outboxd_core::inbox::apply::retries::{
+    CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver,
+};
+use outboxd_core::inbox::apply::{ApplyResult, InboundBatch, StaleEvent, apply, session};
+use outboxd_core::inbox::commands::waiting::RetryState;
+use outboxd_core::inbox::commands::{self, dead_letters};
+use outboxd_core::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
+use outboxd_core::inbox::handlers::inboxes::Inbox;
+use outboxd_core::inbox::handlers::inboxes::Inboxes;
+use outboxd_core::inbox::handlers::{self, Handlers};
+use outboxd_core::inbox::rules::fingerprint::Fingerprint;
+use outboxd_core::inbox::store::replay::{self, Replay};
+use outboxd_core::inbox::store::{messages, position};
+use outboxd_core::inbox::types::{Backlog, Disposition, MessageMarker};
+use outboxd_core::inbox::types::{
     HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
     RECHECK_INTERVAL, UnmatchedPolicy,
 };
-use crate::limits;
-use crate::maintenance;
-use crate::reports::statistics;
-use crate::sqlite::error::StoreError;
-use crate::sqlite::values::sql_seq;
+use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_core::limits;
+use outboxd_core::maintenance;
+use outboxd_core::reports::statistics;
+use outboxd_core::sqlite::error::StoreError;
+use outboxd_core::sqlite::error::{Result, Step};
+use outboxd_core::sqlite::values::sql_seq;
 
 const BUDGET: Duration = limits::INBOX_TRANSACTION_TIME;
 const NOW: Millis = 1_790_000_000_000;
@@ -115,7 +126,7 @@ impl Fixture {
 
     fn try_apply(&mut self, messages: Vec<InboundMessage>, blame: Option<&str>) -> Result<Vec<Disposition>> {
         let batch = self.batch(messages);
-        self.write(|tx, inbox, now| super::apply(tx, inbox, &batch, 0..batch.messages.len(), blame, now, BUDGET))
+        self.write(|tx, inbox, now| apply(tx, inbox, &batch, 0..batch.messages.len(), blame, now, BUDGET))
     }
 
     /// Advances the clock and retries the waiting events.
@@ -775,7 +786,7 @@ fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
 #[test]
 fn due_query_uses_the_index() {
     let fixture = Fixture::new(inbox_settings(&[]));
-    let plan = format!("EXPLAIN QUERY PLAN {}", crate::inbox::store::waiting::DUE);
+    let plan = format!("EXPLAIN QUERY PLAN {}", outboxd_core::inbox::store::waiting::DUE);
     let mut steps = fixture.conn.prepare(&plan).unwrap();
     let steps: Vec<String> = steps.query_map(("hub", NOW), |row| row.get(3)).unwrap().map(Result::unwrap).collect();
     assert!(steps.len() == 1 && steps[0].contains("INDEX outboxd_inbox_due"), "{steps:?}");

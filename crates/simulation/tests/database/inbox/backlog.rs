@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use crate::inbox::commands::browse::WaitingId;
-use crate::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerStateMachine};
+use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerStateMachine};
 
 const LOG: &str = "INSERT INTO log VALUES (:event_id)";
 /// Fails for a version of 100 or more.

@@ -1,9 +1,9 @@
 //! Tests for events that return with a refilled, rolled-back or restored stream.
 
 use super::*;
-use crate::inbox::commands::browse::WaitingId;
-use crate::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
-use crate::jetstream::first_stored::{self, StreamLocation};
+use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_core::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_core::jetstream::first_stored::{self, StreamLocation};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;
@@ -110,7 +110,7 @@ impl Site {
     fn expire_records(&mut self, is_noted: bool) {
         self.db.conn.execute("DELETE FROM processed_events", []).unwrap();
         if is_noted {
-            crate::schema::meta::INBOX_PRUNED_UNTIL.set(&self.db.conn, self.db.now).unwrap();
+            outboxd_core::schema::meta::INBOX_PRUNED_UNTIL.set(&self.db.conn, self.db.now).unwrap();
         }
     }
 

@@ -4,14 +4,14 @@ mod advice;
 mod waiting;
 
 use super::*;
-use crate::inbox::commands::browse::WaitingId;
-use crate::inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};
-use crate::inbox::rules::selection::Selection;
-use crate::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
-use crate::inbox::store::replay::{Interruption, SkipCounts};
-use crate::jetstream::first_stored;
-use crate::maintenance::retention::{self, RetentionClass};
-use crate::outbox::audit;
+use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_core::inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};
+use outboxd_core::inbox::rules::selection::Selection;
+use outboxd_core::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
+use outboxd_core::inbox::store::replay::{Interruption, SkipCounts};
+use outboxd_core::jetstream::first_stored;
+use outboxd_core::maintenance::retention::{self, RetentionClass};
+use outboxd_core::outbox::audit;
 
 const RECORD: &str = "INSERT INTO log VALUES (:event_id)";
 const FAIL: &str = "INSERT INTO log VALUES (NULL)";
