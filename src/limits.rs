@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The limits defined by the core crate.
-pub(crate) use outboxd_core::limits::*;
+pub(crate) use outboxd_event::limits::*;
 
 /// HTTP requests that may wait for the writer at once. Further ones get a 429. Internal callers limit themselves.
 pub(crate) const WRITER_PERMITS: usize = 128;

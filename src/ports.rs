@@ -13,22 +13,22 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_core::erase::related::{References, RelatedRows};
-use outboxd_core::event::{AggregateKey, Millis, Seq};
 use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{AckAction, Backlog};
-use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::publisher::batch_tuner::Tuning;
-use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::state_machine::EndpointMemory;
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::rate_limiter::SharedRateLimiter;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// An encoded message.
-pub use outboxd_core::jetstream::message::WireMessage as Message;
+pub use outboxd_event::jetstream::message::WireMessage as Message;
 
-pub use outboxd_core::jetstream::types::{
+pub use outboxd_event::jetstream::types::{
     ConnectionState, LookupError, LookupRequest, LookupResponse, LookupResult, Outage, PublishCompletion,
     PublishRequest, StreamCapabilities,
 };

@@ -47,17 +47,9 @@
 
 mod enqueue;
 
-#[doc(hidden)]
-pub mod event;
-#[doc(hidden)]
-pub mod limits;
-
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod capture;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod jetstream;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
@@ -79,16 +71,7 @@ pub mod suggestion;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod test_support;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod text;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod wire;
 
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod backoff;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod copy;
@@ -103,22 +86,13 @@ pub mod erase;
 pub mod example;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
-pub mod inbound;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
 pub mod inbox;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod leader;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
-pub mod link;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
 pub mod publisher;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod rate_limiter;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod refill;

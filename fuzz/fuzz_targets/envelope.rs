@@ -4,12 +4,12 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::event::envelope::cloudevent::CloudEvent;
-use outboxd_core::event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
-use outboxd_core::event::time;
-use outboxd_core::inbound::identity::identify;
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::text::strip_bom;
+use outboxd_event::envelope::cloudevent::CloudEvent;
+use outboxd_event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, NewEvent, SubmittedEvent};
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::text::strip_bom;
+use outboxd_event::time;
 use rusqlite::Connection;
 use serde_json::Value;
 

@@ -5,9 +5,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::event::headers::percent_decode;
-use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate, check_filter, encode_token, matches, overlap};
-use outboxd_core::limits;
+use outboxd_event::headers::percent_decode;
+use outboxd_event::jetstream::subject::{SubjectFields, SubjectTemplate, check_filter, encode_token, matches, overlap};
+use outboxd_event::limits;
 
 fuzz_target!(|input: &str| {
     let mut lines = input.split('\n');

@@ -4,8 +4,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::event::time;
 use outboxd_core::schema::ddl::{TIME_INSERT, TIME_UPDATE};
+use outboxd_event::time;
 use rusqlite::Connection;
 
 thread_local! {

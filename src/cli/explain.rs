@@ -130,7 +130,7 @@ fn section_of_problem(kind: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
     use crate::cli::Exit;
-    use outboxd_core::jetstream::error_codes::ERROR_CODES;
+    use outboxd_event::jetstream::error_codes::ERROR_CODES;
 
     #[test]
     fn every_exit_code_has_an_explanation() {

@@ -524,7 +524,7 @@ mod tests {
         live.process.started_at = 1_000;
         live.process.nats.connected = false;
         live.process.nats.reason = "connection refused".into();
-        live.process.nats.since = Some(outboxd_core::event::time::rfc3339(1_800_000_000_000));
+        live.process.nats.since = Some(outboxd_event::time::rfc3339(1_800_000_000_000));
         let mut stats = DatabaseStats::default();
         stats.counts.outbox.failed = 1;
         stats.counts.paused_until = Some(1_800_000_060_000);

@@ -1,8 +1,7 @@
 //! Parses time arguments, which are a date, a timestamp or an age.
 
 use crate::cli::{CliError, args};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
+use outboxd_event::{Millis, time};
 
 /// Parses a time in any format of [`time`], or a duration such as `2h`, which means that long before `now`.
 ///

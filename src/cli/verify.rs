@@ -23,14 +23,13 @@ use crate::control::operate::{RowOutcome, Tally};
 use crate::control::protocol::Request;
 use crate::nats::read::verify::{PublishedEvent, VerifyResult};
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
-use outboxd_core::jetstream::message;
-use outboxd_core::jetstream::subject::{SubjectFields, SubjectTemplate};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
 use outboxd_core::outbox::subjects;
 use outboxd_core::suggest;
+use outboxd_event::jetstream::message;
+use outboxd_event::jetstream::subject::{SubjectFields, SubjectTemplate};
+use outboxd_event::{Millis, time};
 use streams::Streams;
 
 /// The rows compared at a time, limited because their payloads are held in memory.

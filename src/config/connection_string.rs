@@ -3,7 +3,7 @@
 //! Driver options are ignored. Errors never quote the string, because it can contain a password.
 
 use crate::config::normalize::unquote;
-use outboxd_core::event::headers::percent_decode;
+use outboxd_event::headers::percent_decode;
 
 const IN_MEMORY: &str = "it names an in-memory database, which outboxd cannot share with the application";
 

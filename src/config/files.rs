@@ -8,7 +8,7 @@ use crate::config::keys::{Config, HANDLER_KEYS, Handler, Key, ReloadClass, Value
 use crate::config::load::read_prefix;
 use crate::config::tables::entries;
 use crate::config::value::Value;
-use outboxd_core::event::fnv1a;
+use outboxd_event::fnv1a;
 
 /// How much of a file is fingerprinted.
 const MAX_FINGERPRINT_BYTES: usize = 4 << 20;

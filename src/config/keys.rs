@@ -17,7 +17,6 @@ use crate::config::value::{
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
-use outboxd_core::backoff::Jitter;
 use outboxd_core::capture::Image;
 use outboxd_core::capture::external::admin::query_check;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
@@ -26,7 +25,8 @@ use outboxd_core::tenants::types::TenantName;
 use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::expression;
 use outboxd_core::webhook::settings::MethodStatuses;
-use outboxd_core::wire::body::BodyFormat;
+use outboxd_event::backoff::Jitter;
+use outboxd_event::wire::body::BodyFormat;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

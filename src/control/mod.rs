@@ -42,12 +42,12 @@ use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
 use outboxd_core::capture::inline::sidecar;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::outbox::pause;
 use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::suggestion::spelling::did_you_mean;
+use outboxd_event::Millis;
 use protocol::Request;
 use status::Status;
 

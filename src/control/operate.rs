@@ -20,7 +20,6 @@ use crate::exit::Exit;
 use outboxd_core::capture;
 use outboxd_core::erase::columns;
 use outboxd_core::erase::excluded;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::replay as inbox_replay;
 use outboxd_core::inbox::commands::replay::preview::Refusal;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
@@ -29,6 +28,7 @@ use outboxd_core::outbox::pause;
 use outboxd_core::outbox::replay::{self, ReplaySettings};
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
+use outboxd_event::Millis;
 pub(crate) use outcome::Paused;
 pub(crate) use outcome::{
     BackfillStep, Outcome, OutcomeKind, ReplayCancelled, Resumed, ResyncStep, RowOutcome, RowState, Tally,

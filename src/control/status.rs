@@ -21,13 +21,13 @@ use crate::telemetry::shared_status::{
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::copy::handler::status::CopyStatus;
-use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::commands::browse::WaitingTotals;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_core::suggestion::{Target, Tenants};
+use outboxd_event::{Millis, time};
 pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
 pub(crate) use webhook::WebhookStatus;
 

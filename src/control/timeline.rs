@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LiveStatus, RelayRole};
-use outboxd_core::event::{Millis, time};
 use outboxd_core::reports::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
+use outboxd_event::{Millis, time};
 
 const COMMITTED: &str = "by the application, in its own transaction";
 

@@ -91,8 +91,8 @@ mod tests {
     use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
     use crate::ports::Clock;
     use crate::telemetry::metrics::Metrics;
-    use outboxd_core::event::Millis;
     use outboxd_core::maintenance;
+    use outboxd_event::Millis;
 
     use outboxd_core::sqlite::connection::Synchronous;
 

@@ -19,11 +19,11 @@ use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::capture::external::admin::query_check::{self, Refusal};
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_core::sqlite::error::chain;
+use outboxd_event::Millis;
 
 /// The reason given for rejecting a reload during shutdown.
 pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";
@@ -236,7 +236,7 @@ fn report_reload(shared_status: &SharedProcessStatus, now: Millis, reloaded: &Re
         status.config.digest = digest.clone();
         status.config.last_reload = if rejected { LastReload::Rejected } else { LastReload::Ok };
         status.config.last_reload_message = message.clone();
-        status.config.last_reload_at = Some(outboxd_core::event::time::rfc3339(now));
+        status.config.last_reload_at = Some(outboxd_event::time::rfc3339(now));
         if !rejected {
             status.config_applied_at = Some(now);
         }

@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
     use crate::daemon::SystemClock;
-    use outboxd_core::jetstream::types::StreamCapabilities;
+    use outboxd_event::jetstream::types::StreamCapabilities;
 
     fn up() -> ConnectionState {
         let capabilities = StreamCapabilities {

@@ -34,17 +34,17 @@ use crate::ports::{
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::capture;
 use outboxd_core::capture::external::restore::restored;
-use outboxd_core::jetstream::stored_event::StoredEventPage;
-use outboxd_core::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_core::maintenance::direct;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
 use outboxd_core::outbox::subjects;
-use outboxd_core::rate_limiter::SharedRateLimiter;
 use outboxd_core::refill::state_machine::Obstacle;
 use outboxd_core::sqlite::error::{StoreError, chain};
 pub(crate) use outboxd_core::tenants::compared::ComparedMarker;
 use outboxd_core::tenants::types::TenantName;
+use outboxd_event::jetstream::stored_event::StoredEventPage;
+use outboxd_event::jetstream::subject::{SubjectTemplate, encode_token};
+use outboxd_event::rate_limiter::SharedRateLimiter;
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///

@@ -10,8 +10,8 @@ use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
 use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::tenants::inspect::InspectSettings;
+use outboxd_event::rate_limiter::MaxRate;
 
 pub(super) fn durability(config: &Config) -> Durability {
     Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }

@@ -28,7 +28,6 @@ use crate::database::pool::Store;
 pub(crate) use crate::database::wal_watcher::CommitSignal;
 use crate::database::wal_watcher::WalWatcher;
 use crate::limits;
-use outboxd_core::event::Seq;
 use outboxd_core::outbox::generation::{self, OutboxGeneration};
 use outboxd_core::outbox::pause::{self, Pause};
 use outboxd_core::outbox::rows;
@@ -36,6 +35,7 @@ use outboxd_core::schema::{self, webhooks};
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_core::sqlite::statements::CachedStatements;
+use outboxd_event::Seq;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_micros(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(2);

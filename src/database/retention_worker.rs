@@ -17,11 +17,11 @@ use ractor::{Actor, ActorRef};
 use crate::database::policy::RetentionRounds;
 use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
-use outboxd_core::event::Millis;
 use outboxd_core::maintenance::retention::clock::{ProcessTime, RetentionClock};
 use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass, schedule};
 use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::writes::pacer::Pacer;
+use outboxd_event::Millis;
 
 /// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
 pub(crate) type RetentionPeriods = [(RetentionClass, Duration); 4];

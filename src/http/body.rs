@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::control::ingest::{BytesPermit, Ingest};
 use crate::http::problem::{Problem, bad_request};
 use crate::limits;
-use outboxd_core::event::envelope::json;
+use outboxd_event::envelope::json;
 
 /// The media types that the API accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

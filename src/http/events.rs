@@ -18,16 +18,15 @@ use serde_json::json;
 
 use crate::control::ingest::{BytesPermit, IngestError, WhenBusy};
 use crate::database::writer::JobKind;
-use crate::http;
 use crate::http::body::{self, MediaType};
 use crate::http::problem::{Problem, bad_request};
 use crate::http::{AppState, RouteResult, json_response, ndjson, trace_context};
-use crate::limits;
 use crate::telemetry::metrics::{IngestResult, RejectReason};
-use outboxd_core::event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, SubmittedEvent, cloudevent};
-use outboxd_core::event::{headers, time};
+use crate::{http, limits};
 use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 use outboxd_core::outbox::submit::Submission;
+use outboxd_event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, SubmittedEvent, cloudevent};
+use outboxd_event::{headers, time};
 
 /// How a request carries its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,16 +22,15 @@ use tokio::sync::mpsc;
 
 use crate::control::ingest::{BytesPermit, WhenBusy};
 use crate::database::writer::JobKind;
-use crate::http;
 use crate::http::AppState;
 use crate::http::body::{buffers_full, discard};
 use crate::http::events::{Acceptance, acceptance, ingest_problem, record_metrics, submission};
 use crate::http::problem::{Problem, ProblemDocument};
 use crate::http::response::json_line;
-use crate::limits;
 use crate::telemetry::metrics::IngestResult;
-use outboxd_core::event::envelope::{self, SubmittedEvent, json};
+use crate::{http, limits};
 use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
+use outboxd_event::envelope::{self, SubmittedEvent, json};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {

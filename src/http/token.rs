@@ -26,7 +26,7 @@ use crate::http::problem::Problem;
 use crate::http::routes::{Caller, Role};
 use crate::limits;
 use outboxd_core::suggest;
-use outboxd_core::text;
+use outboxd_event::text;
 
 /// The maximum size of a token file.
 const MAX_FILE_BYTES: u64 = 64 * 1024;

@@ -20,7 +20,7 @@ use tower::util::MapResponse;
 
 use super::connector::{Connector, Stream};
 use super::failure::find;
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 /// For how many milliseconds a pool takes requests. Its successor resolves the host name again.
 const MAX_POOL_AGE: u64 = 60_000;

@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use super::{ClientError, ClientOptions, UrlSource};
-use outboxd_core::text;
+use outboxd_event::text;
 
 /// The maximum size of a file. A bundle of all public root certificates has a quarter of this.
 const MAX_BYTES: u64 = 1_024 * 1_024;

@@ -3,7 +3,7 @@
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::redact::Redactor;
-use outboxd_core::text;
+use outboxd_event::text;
 
 /// The maximum number of headers. Many servers reject a request that has more than 100 in all.
 const MAX_HEADERS: usize = 64;

@@ -16,7 +16,7 @@ use url::Url;
 use super::failure::{Failure, Peer};
 use super::redact::Redactor;
 use crate::config::endpoint_url;
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 /// How much of a body is read.
 const MAX_BODY_BYTES: usize = 64 * 1_024;

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
 
 use super::redact::Redactor;
-use outboxd_core::text;
+use outboxd_event::text;
 
 const FORM: &str = "each line must be whsec_ followed by 24 to 64 random bytes in base64, as printed by `echo \
                     whsec_$(openssl rand -base64 32)`";

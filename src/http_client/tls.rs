@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use super::ClientError;
 use super::files::{Files, SettingFile};
 use crate::tls::{SystemRoots, is_ca_as_server};
-use outboxd_core::text;
+use outboxd_event::text;
 
 /// Builds the configuration. The system's root certificates are loaded only if `is_used` and there is no `ca_file`.
 pub(super) fn client_config(files: &Files, is_used: bool) -> Result<ClientConfig, ClientError> {

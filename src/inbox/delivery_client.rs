@@ -9,14 +9,14 @@ use parking_lot::Mutex;
 
 use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource};
 use crate::limits;
-use outboxd_core::event::Millis;
-use outboxd_core::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, SentEvent};
 use outboxd_core::inbox::rules::fingerprint::Fingerprint;
 use outboxd_core::inbox::types::HttpTarget;
-use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::webhook::request::FORWARDED;
-use outboxd_core::wire::escape::percent_encode_into;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::{InboundEvent, webhook_id};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::wire::escape::percent_encode_into;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,7 +74,7 @@ fn options(target: HttpTarget) -> ClientOptions {
         key_file,
         proxy,
         timeout: limits::POST_TIMEOUT,
-        concurrency: outboxd_core::limits::HTTP_DELIVERIES,
+        concurrency: outboxd_event::limits::HTTP_DELIVERIES,
         idle_timeout: IDLE_TIMEOUT,
     }
 }
@@ -110,7 +110,7 @@ mod tests {
     use outboxd_lab::receiver::{Receiver, Response};
 
     use super::*;
-    use outboxd_core::inbound::identity::identify;
+    use outboxd_event::inbound::identity::identify;
 
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 

@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rusqlite::Transaction;
 use serde::Deserialize;
 
-use outboxd_core::inbound::identity::{EventBody, InboundEvent};
 use outboxd_core::inbox::handlers::HandlerError;
 use outboxd_core::sqlite::error::{chain, panic_text};
+use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 
 /// An event received from the stream, as passed to a handler registered with [`Builder::on`](crate::Builder::on).
 #[derive(Clone, Debug)]
@@ -86,8 +86,8 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::inbound::identity::identify;
-    use outboxd_core::jetstream::inbound::InboundMessage as Message;
+    use outboxd_event::inbound::identity::identify;
+    use outboxd_event::jetstream::inbound::InboundMessage as Message;
 
     #[derive(Debug, thiserror::Error)]
     #[error("cannot book the sale")]

@@ -20,12 +20,12 @@ use crate::nats::read::{StreamEntry, StreamReader};
 use crate::ports::{DeletedMessages, EraserError, FoundMessages, MessageSearch, StreamEraser};
 use outboxd_core::erase::deletions;
 use outboxd_core::erase::related::{References, RelatedRows};
-use outboxd_core::event::AggregateKey;
-use outboxd_core::event::headers::percent_decode;
-use outboxd_core::inbound::identity::{EventBody, identify};
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::stored_event::StoredEvent;
-use outboxd_core::jetstream::subject::matches;
+use outboxd_event::AggregateKey;
+use outboxd_event::headers::percent_decode;
+use outboxd_event::inbound::identity::{EventBody, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::stored_event::StoredEvent;
+use outboxd_event::jetstream::subject::matches;
 
 /// Deletions in flight. Each makes the server rewrite part of a block, and must finish within the timeout of a request.
 const CONCURRENT_DELETES: usize = 8;

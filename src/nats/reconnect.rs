@@ -21,7 +21,7 @@ use crate::config::Nats;
 use crate::limits;
 use crate::nats::connect::{self, ClientEvents, DialError, DialResult, Secrets};
 use crate::telemetry::heartbeat::Heartbeat;
-use outboxd_core::backoff::doubled;
+use outboxd_event::backoff::doubled;
 
 /// If a connection attempt takes longer than this, another one starts in parallel.
 const PARALLEL_ATTEMPT_DELAY: Duration = Duration::from_secs(1);

@@ -18,7 +18,7 @@ use crate::nats::api::{
 };
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::StreamCapabilities;
-use outboxd_core::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS, STREAM_NOT_FOUND};
+use outboxd_event::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS, STREAM_NOT_FOUND};
 
 /// The severity of a [`StreamFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,6 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::ports::WebhookEndpoint;
 use crate::relay::{RelayArgs, RelayMsg, screen};
-use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::outbox::lease::Fenced;
 use outboxd_core::sqlite::error::{Result, StoreError};
@@ -26,6 +25,7 @@ use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
+use outboxd_event::{Millis, Seq};
 
 mod actors;
 mod reporter;

@@ -1,7 +1,7 @@
 //! Human-readable formatting of sizes, durations and counts.
 
-use outboxd_core::event::{Millis, time};
-pub(crate) use outboxd_core::text::{count, count_with};
+pub(crate) use outboxd_event::text::{count, count_with};
+use outboxd_event::{Millis, time};
 
 /// Formats a size, for example `1.5 MiB`.
 pub(crate) fn bytes(count: u64) -> String {

@@ -23,11 +23,11 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::telemetry::shared_status::SharedStatus;
-use outboxd_core::event::Millis;
-use outboxd_core::inbound::identity::DeadLetterCause;
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_core::maintenance::retention;
 use outboxd_core::reports::statistics::DatabaseStats;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::DeadLetterCause;
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 mod scraped;
 mod webhooks;

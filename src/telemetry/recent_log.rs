@@ -14,7 +14,7 @@ use tracing_subscriber::layer::Context;
 
 use crate::limits;
 use crate::telemetry::journal::EventFields;
-use outboxd_core::event::{Millis, time};
+use outboxd_event::{Millis, time};
 
 /// A recent warning or error.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]

@@ -13,9 +13,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
-use outboxd_core::event::{Millis, time};
 use outboxd_core::webhook::route::Route;
 use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
+use outboxd_event::{Millis, time};
 
 /// A request that has ended.
 #[derive(Debug)]
@@ -236,7 +236,7 @@ impl fmt::Debug for RequestLogs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::event::AggregateKey;
+    use outboxd_event::AggregateKey;
 
     fn record(log: &RequestLog, event: &str, status: u16) {
         let result = PostResult::Response { status, retry_after: None, detail: String::new() };

@@ -28,8 +28,8 @@ pub(crate) use database::{
     ParkedAggregate, loss_remedy,
 };
 pub use database::{RelayRole, SharedDatabaseStatus};
-use outboxd_core::event::time;
-use outboxd_core::jetstream::types::Outage;
+use outboxd_event::jetstream::types::Outage;
+use outboxd_event::time;
 pub(crate) use process::{
     ConfigStatus, LastReload, ListenerStatus, LiveProcessStatus, NatsStatus, SharedProcessStatus,
 };
@@ -166,7 +166,7 @@ impl LiveStatus {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::jetstream::types::ConnectionState;
+    use outboxd_event::jetstream::types::ConnectionState;
 
     #[test]
     fn summary_names_what_the_daemon_waits_for() {

@@ -6,9 +6,8 @@
 //!
 //! Export requires the cargo feature `otel` and the `log.otlp` key. Without them, these functions do nothing.
 
-use outboxd_core::event::Millis;
-use outboxd_core::event::headers;
-use outboxd_core::jetstream::types::PublishResult;
+use outboxd_event::jetstream::types::PublishResult;
+use outboxd_event::{Millis, headers};
 
 #[cfg(feature = "otel")]
 mod otlp;

@@ -10,36 +10,43 @@ use crate::source::{CRATES, Source, all_sources, root, sources};
 type Layers = &'static [(&'static str, &'static [&'static str])];
 
 #[rustfmt::skip]
-const CORE_LAYERS: Layers = &[
+const EVENT_LAYERS: Layers = &[
     ("limits", &[]),
     ("text", &[]),
     ("backoff", &[]),
     ("link", &[]),
+    ("time", &[]),
+    ("headers", &["limits"]),
+    ("envelope", &["headers", "limits", "time"]),
+    ("rate_limiter", &[]),
+    ("wire", &["envelope", "headers", "time"]),
+    ("jetstream", &["envelope", "headers", "limits", "text", "time", "wire"]),
+    ("inbound", &["envelope", "headers", "jetstream", "limits", "time", "wire"]),
+    ("lib", &["envelope", "headers", "limits", "time"]),
+];
+
+#[rustfmt::skip]
+const CORE_LAYERS: Layers = &[
     ("platform", &[]),
     ("suggestion", &[]),
-    ("event", &["limits"]),
-    ("rate_limiter", &["event"]),
-    ("wire", &["event"]),
-    ("jetstream", &["event", "limits", "text", "wire"]),
-    ("inbound", &["event", "jetstream", "limits", "wire"]),
-    ("sqlite", &["event", "inbound", "limits", "platform", "suggestion", "text"]),
-    ("schema", &["event", "limits", "sqlite"]),
+    ("sqlite", &["platform", "suggestion"]),
+    ("schema", &["sqlite"]),
     ("test_support", &["schema", "sqlite"]),
-    ("outbox", &["event", "jetstream", "limits", "schema", "sqlite", "text"]),
-    ("enqueue", &["event", "outbox", "schema", "sqlite"]),
-    ("capture", &["backoff", "event", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
-    ("example", &["event", "limits", "outbox", "schema", "sqlite"]),
-    ("inbox", &["backoff", "event", "example", "inbound", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text"]),
-    ("webhook", &["backoff", "event", "inbound", "limits", "outbox", "rate_limiter", "schema", "sqlite", "suggestion", "text", "wire"]),
-    ("publisher", &["backoff", "event", "jetstream", "limits", "link", "outbox", "rate_limiter", "schema", "sqlite", "text", "webhook", "wire"]),
-    ("leader", &["backoff", "event", "jetstream", "limits", "outbox", "publisher", "schema", "sqlite", "webhook"]),
-    ("copy", &["capture", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "suggestion", "text", "webhook"]),
-    ("erase", &["capture", "copy", "event", "inbound", "inbox", "jetstream", "limits", "outbox", "schema", "sqlite", "text", "webhook"]),
-    ("refill", &["erase", "event", "jetstream", "outbox", "sqlite"]),
-    ("reports", &["capture", "copy", "event", "inbox", "outbox", "schema", "sqlite", "webhook"]),
-    ("maintenance", &["capture", "erase", "event", "inbox", "limits", "outbox", "platform", "schema", "sqlite", "text", "webhook"]),
-    ("dev", &["capture", "event", "maintenance", "outbox", "schema", "sqlite", "webhook"]),
-    ("tenants", &["backoff", "capture", "event", "limits", "maintenance", "outbox", "reports", "schema", "sqlite", "suggestion", "webhook"]),
+    ("outbox", &["schema", "sqlite"]),
+    ("enqueue", &["outbox", "schema", "sqlite"]),
+    ("capture", &["outbox", "schema", "sqlite", "suggestion"]),
+    ("example", &["outbox", "schema", "sqlite"]),
+    ("inbox", &["example", "outbox", "schema", "sqlite", "suggestion"]),
+    ("webhook", &["outbox", "schema", "sqlite", "suggestion"]),
+    ("publisher", &["outbox", "schema", "sqlite", "webhook"]),
+    ("leader", &["outbox", "publisher", "schema", "sqlite", "webhook"]),
+    ("copy", &["capture", "inbox", "outbox", "schema", "sqlite", "suggestion", "webhook"]),
+    ("erase", &["capture", "copy", "inbox", "outbox", "schema", "sqlite", "webhook"]),
+    ("refill", &["erase", "outbox", "sqlite"]),
+    ("reports", &["capture", "copy", "inbox", "outbox", "schema", "sqlite", "webhook"]),
+    ("maintenance", &["capture", "erase", "inbox", "outbox", "platform", "schema", "sqlite", "webhook"]),
+    ("dev", &["capture", "maintenance", "outbox", "schema", "sqlite", "webhook"]),
+    ("tenants", &["capture", "maintenance", "outbox", "reports", "schema", "sqlite", "suggestion", "webhook"]),
     ("lib", &["enqueue", "maintenance", "sqlite"]),
 ];
 
@@ -65,6 +72,14 @@ const DAEMON_LAYERS: Layers = &[
     ("library", &["config", "daemon", "exit"]),
     ("lib", &["library"]),
     ("main", &["cli"]),
+];
+
+/// The crates whose modules are layers. Cargo keeps the crates themselves in order.
+#[rustfmt::skip]
+const LAYERED_CRATES: &[(&str, Layers)] = &[
+    ("crates/event/src", EVENT_LAYERS),
+    ("core/src", CORE_LAYERS),
+    ("src", DAEMON_LAYERS),
 ];
 
 /// The modules of one directory in rows. A module may import only from the rows before its own.
@@ -216,7 +231,7 @@ fn cycle_check_finds_indirect_and_nested_cycles() {
 
 #[test]
 fn modules_import_only_their_listed_layers() {
-    for (directory, layers) in [("core/src", CORE_LAYERS), ("src", DAEMON_LAYERS)] {
+    for (directory, layers) in LAYERED_CRATES {
         assert_none(sources(directory).iter().flat_map(|source| layer_violations(source, layers)));
     }
 }
@@ -259,7 +274,7 @@ fn order_check_refuses_every_other_direction() {
 
 #[test]
 fn layers_may_import_only_layers_listed_above_them() {
-    for layers in [CORE_LAYERS, DAEMON_LAYERS] {
+    for (_, layers) in LAYERED_CRATES {
         for (index, (name, allowed)) in layers.iter().enumerate() {
             let misplaced = allowed.iter().filter(|import| !layers[..index].iter().any(|(above, _)| above == *import));
             assert_none(misplaced.map(|import| format!("{name} may import {import}, which is not above it")));

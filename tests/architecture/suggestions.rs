@@ -26,7 +26,7 @@ const GENERAL_TEXT: &[&str] = &[
     // The error of an application that uses the library.
     "core/src/enqueue.rs",
     // Reasons that are stored with a failed event.
-    "core/src/wire/validation.rs",
+    "crates/event/src/wire/validation.rs",
     "core/src/webhook/request.rs",
 ];
 

@@ -12,7 +12,7 @@ use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{Token, quote, tokens};
 use crate::sqlite::statements::CachedStatements;
-use crate::text::count;
+use outboxd_event::text::count;
 
 const STEP: &str = "bring the table of a copy in line";
 const FORMER: &str = "outboxd_former_table";

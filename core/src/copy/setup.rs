@@ -12,10 +12,10 @@ use crate::capture;
 use crate::capture::spec::contains;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
-use crate::event::Millis;
 use crate::sqlite::definition::TableDefinition;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 /// How a source appears in its events.
 #[derive(Clone, Debug)]

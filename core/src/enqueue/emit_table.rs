@@ -4,10 +4,10 @@ use rusqlite::Connection;
 use rusqlite::types::Value;
 
 use super::{EnqueueError, Event, Receipt, to_millis};
-use crate::event::time;
 use crate::schema::emit_table::NAME;
 use crate::sqlite::error::Step;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::time;
 
 const STEP: &str = "insert an event";
 

@@ -131,7 +131,7 @@ fn locked_database_reports_its_error_code() {
 fn event_may_exceed_the_http_size_limit() {
     let (_dir, mut db) = new_database();
     let tx = db.transaction().unwrap();
-    let large = "x".repeat(crate::limits::EVENT_BYTES);
+    let large = "x".repeat(outboxd_event::limits::EVENT_BYTES);
     order("order.scanned").data(&json!({ "page": large })).enqueue(&tx).unwrap();
 }
 

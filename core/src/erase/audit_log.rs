@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
-use crate::event::AggregateKey;
 use crate::inbox::store::columns;
-use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::AggregateKey;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 pub(super) const VERB: &str = "erase";
 

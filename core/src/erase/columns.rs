@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::capture::exclusion::Exclusion;
-use crate::event::{Millis, Seq};
 use crate::outbox::{lease, reconcile};
 use crate::schema::ddl;
 use crate::sqlite::error::{Result, Step};
@@ -17,6 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::{Millis, Seq};
 
 const STEP: &str = "remove excluded columns from events";
 

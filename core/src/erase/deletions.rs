@@ -7,10 +7,6 @@ use rusqlite::{Connection, Row, Transaction};
 
 use super::places::Eraser;
 use super::{Aggregates, ERASE, FIND};
-use crate::event::headers::{ERASED, READ_BACK, VIA};
-use crate::event::{AggregateKey, Seq, envelope};
-use crate::inbound::identity::{EventBody, identify};
-use crate::jetstream::inbound::InboundMessage;
 use crate::outbox::insert::{self, InsertOptions, InsertResult};
 use crate::outbox::replay;
 use crate::outbox::rows::{self, StoredText};
@@ -20,6 +16,10 @@ use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::{store, summary};
+use outboxd_event::headers::{ERASED, READ_BACK, VIA};
+use outboxd_event::inbound::identity::{EventBody, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{AggregateKey, Seq, envelope};
 
 /// The condition for an outbox row that was reduced.
 macro_rules! is_reduced {

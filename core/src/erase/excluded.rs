@@ -1,7 +1,7 @@
 //! Removes the columns that captures no longer publish from events that are about to be sent again.
 //!
 //! A published event keeps its columns when one is excluded. The stream may still have the original, which
-//! [`contains_payload`](crate::wire::body::contains_payload) recognizes as the same event.
+//! [`contains_payload`](outboxd_event::wire::body::contains_payload) recognizes as the same event.
 
 use rusqlite::Transaction;
 

@@ -36,7 +36,6 @@ use serde::{Deserialize, Serialize};
 use crate::capture;
 use crate::capture::external::erase::emitted_rows;
 use crate::capture::external::restore::returned;
-use crate::event::{AggregateKey, Seq};
 use crate::outbox::{generation, versions};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -46,6 +45,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::wal::{self, TruncateResult};
 use crate::sqlite::writes::pacer::TIME_BUDGET;
 pub use outbound::Publications;
+use outboxd_event::{AggregateKey, Seq};
 use places::Eraser;
 pub use places::PLACES;
 

@@ -7,9 +7,6 @@ use rusqlite::{Connection, ErrorCode, Row, Transaction};
 use super::deletions::{self, Deletion, is_reduced};
 use super::places::{self, Eraser};
 use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
-use crate::event::{AggregateKey, ERASED_PAYLOAD, Seq};
-use crate::jetstream::subject::SubjectTemplate;
-use crate::limits;
 use crate::outbox::replay::is_erased;
 use crate::outbox::rows::{self, StoredText};
 use crate::outbox::submit::SubjectRule;
@@ -21,6 +18,8 @@ use crate::sqlite::values::{optional_text, text};
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state;
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::{AggregateKey, ERASED_PAYLOAD, Seq, limits};
 
 /// The most aggregates that each get a subject filter. Beyond that, one search of all messages is faster.
 const MAX_FILTERED: usize = 1_000;

@@ -5,7 +5,6 @@
 use rusqlite::{Connection, Transaction};
 
 use super::{Aggregates, ERASE, FIND, Inventory, audit_log, inbound, is_referenced, outbound};
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::{lease, rows};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
@@ -13,6 +12,7 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// One kind of row that an erasure covers.
 pub struct Place {

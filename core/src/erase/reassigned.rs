@@ -16,11 +16,11 @@ use crate::capture::inline::backfill;
 use crate::capture::plan::{KeyColumn, column, split_id};
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures, cursor};
-use crate::event::AggregateKey;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::quote;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::optional_text;
+use outboxd_event::AggregateKey;
 
 /// A related row that has outlived its reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use serde_json::Value;
 use super::FIND;
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures};
-use crate::event::AggregateKey;
 use crate::outbox::{rows, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::AggregateKey;
 
 /// A foreign key of a captured table.
 struct ForeignKey {

@@ -16,7 +16,7 @@ use crate::outbox::{destinations, subjects, versions};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::secure_delete;
 use crate::sqlite::statements::CachedStatements;
-use crate::text::count;
+use outboxd_event::text::count;
 
 pub(crate) const NO_HISTORY: &str = "the previous file is missing, is unreadable or belongs to another outbox, so \
     outboxd cannot tell what was erased since the backup was made; repeat those erasures before you start the daemon";

@@ -12,12 +12,12 @@ use serde_json::Value;
 use super::columns;
 use crate::capture::inline::screen::{self, Screen, SecretColumns};
 use crate::capture::secrets::rows::Omitted;
-use crate::event::{PendingEvent, Seq};
 use crate::outbox::lease::Fenced;
 use crate::outbox::rows::{self, HasEvents};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::{secure_delete, triggers};
+use outboxd_event::{PendingEvent, Seq};
 
 const STEP: &str = "remove secrets from captured events";
 

@@ -7,13 +7,11 @@ use std::borrow::Cow;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::Millis;
-use crate::event::envelope::Envelope;
-use crate::event::time;
-use crate::limits;
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::envelope::Envelope;
+use outboxd_event::{Millis, limits, time};
 
 /// A row of `assets`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

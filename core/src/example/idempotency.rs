@@ -5,11 +5,10 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
-use crate::limits;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, limits};
 
 /// The request and the response stored under an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -31,7 +31,6 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Transaction;
 
-use crate::event::{Millis, time};
 use crate::inbox::handlers::copier::{CopyNotice, CopyTransaction, Gap};
 use crate::inbox::handlers::enforcement::EnforcementGuard;
 use crate::inbox::handlers::inboxes::Inbox;
@@ -48,9 +47,10 @@ use crate::inbox::store::waiting::summary::{WaitingChanges, WaitingSummary};
 use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, time};
 use process::{Attempt, Origin};
 use progress::BatchProgress;
 use traced::TracedMessage;
@@ -79,7 +79,7 @@ pub struct ApplyResult {
     pub dispositions: Vec<Disposition>,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
-    /// The types of those messages, up to [`crate::limits::INBOX_UNMATCHED_TYPES`].
+    /// The types of those messages, up to [`outboxd_event::limits::INBOX_UNMATCHED_TYPES`].
     pub unmatched_types: BTreeSet<String>,
     /// The first event that changed nothing.
     pub first_stale: Option<StaleEvent>,

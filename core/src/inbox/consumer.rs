@@ -33,8 +33,6 @@ pub mod version_tracker;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::backoff::doubled;
-use crate::event::Millis;
 use crate::inbox::apply::retries::CompletedDelivery;
 use crate::inbox::apply::{ApplyResult, InboundBatch};
 use crate::inbox::store::waiting::summary::PreviousSummary;
@@ -42,6 +40,8 @@ use crate::inbox::types::AckAction;
 use crate::sqlite::error::{Result, StoreError};
 use active_batch::{ActiveBatch, Recovery};
 pub use job::{ConsumerJob, ConsumerWork, Pace};
+use outboxd_event::Millis;
+use outboxd_event::backoff::doubled;
 use retries::RetrySchedule;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].

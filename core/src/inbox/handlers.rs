@@ -16,18 +16,17 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
 use crate::example::assets::AssetData;
-use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::handlers::copier::{Copier, CopyTransaction};
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::store::messages::{self, Received};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
-use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, limits};
 
 /// Why a handler did not apply an event.
 #[derive(Debug)]

@@ -1,6 +1,6 @@
 //! The inbox, which applies each inbound event to the database exactly once.
 //!
-//! [`identity`](crate::inbound::identity) parses a message into an event. [`apply`] then runs its handler in the
+//! [`identity`](outboxd_event::inbound::identity) parses a message into an event. [`apply`] then runs its handler in the
 //! transaction that writes the dedupe record and advances the consumer's position. An event that cannot be applied yet
 //! waits in the database, and one that has used up its attempts becomes a dead letter.
 //!

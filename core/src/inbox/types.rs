@@ -10,11 +10,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backoff::doubled;
-use crate::event::Millis;
-use crate::inbound::identity::DeadLetterCause;
-use crate::jetstream::inbound::InboundMessage;
-use crate::text;
+use outboxd_event::backoff::doubled;
+use outboxd_event::inbound::identity::DeadLetterCause;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, text};
 
 /// What the inbox did with a message.
 #[derive(Clone, Debug, PartialEq)]

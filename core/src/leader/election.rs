@@ -22,12 +22,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::backoff::doubled;
-use crate::event::Millis;
-use crate::jetstream::subject::SubjectTemplate;
 use crate::leader::jobs::LeaderJob;
 use crate::leader::store::{Heartbeats, Leadership, LeadershipClaim, RegisteredWebhooks};
-use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Epoch;
 use crate::outbox::rows::ModifiedAggregate;
@@ -36,6 +32,9 @@ use crate::publisher::state_machine::{PublisherInput, PublisherStateMachine};
 use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::state_machine::{Assignment, Notice};
+use outboxd_event::backoff::doubled;
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::{Millis, limits};
 
 mod webhooks;
 

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use rusqlite::Transaction;
 
-use crate::event::Millis;
 use crate::leader::election::LeaderInput;
 use crate::leader::store::{self, LeadershipClaim};
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::publisher::settings::RelaySettings;
 use crate::schema::meta;
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
 
 /// A write transaction of the leader election.
 #[derive(Clone, Debug)]

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
 use crate::outbox::destinations::{self, Destination};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
@@ -20,6 +19,7 @@ use crate::publisher::settings::RelaySettings;
 use crate::schema::{self, meta};
 use crate::sqlite::error::Result;
 use crate::webhook::{self, settings::WebhookSettings};
+use outboxd_event::Millis;
 
 /// The heartbeats that the leader and a standby exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -19,7 +19,7 @@ use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
 use crate::sqlite::sql_text::{quote, tokens};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
-use crate::text::count_with;
+use outboxd_event::text::count_with;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

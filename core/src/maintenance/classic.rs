@@ -14,7 +14,6 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::event::time;
 use crate::maintenance::migrate::MigrateOptions;
 use crate::schema::dependents::{self, Dependents};
 use crate::schema::{self, ddl, portable};
@@ -23,7 +22,8 @@ use crate::sqlite::sql_text::{count_keyword, quote};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::suggest;
-use crate::text::{count, count_with};
+use outboxd_event::text::{count, count_with};
+use outboxd_event::time;
 
 /// The number of anomalous rows that a plan lists. The rest are only counted.
 const MAX_ANOMALIES: usize = 100;

@@ -26,7 +26,6 @@ use rustix::fs::OFlags;
 
 use crate::capture::external::emit;
 use crate::erase;
-use crate::event::{Millis, time};
 use crate::maintenance::{backup, direct, upgrade};
 use crate::outbox::{origin, pause};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
@@ -35,6 +34,7 @@ use crate::sqlite::lock_file::LeaderLock;
 use crate::sqlite::locks::LockInspector;
 use crate::sqlite::orphaned_wal;
 use later_events::LaterEvents;
+use outboxd_event::{Millis, time};
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.

@@ -37,7 +37,6 @@ use std::time::{Duration, Instant};
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use self::kept_prefix::{Extension, KeptPrefix};
-use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::audit;
 use crate::outbox::lost_locations;
@@ -47,6 +46,7 @@ use crate::sqlite::connection::{self, Synchronous};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::webhook::store::outcomes;
+use outboxd_event::Millis;
 
 /// The time and row limits of one prefetch. A transaction deletes only prefetched rows.
 const PREFETCH_TIME: Duration = Duration::from_millis(20);

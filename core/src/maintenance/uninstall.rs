@@ -21,8 +21,8 @@ use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
 use crate::sqlite::lock_file;
 use crate::sqlite::sql_text::{mentions, quote};
 use crate::suggest;
-use crate::text::count_with;
 use crate::webhook::{removal, store};
+use outboxd_event::text::count_with;
 pub use unapplied::UnappliedEvents;
 
 /// What an uninstall removes and keeps.

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::time;
 use crate::maintenance::{backup, dropped_tables};
 use crate::outbox::audit;
 use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
@@ -20,6 +19,7 @@ use crate::sqlite::error::{self, Result, Step, StoreError, chain};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::{capture, suggest};
+use outboxd_event::time;
 
 /// The table that schema 5 lacks.
 const WAITING: &str = "outboxd_inbox_waiting";

@@ -3,9 +3,9 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Millis, Seq};
 use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::Result;
+use outboxd_event::{Millis, Seq};
 
 pub const CHECKED_STREAM: Key<Cache<CheckedStream>> = meta::CHECKED_STREAM.typed();
 

@@ -5,9 +5,9 @@
 
 use rusqlite::Transaction;
 
-use crate::event::{Millis, time};
 use crate::schema::meta;
 use crate::sqlite::error::Result;
+use outboxd_event::{Millis, time};
 
 /// A smaller difference between the two times is not recorded.
 const TOLERANCE_MILLIS: u64 = 5_000;

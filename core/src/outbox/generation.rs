@@ -13,12 +13,12 @@ use std::ops::Range;
 
 use rusqlite::{Connection, Row};
 
-use crate::event::Seq;
 use crate::outbox::lease::Fenced;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::Seq;
 
 /// Identifies a generation of the outbox by the highest `seq` assigned, the event that has it, and the schema version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,17 +8,17 @@
 
 use rusqlite::{Connection, params};
 
-use crate::event::envelope::NewEvent;
-use crate::event::{INSERT, Millis, time};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
+use outboxd_event::envelope::NewEvent;
+use outboxd_event::{INSERT, Millis, time};
 
 /// Options that accompany an event's envelope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InsertOptions {
     pub headers_json: Option<String>,
-    /// A time in one of the forms that [`crate::event::time`] accepts.
+    /// A time in one of the forms that [`outboxd_event::time`] accepts.
     pub available_at: Option<String>,
     /// The current maximum message size in bytes, if known. Checked by [`super::submit`].
     pub max_message_size: Option<usize>,
@@ -160,11 +160,11 @@ pub fn with_savepoint<T, E: From<StoreError>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::envelope;
-    use crate::event::envelope::SubmittedEvent;
-    use crate::jetstream::message;
     use crate::outbox::submit::Submission;
     use crate::test_support::create_outbox;
+    use outboxd_event::envelope;
+    use outboxd_event::envelope::SubmittedEvent;
+    use outboxd_event::jetstream::message;
 
     use crate::sqlite::connection::{self, Access, ConnectionSettings};
 

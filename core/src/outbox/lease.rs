@@ -21,8 +21,6 @@ use std::ops::Range;
 
 use rusqlite::{Connection, OptionalExtension, Row, Transaction};
 
-use crate::event::time;
-use crate::event::{Millis, Seq};
 use crate::outbox::{pause, rows, status};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -30,6 +28,7 @@ use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::sqlite::values::sql_seq;
+use outboxd_event::{Millis, Seq, time};
 
 /// Future rows that join a lease when they are inserted.
 ///

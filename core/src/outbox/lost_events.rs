@@ -13,10 +13,10 @@ use super::lost_locations::{self, LostLocations};
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
 use super::replay::is_erased;
 use super::{generation, private_stream, rows, status};
-use crate::event::{Millis, SearchLimit, Seq, StreamLocation, time};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{sql_seq, text};
+use outboxd_event::{Millis, SearchLimit, Seq, StreamLocation, time};
 
 const STEP: &str = "look for events that the stream has lost";
 

@@ -1,7 +1,7 @@
 //! Where a stream had stored the events that it has lost.
 //!
 //! A record lasts as long as its row, because the next stream can be lost too. When the event is published again,
-//! its locations go into a [header](crate::jetstream::first_stored) for consumers. The publisher also looks for the
+//! its locations go into a [header](outboxd_event::jetstream::first_stored) for consumers. The publisher also looks for the
 //! event at those locations, in case the lost messages have returned.
 
 use rusqlite::{Connection, Transaction};
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
 use super::checked_stream::CheckedStream;
-use crate::event::{Millis, Refill, SearchLimit, Seq, StreamLocation};
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, Refill, SearchLimit, Seq, StreamLocation};
 
 const STEP: &str = "record where the stream had stored an event";
 

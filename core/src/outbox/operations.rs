@@ -12,7 +12,6 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Row, Transaction};
 use serde::Serialize;
 
-use crate::event::{Millis, Seq};
 use crate::outbox::rows::StoredText;
 use crate::outbox::{audit, lease, reconcile, status};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -20,7 +19,8 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values;
 use crate::suggest;
-use crate::text::count;
+use outboxd_event::text::count;
+use outboxd_event::{Millis, Seq};
 
 /// The number of events that one audit entry names.
 pub const MAX_AUDITED_IDS: usize = 100;

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::Millis;
-use crate::event::time;
 use crate::outbox::audit;
 use crate::schema::{meta, webhooks};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, time};
 
 /// A stored pause. Both fields are [`Millis::MAX`] if it is indefinite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,9 +18,6 @@ use std::fmt;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::{AggregateKey, Millis, Seq, time};
-use crate::jetstream::stored_event::{StoredEvent, StoredEventPage};
-use crate::limits;
 use crate::outbox::commit_times::committed_at;
 use crate::outbox::lease::{self, Epoch};
 use crate::outbox::repeats::{self, Repeats};
@@ -30,7 +27,9 @@ use crate::schema::{self, ddl, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
-use crate::text::count_with;
+use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
+use outboxd_event::text::count_with;
+use outboxd_event::{AggregateKey, Millis, Seq, limits, time};
 
 const STEP: &str = "reconcile the database with the stream";
 

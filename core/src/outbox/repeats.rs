@@ -11,11 +11,11 @@ use rusqlite::{Connection, ToSql, Transaction};
 
 use super::stored_ids::StoredId;
 use super::{lease, reconcile, rows};
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 const STEP: &str = "find the events that may be repeats";
 

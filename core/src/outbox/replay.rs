@@ -15,7 +15,6 @@ use rusqlite::{Connection, Row, Transaction};
 use serde::{Deserialize, Serialize};
 
 use super::repeats::{SKIP_LOOKUP, mark_in_doubt};
-use crate::event::{Millis, Seq, time};
 use crate::outbox::operations::{self, OperationResult};
 use crate::outbox::{lease, lost_locations, rows, status};
 use crate::schema::meta;
@@ -23,8 +22,9 @@ use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{self, sql_seq};
+use outboxd_event::{Millis, Seq, time};
 
-/// The condition for [`ERASED_PAYLOAD`](crate::event::ERASED_PAYLOAD). The length is checked first, because that does not read a long payload.
+/// The condition for [`ERASED_PAYLOAD`](outboxd_event::ERASED_PAYLOAD). The length is checked first, because that does not read a long payload.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! is_erased {

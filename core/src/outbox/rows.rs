@@ -14,12 +14,10 @@ use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{Connection, OptionalExtension, Row};
 
 use super::lost_locations;
-use crate::event::time;
-use crate::event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
-use crate::limits;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{as_text, lossy, text};
+use outboxd_event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq, limits, time};
 
 /// A publisher's partition of the aggregates, and the limits of one read.
 #[derive(Clone, Copy, Debug)]

@@ -18,12 +18,12 @@
 
 use rusqlite::{ToSql, Transaction};
 
-use crate::event::{Millis, Seq, time};
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::span;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use outboxd_event::{Millis, Seq, time};
 
 const RECORD: &str = "record a publish result";
 const SUMMARIZE: &str = "update the status of delivered events";

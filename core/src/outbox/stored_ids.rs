@@ -7,12 +7,12 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-use crate::event::{AggregateKey, Millis};
-use crate::jetstream::stored_event::StoredEvent;
 use crate::outbox::status;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::jetstream::stored_event::StoredEvent;
+use outboxd_event::{AggregateKey, Millis};
 
 pub const STORED_IDS: Family<Cache<StoredId>> = meta::STORED_ID.typed();
 

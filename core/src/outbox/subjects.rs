@@ -5,9 +5,9 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::limits;
 use crate::schema::meta;
 use crate::sqlite::error::Result;
+use outboxd_event::limits;
 
 /// Returns the recorded templates, newest first.
 pub fn read(conn: &Connection) -> Result<Vec<String>> {

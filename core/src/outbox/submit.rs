@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::event::envelope::cloudevent::CloudEvent;
-use crate::event::envelope::{NewEvent, SubmittedEvent};
-use crate::event::{Millis, time};
-use crate::jetstream::message;
-use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
 use crate::outbox::insert::{self, InsertOptions, InsertResult};
 use crate::outbox::versions;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::envelope::cloudevent::CloudEvent;
+use outboxd_event::envelope::{NewEvent, SubmittedEvent};
+use outboxd_event::jetstream::message;
+use outboxd_event::jetstream::subject::{SubjectFields, SubjectTemplate};
+use outboxd_event::{Millis, time};
 
 /// How the relay derives subjects: `relay.subject` and the source of this database.
 #[derive(Clone, Debug)]

@@ -6,11 +6,10 @@
 use rusqlite::types::ToSql;
 use rusqlite::{CachedStatement, Connection, Transaction};
 
-use crate::event::AggregateKey;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{AggregateKey, limits};
 
 const STEP: &str = "update a version counter";
 const READ: &str = "read the version counters";

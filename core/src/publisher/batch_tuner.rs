@@ -6,8 +6,8 @@
 //! The tuner therefore measures regular traffic. If pipelining is slow despite a backlog, it tries shared batches and
 //! keeps them only if they are clearly faster. It repeats the comparison periodically.
 
-use crate::event::Millis;
 use crate::publisher::send_window::LinkEstimate;
+use outboxd_event::Millis;
 
 /// A sample must reach both this duration and [`MIN_SAMPLE_EVENTS`].
 const MIN_SAMPLE_DURATION: Millis = 100;

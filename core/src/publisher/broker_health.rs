@@ -12,8 +12,7 @@
 //!
 //! An ack received by any publisher ends either kind.
 
-use crate::event::Millis;
-use crate::limits;
+use outboxd_event::{Millis, limits};
 
 /// How long after a rejection to wait for an ack before probing. Also the minimum interval between those probes.
 const ACK_GRACE_PERIOD: Millis = 1_000;

@@ -5,11 +5,6 @@
 
 use std::time::Duration;
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::jetstream::error_codes::NO_RESPONDERS;
-use crate::jetstream::types::RequestId;
-use crate::jetstream::types::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
-use crate::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use crate::outbox::lease::RowUpdate;
 use crate::outbox::lease::{InDoubtRow, LeasedUpdate};
 use crate::publisher::batch_tuner;
@@ -20,6 +15,11 @@ use crate::publisher::send::{MIN_AGGREGATE_BATCH, split_batch_result};
 use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
+use outboxd_event::jetstream::error_codes::NO_RESPONDERS;
+use outboxd_event::jetstream::types::RequestId;
+use outboxd_event::jetstream::types::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq};
 
 impl PublisherStateMachine {
     pub(super) fn on_publish_completed(&mut self, completions: Vec<PublishCompletion>, cx: &mut StepContext<'_>) {

@@ -16,7 +16,6 @@
 //!   +--low traffic--> ReadingAndLeasing -----------+
 //! ```
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
 use crate::outbox::rows::{PendingRow, ReadAhead, ReadScope, RowLookup};
 use crate::publisher::jobs::{
@@ -25,6 +24,7 @@ use crate::publisher::jobs::{
 use crate::publisher::queues::{Admission, LeasedEvent, LookupState, RequestedRow};
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use crate::sqlite::error::{Result, StoreError};
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// The maximum number of rows and bytes that are read while holding the write lock.
 const LOW_TRAFFIC_ROWS: usize = 32;

@@ -10,14 +10,13 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::{self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest};
 use crate::outbox::pause;
 use crate::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
 use crate::sqlite::error::Result;
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 
 /// Reads rows without leasing them. Runs on a read-only connection.
 #[derive(Clone, Debug)]

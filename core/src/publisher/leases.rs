@@ -13,7 +13,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::event::{Millis, Seq};
 use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::{Fenced, InDoubtRow, OpenRange};
 use crate::publisher::jobs::RenewJob;
@@ -21,6 +20,7 @@ use crate::publisher::queues::LeasedEvent;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::stream_position::StreamPosition;
 use crate::sqlite::error::Result;
+use outboxd_event::{Millis, Seq};
 
 /// How long an open lease waits for another event before it closes.
 const OPEN_LEASE_IDLE_TIMEOUT: Millis = 150;

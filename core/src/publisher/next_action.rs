@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use crate::backoff::Backoff;
-use crate::event::Millis;
-use crate::jetstream::types::{ErrorClass, PublishResult};
 use crate::outbox::lease::RowUpdate;
 use crate::publisher::settings::millis;
-use crate::text::sanitize_reason;
+use outboxd_event::Millis;
+use outboxd_event::backoff::Backoff;
+use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_event::text::sanitize_reason;
 
 /// What the publisher does next with a row and its aggregate. Only `Record` can count as an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,9 +110,9 @@ fn retry_or_fail(text: &str, history: AttemptHistory, policy: &RetryPolicy, now:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backoff::Jitter;
-    use crate::jetstream::types::DuplicateStatus;
-    use crate::text::MAX_REASON_CHARS;
+    use outboxd_event::backoff::Jitter;
+    use outboxd_event::jetstream::types::DuplicateStatus;
+    use outboxd_event::text::MAX_REASON_CHARS;
 
     const NOW: Millis = 1_800_000_000_000;
 

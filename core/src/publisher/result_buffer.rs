@@ -20,7 +20,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::LeaseToken;
 use crate::outbox::lease::RowUpdate;
@@ -31,6 +30,7 @@ use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::TelemetryEvent;
 use crate::sqlite::error::{Result, StoreError};
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// The number of chunks that a write is split into at most, so that the relay keeps up with other writers.
 const MAX_CHUNKS: usize = 100;

@@ -16,12 +16,6 @@
 
 use foldhash::HashMap;
 
-use crate::event::Millis;
-use crate::jetstream::message;
-use crate::jetstream::types::RequestId;
-use crate::jetstream::types::{ErrorClass, PublishResult};
-use crate::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
-use crate::limits;
 use crate::outbox::lease::InDoubtRow;
 use crate::outbox::lease::RowUpdate;
 use crate::publisher::broker_health::EVENTS_PER_PARKED;
@@ -30,7 +24,12 @@ use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, Reques
 use crate::publisher::send_window::{SendWindow, request_bytes, wire_bytes};
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::{FailureCause, TelemetryEvent};
-use crate::text::sanitize_reason;
+use outboxd_event::jetstream::message;
+use outboxd_event::jetstream::types::RequestId;
+use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
+use outboxd_event::text::sanitize_reason;
+use outboxd_event::{Millis, limits};
 
 /// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const MAX_AGGREGATE_BATCHES: usize = 16;
@@ -345,7 +344,7 @@ impl PublisherStateMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jetstream::types::DuplicateStatus;
+    use outboxd_event::jetstream::types::DuplicateStatus;
 
     #[test]
     fn batch_members_get_their_own_last_sequence() {

@@ -14,11 +14,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::event::Millis;
-use crate::jetstream::message::WireMessage;
-use crate::jetstream::types::{PublishRequest, PublishResult, RequestId};
-use crate::link::{INITIAL_BYTES, LinkWindow, TARGET_DELAY, Transfer};
 use crate::publisher::broker_health::EVENTS_PER_PARKED;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::types::{PublishRequest, PublishResult, RequestId};
+use outboxd_event::link::{INITIAL_BYTES, LinkWindow, TARGET_DELAY, Transfer};
 
 /// What the protocol adds to a message: the command, the reply subject and the start of the header block.
 const FRAMING_BYTES: usize = 150;
@@ -272,8 +272,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::jetstream::head::MessageHead;
-    use crate::jetstream::types::DuplicateStatus;
+    use outboxd_event::jetstream::head::MessageHead;
+    use outboxd_event::jetstream::types::DuplicateStatus;
 
     const STORED: PublishResult = PublishResult::Stored { stream_seq: 1, duplicate: DuplicateStatus::New };
     const TIMEOUT: PublishResult = PublishResult::Unknown { detail: String::new() };

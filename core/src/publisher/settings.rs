@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::event::{Millis, PendingEvent};
-use crate::jetstream::subject::{SubjectFields, SubjectTemplate};
-use crate::limits;
 use crate::publisher::next_action::RetryPolicy;
-use crate::rate_limiter::{BURST_WINDOW, MaxRate};
 use crate::webhook::settings::WebhookSettings;
-use crate::wire::body::BodyFormat;
+use outboxd_event::jetstream::subject::{SubjectFields, SubjectTemplate};
+use outboxd_event::rate_limiter::{BURST_WINDOW, MaxRate};
+use outboxd_event::wire::body::BodyFormat;
+use outboxd_event::{Millis, PendingEvent, limits};
 
 /// How the aggregates are divided among publishers.
 ///
@@ -122,8 +121,8 @@ pub(crate) mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::backoff::{Backoff, Jitter};
-    use crate::event::AggregateKey;
+    use outboxd_event::AggregateKey;
+    use outboxd_event::backoff::{Backoff, Jitter};
 
     /// Returns minimal settings for tests.
     pub(crate) fn test_settings(template: &str) -> RelaySettings {

@@ -12,11 +12,6 @@
 
 use std::sync::Arc;
 
-use crate::event::{AggregateKey, Millis, Seq};
-use crate::jetstream::types::RequestId;
-use crate::jetstream::types::{
-    ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
-};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{Epoch, Fenced, LeaseGrant};
 use crate::publisher::batch_tuner::{BatchTuner, Tuning};
@@ -34,8 +29,13 @@ use crate::publisher::send_window::SendWindow;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::stream_position::{StreamChange, StreamPosition};
 use crate::publisher::telemetry::TelemetryEvent;
-use crate::rate_limiter::RateLimiter;
 use crate::sqlite::error::{Result, StoreError};
+use outboxd_event::jetstream::types::RequestId;
+use outboxd_event::jetstream::types::{
+    ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
+};
+use outboxd_event::rate_limiter::RateLimiter;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// An event or command for a publisher.
 #[derive(Debug)]

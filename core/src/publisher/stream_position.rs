@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::jetstream::types::StreamCapabilities;
+use outboxd_event::jetstream::types::StreamCapabilities;
 
 /// The last known end of the stream.
 #[derive(Debug, Default)]

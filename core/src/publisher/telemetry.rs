@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::jetstream::types::PublishResult;
 use crate::publisher::batch_tuner::PublishMode;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::LeasedEvents;
 use crate::sqlite::error::StoreError;
+use outboxd_event::jetstream::types::PublishResult;
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq};
 
 /// An observable event in a publisher.
 #[derive(Debug)]

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
-use crate::event::{Millis, time};
-use crate::jetstream::message::is_msg_id_of;
 use crate::outbox::lost_events::Ack;
+use outboxd_event::jetstream::message::is_msg_id_of;
+use outboxd_event::{Millis, time};
 
 /// nats-server abandons a restore that receives nothing for five seconds.
 const RESTORE_STALL: Millis = 6_000;

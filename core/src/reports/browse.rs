@@ -23,7 +23,6 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::Millis;
 use crate::outbox::audit::{self, AuditEntry};
 use crate::outbox::lease;
 use crate::outbox::rows::StoredText;
@@ -38,6 +37,7 @@ pub use crate::webhook::store::outcomes::DeliveryOutcome;
 pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
 pub use filter::{EventFilter, StatusFilter};
+use outboxd_event::Millis;
 pub use preview::{PayloadPreview, preview};
 pub use search::{SearchCursor, count_removed, find, find_with_all_errors, newer};
 pub use summary::EventSummary;

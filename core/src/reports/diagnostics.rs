@@ -5,7 +5,6 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::capture;
-use crate::event::{Millis, Seq, time};
 use crate::inbox::rules::start::Progress;
 use crate::inbox::store::position;
 use crate::outbox::reconcile;
@@ -15,6 +14,7 @@ use crate::schema::dependents;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::{Millis, Seq, time};
 
 /// The diagnostics of one database.
 #[derive(Clone, Debug)]

@@ -19,7 +19,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::copy::handler::status::CopyStatus;
-use crate::event::Millis;
 use crate::inbox::commands::browse::{self as waiting, WaitingTotals};
 use crate::inbox::store::messages;
 use crate::inbox::store::replay::{self, ReplayStatus};
@@ -37,6 +36,7 @@ use crate::{suggest, webhook};
 pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, WithheldTable};
 pub use disks::Disk;
+use outboxd_event::Millis;
 pub use retries::Retries;
 pub use tables::{CaptureCoverage, TableSets};
 pub use webhooks::{WebhookBacklog, WebhookCounts};

@@ -603,7 +603,7 @@ END",
 
 /// Inserts the event with the next version from a counter, which survives the pruning of old rows. The counter is
 /// raised to the highest version in the outbox, ignoring versions from
-/// [`MAX_FOLLOWED_VERSION`](crate::limits::MAX_FOLLOWED_VERSION) up. [`GUARD_INSERT`] rejects a repeated ID, because
+/// [`MAX_FOLLOWED_VERSION`](outboxd_event::limits::MAX_FOLLOWED_VERSION) up. [`GUARD_INSERT`] rejects a repeated ID, because
 /// its version differs.
 pub(crate) const EMIT_INSERT: SchemaObject = trigger(
     "CREATE TRIGGER outboxd_emit_insert INSTEAD OF INSERT ON outboxd_emit

@@ -1,13 +1,13 @@
 //! Triggers that validate `created_at` and `available_at` and rewrite them to the stored form.
 //!
 //! Drivers bind times in many forms, but the classic relay compares `available_at` as text with `CURRENT_TIMESTAMP`,
-//! and so do applications' own queries. These triggers implement the grammar of [`crate::event::time`] in SQL, within
+//! and so do applications' own queries. These triggers implement the grammar of [`outboxd_event::time`] in SQL, within
 //! the limits stated in [`super::ddl`]. A trigger cannot assign to `NEW`, so they update the row after it was written.
 //!
 //! SQLite compiles all three whenever it prepares an INSERT, in a time proportional to the number of their terms. Only
 //! [`UPDATE`] has the grammar therefore, and [`INSERT`] uses it for both columns.
 
-use crate::event::time::forms;
+use outboxd_event::time::forms;
 
 /// An SQL condition: the value is a valid time in the stored form, `YYYY-MM-DD hh:mm:ss[.f]`. The first term excludes
 /// blobs. The modifier makes SQLite recompute the date, which exposes one that does not exist.

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::event::Millis;
+use outboxd_event::Millis;
 
 /// How long samples are kept. A slow trend takes an hour to show.
 const WINDOW: Millis = 3_600_000;

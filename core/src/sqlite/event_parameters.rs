@@ -2,7 +2,7 @@
 
 use rusqlite::types::ToSql;
 
-use crate::inbound::identity::{EventBody, InboundEvent};
+use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 
 /// The parameters that a statement may use.
 pub(crate) const PARAMETERS: [&str; 9] = [

@@ -4,9 +4,9 @@ use std::fmt::Write as _;
 
 use serde_json::Value as Json;
 
-use crate::event::envelope::json;
 use crate::sqlite::sql_value::SqlValue;
-use crate::text::from_hex;
+use outboxd_event::envelope::json;
+use outboxd_event::text::from_hex;
 
 impl<'a> SqlValue<'a> {
     /// Reads a JSON value. `class` is its entry in `types`. Returns `None` if it is not a value of that class.

@@ -13,11 +13,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use crate::event::{Millis, time};
 use crate::sqlite::connection::{parent_dir, sidecar};
 use crate::sqlite::error::{Result, StoreError};
 use crate::sqlite::lock_file;
 use crate::sqlite::locks::LockInspector;
+use outboxd_event::{Millis, time};
 
 /// What to do with a WAL that was set aside.
 pub const ADVICE: &str = "if the database was moved and has not been written since, close it in every program and move \

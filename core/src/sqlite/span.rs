@@ -10,8 +10,8 @@ use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::types::ValueRef;
 
-use crate::event::Seq;
 use crate::sqlite::error::{Result, Step};
+use outboxd_event::Seq;
 
 /// The largest gap within a span. Beyond it, another statement is cheaper than skipping the rows in between.
 const MAX_GAP: Seq = 16;

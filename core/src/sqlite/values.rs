@@ -9,8 +9,8 @@ use rusqlite::functions::FunctionFlags;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 
-use crate::event;
 use crate::sqlite::error::{Result, Step};
+use outboxd_event as event;
 
 /// Converts a stream sequence to an SQLite integer.
 pub fn sql_seq(seq: u64) -> i64 {
@@ -18,7 +18,7 @@ pub fn sql_seq(seq: u64) -> i64 {
 }
 
 /// Registers this module's SQL functions: `outboxd_owner` returns an aggregate's partition, and `outboxd_text` converts
-/// a value to the text used in an [`AggregateKey`](crate::event::AggregateKey).
+/// a value to the text used in an [`AggregateKey`](outboxd_event::AggregateKey).
 pub(crate) fn register(conn: &Connection) -> Result<()> {
     const STEP: &str = "register an SQL function";
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_DIRECTONLY;

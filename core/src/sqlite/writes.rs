@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::event::Seq;
 use contention::{Contention, RecentCommits};
+use outboxd_event::Seq;
 
 /// The daemon's own write transactions and the recent activity of other processes.
 #[derive(Debug, Default)]

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::event::{Millis, Seq};
 use crate::reports::statistics::DatabaseStats;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, TenantName};
+use outboxd_event::{Millis, Seq};
 
 /// How far apart the two names of a renamed file may be inspected.
 const GRACE: Millis = 2_000;

@@ -19,7 +19,6 @@ use rusqlite::Connection;
 
 use crate::capture::declared::Declarations;
 use crate::capture::inline::health::SchemaStamp;
-use crate::event::Millis;
 use crate::maintenance::retention::clock::ProcessTime;
 use crate::maintenance::retention::{RetentionClass, schedule};
 use crate::maintenance::{lock, session};
@@ -38,6 +37,7 @@ use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 use crate::webhook::settings::WebhookSettings;
 use crate::{schema, suggest};
 pub use last_ack::ConnectedStream;
+use outboxd_event::Millis;
 pub use schema_check::SchemaWarning;
 
 /// A file that was written more recently than this many milliseconds may be an unfinished copy, and is not idle.

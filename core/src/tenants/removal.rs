@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use crate::event::Millis;
 use crate::maintenance::session;
 use crate::schema::{self, ddl, webhooks};
 use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
@@ -17,6 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::{lock_file, orphaned_wal};
 use crate::tenants::pattern::TenantPattern;
 use crate::webhook::{removal, store};
+use outboxd_event::Millis;
 
 /// How long a removal waits for another process to close the file.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

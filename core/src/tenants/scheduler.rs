@@ -17,8 +17,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::event::Millis;
 use crate::tenants::types::{Condition, FileNotice, FileState, Inspection, Task, TenantName, WithStats};
+use outboxd_event::Millis;
 
 mod queues;
 mod slots;

@@ -9,11 +9,11 @@ use super::inspect::{COPY_PAUSE, last_write};
 use crate::capture;
 use crate::capture::declared::{Declarations, Survey};
 use crate::capture::inline::{declared, sidecar};
-use crate::event::Millis;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::claim::{FileClaim, has_frames};
 use crate::sqlite::connection::{self, Access, ConnectionSettings};
 use crate::sqlite::error::{Result, Step, StoreError};
+use outboxd_event::Millis;
 
 /// How many milliseconds the initialization waits for a file that is written all the time.
 const MAX_WAIT: Millis = 10_000;

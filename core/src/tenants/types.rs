@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::event::{Millis, Seq};
+use outboxd_event::{Millis, Seq};
 
 /// The part of a file's path that `{tenant}` stands for.
 pub type TenantName = Arc<str>;
@@ -38,7 +38,7 @@ pub struct FileState {
     pub tasks: Vec<(Task, Millis)>,
     /// The highest `seq` assigned.
     pub last_seq: Seq,
-    /// Whether more than [`TENANT_BACKLOG`](crate::limits::TENANT_BACKLOG) events are due for one destination.
+    /// Whether more than [`TENANT_BACKLOG`](outboxd_event::limits::TENANT_BACKLOG) events are due for one destination.
     pub has_backlog: bool,
     /// The process that held the write lock when the snapshot was taken. Its commit may not be visible yet, and no
     /// further notification would announce it.

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use twox_hash::XxHash64;
 
-use crate::event::envelope::json;
 use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{RequestKind, WebhookRequest};
-use crate::wire::body::{BodyFormat, JSON};
-use crate::wire::headers::{HeaderSink, describe_tenant};
+use outboxd_event::envelope::json;
+use outboxd_event::wire::body::{BodyFormat, JSON};
+use outboxd_event::wire::headers::{HeaderSink, describe_tenant};
 
 pub(super) const NDJSON: &str = "application/x-ndjson";
 
@@ -97,8 +97,8 @@ pub(super) fn compact(body: Bytes) -> Result<Bytes, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::AggregateKey;
     use crate::webhook::types::EventLabel;
+    use outboxd_event::AggregateKey;
 
     fn item(id: &str, body: &'static str) -> WebhookRequest {
         let events = [EventLabel::new(1, id, "order.paid", AggregateKey::new("order", id))].into();

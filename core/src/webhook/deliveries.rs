@@ -12,10 +12,10 @@
 use foldhash::HashSet;
 use rusqlite::{Connection, Transaction};
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 const STEP: &str = "update the deliveries of a webhook";
 

@@ -7,13 +7,13 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// An unfinished row of `outboxd_webhook_deliveries`.
 #[derive(Clone, Debug, PartialEq, Eq)]

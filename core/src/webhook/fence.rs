@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::event::{Millis, Seq};
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::outbox::pause;
 use crate::schema::webhooks::resumes;
 use crate::sqlite::error::Result;
 use crate::webhook::store;
+use outboxd_event::{Millis, Seq};
 
 /// Identifies a webhook, the leader that delivers to it, and the outbox that the leader has read from.
 #[derive(Clone, Debug)]

@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::wire::escape::percent_encode_into;
-use crate::wire::headers::HeaderSink;
+use outboxd_event::wire::escape::percent_encode_into;
+use outboxd_event::wire::headers::HeaderSink;
 
 /// Room for the headers of an ordinary event.
 const USUAL_HEADERS: usize = 15;

@@ -15,12 +15,12 @@
 
 use std::time::Duration;
 
-use crate::event::Millis;
 use crate::webhook::route::Method;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::throttle::{self, Throttle, Ticket};
 use crate::webhook::types::{Lane, PostResult, ResultClass};
 use backoff::{Backoff, Failures};
+use outboxd_event::Millis;
 
 mod backoff;
 

@@ -20,7 +20,6 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
 
-use crate::event::{Millis, time};
 use crate::outbox::operations::{self as stream, OperationResult};
 use crate::outbox::replay::WAS_ERASED;
 use crate::outbox::rows::StoredText;
@@ -35,6 +34,7 @@ use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary};
 pub use backlog::discard_backlog;
 pub use discards::RecentDiscards;
+use outboxd_event::{Millis, time};
 pub use selection::find_webhook;
 use selection::{SelectedEvent, Selection};
 

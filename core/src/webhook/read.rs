@@ -3,8 +3,6 @@
 use foldhash::HashSet;
 use rusqlite::Connection;
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Fenced;
 use crate::outbox::rows::{self, HasEvents};
@@ -14,6 +12,7 @@ use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::sweep::{self, SweepCursor};
 use crate::webhook::types::{Lane, Prepared};
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 
 const STEP: &str = "read events for a webhook";
 

@@ -7,7 +7,6 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Millis, Seq};
 use crate::outbox::audit;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::lock_file;
@@ -17,6 +16,7 @@ use crate::suggest;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::{deliveries, summary};
+use outboxd_event::{Millis, Seq};
 
 /// The number of deliveries or events that one transaction changes.
 const ROWS_PER_STEP: u32 = 500;

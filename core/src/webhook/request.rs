@@ -9,10 +9,6 @@ use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::event::time::to_rfc3339;
-use crate::event::{PendingEvent, headers};
-use crate::inbound::identity::{InboundEvent, read_body, webhook_id};
-use crate::limits;
 use crate::webhook::batch::{self, BatchFormat};
 use crate::webhook::expression::{
     BatchParameters, BatchTemplate, BodyTemplate, Filter, MethodTemplate, Parameters, PathTemplate,
@@ -21,10 +17,13 @@ use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
 use crate::webhook::types::{EventLabel, Prepared, RequestKind, WebhookRequest};
-use crate::wire::body::{BodyFormat, JSON, encode_body};
-use crate::wire::escape::all_bytes;
-use crate::wire::headers::{HeaderSink, describe, describe_tenant};
-use crate::wire::validation::check_columns;
+use outboxd_event::inbound::identity::{InboundEvent, read_body, webhook_id};
+use outboxd_event::time::to_rfc3339;
+use outboxd_event::wire::body::{BodyFormat, JSON, encode_body};
+use outboxd_event::wire::escape::all_bytes;
+use outboxd_event::wire::headers::{HeaderSink, describe, describe_tenant};
+use outboxd_event::wire::validation::check_columns;
+use outboxd_event::{PendingEvent, headers, limits};
 
 /// The headers of an event that are passed on to an HTTP endpoint.
 pub const FORWARDED: [&str; 3] = ["content-type", "traceparent", "tracestate"];

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::limits;
-use crate::wire::escape::escape;
+use outboxd_event::limits;
+use outboxd_event::wire::escape::escape;
 
 /// The method and the path of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::rate_limiter::RequestRate;
 use crate::webhook::batch::BatchFormat;
 use crate::webhook::route::Method;
 use crate::webhook::types::{PostResult, ResultClass};
-use crate::wire::body::BodyFormat;
+use outboxd_event::rate_limiter::RequestRate;
+use outboxd_event::wire::body::BodyFormat;
 
 /// The settings of one webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl WebhookSettings {
 
 /// Returns whether any pattern matches the event type. In a pattern, `*` stands for any text, including dots.
 pub fn matches_event_type(patterns: &[String], event_type: &str) -> bool {
-    patterns.iter().any(|pattern| crate::text::matches_pattern(pattern, event_type))
+    patterns.iter().any(|pattern| outboxd_event::text::matches_pattern(pattern, event_type))
 }
 
 #[cfg(test)]

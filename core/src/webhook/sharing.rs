@@ -11,11 +11,11 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 
-use crate::event::Millis;
 use crate::webhook::health::{Attempt, Demand, EndpointHealth, SLOW_PACE};
 use crate::webhook::route::Method;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{Lane, PostResult, ResultClass};
+use outboxd_event::Millis;
 
 /// The number of tenants that must fail without a success in between for an outage of the whole endpoint, and the time
 /// after which fewer are enough.

@@ -10,8 +10,6 @@ use std::sync::Arc;
 
 use foldhash::HashSet;
 
-use crate::event::{AggregateKey, Millis, Seq};
-use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::{Epoch, Fenced};
 use crate::sqlite::error::{Result, StoreError};
@@ -22,6 +20,7 @@ use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use crate::webhook::window::Window;
 use crate::webhook::write::{WriteJob, WriteOutput};
+use outboxd_event::{AggregateKey, Millis, Seq, limits};
 
 mod batch_limits;
 mod handover;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::event::{Millis, Seq};
 use crate::outbox::generation::highest_seq;
 use crate::outbox::status;
 use crate::schema::{meta, webhooks};
@@ -18,6 +17,7 @@ use crate::sqlite::values::text;
 use crate::suggest;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::settings::matches_event_type;
+use outboxd_event::{Millis, Seq};
 
 /// A row of `outboxd_webhooks`.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,10 +6,10 @@
 
 use rusqlite::Transaction;
 
-use crate::event::{Millis, Seq};
 use crate::outbox::status::{self, OpenDeliveries};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, Seq};
 
 const STEP: &str = "update the status of delivered events";
 
@@ -27,7 +27,7 @@ pub fn update(tx: &Transaction<'_>, seq: Seq, now: Millis) -> Result<bool> {
     if !is_owed && !has_failed {
         return status::publish_summary(tx, seq, now);
     }
-    let last_error = error.map(|error| crate::text::sanitize_reason(&error));
+    let last_error = error.map(|error| outboxd_event::text::sanitize_reason(&error));
     status::reopen_summary(tx, seq, &OpenDeliveries { is_owed, blocks, attempts: attempts.unwrap_or(0), last_error })?;
     Ok(false)
 }

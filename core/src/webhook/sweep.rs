@@ -6,14 +6,13 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::event::{Millis, Seq};
-use crate::limits;
 use crate::outbox::rows;
 use crate::schema::webhooks::{self, SUMMARY_MARKER};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::store;
+use outboxd_event::{Millis, Seq, limits};
 
 const STEP: &str = "check the deliveries of a webhook";
 

@@ -7,10 +7,10 @@
 //! A failure that is specific to its event must not slow down the others. A timeout is therefore an overload only if no
 //! later request has overtaken it, and a 429 or 503 only while retries tend to succeed. All times are monotonic.
 
-use crate::event::Millis;
-use crate::rate_limiter::RateLimiter;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::types::{Lane, PostResult, ResultClass};
+use outboxd_event::Millis;
+use outboxd_event::rate_limiter::RateLimiter;
 
 /// The concurrency after an outage.
 const RESTART_LIMIT: usize = 2;

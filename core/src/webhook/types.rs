@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use smol_str::SmolStr;
 
-use crate::event::{AggregateKey, Seq};
 use crate::webhook::headers::RequestHeaders;
 use crate::webhook::route::Route;
+use outboxd_event::{AggregateKey, Seq};
 
 /// An unsigned request for one event or for a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

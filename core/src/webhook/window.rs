@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
 
-use crate::event::{AggregateKey, Millis, Seq};
-use crate::limits;
 use crate::webhook::batch;
 use crate::webhook::read::LastFailure;
 use crate::webhook::state_machine::Fingerprint;
 use crate::webhook::types::{Lane, WebhookRequest};
 use crate::webhook::write::{DeliveryResult, DeliveryUpdate, Unfinished, WriteJob};
+use outboxd_event::{AggregateKey, Millis, Seq, limits};
 
 /// An active event.
 #[derive(Debug)]

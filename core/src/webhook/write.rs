@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use foldhash::HashSet;
 use rusqlite::Transaction;
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::lease::Fenced;
 use crate::outbox::{audit, status};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -18,6 +17,7 @@ use crate::webhook::fence::{Control, Fence};
 use crate::webhook::read::DueTimes;
 use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary, sweep};
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 const STEP: &str = "record the deliveries of a webhook";
 

@@ -9,9 +9,9 @@ use crate::cli::report::{Output, Report};
 use crate::daemon;
 use outboxd_core::capture::external;
 use outboxd_core::capture::external::admin::prune;
-use outboxd_core::event::Millis;
 use outboxd_core::maintenance::{direct, retention};
 use outboxd_core::schema::emit_table;
+use outboxd_event::Millis;
 
 #[derive(Default, Serialize)]
 pub(in crate::cli) struct PruneReport(Vec<PrunedTable>);

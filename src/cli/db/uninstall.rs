@@ -11,7 +11,7 @@ use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
 use outboxd_core::schema::ddl;
 use outboxd_core::suggest;
-use outboxd_core::text::count_with;
+use outboxd_event::text::count_with;
 
 /// An [`UninstallPlan`] with named fields.
 #[derive(Serialize)]

@@ -11,12 +11,12 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::capture::external::emit;
-use outboxd_core::event::AggregateKey;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::suggest;
+use outboxd_event::AggregateKey;
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Vec<Finding> {

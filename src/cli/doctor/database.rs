@@ -12,7 +12,6 @@ use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
-use outboxd_core::event::time;
 use outboxd_core::inbox::handlers::sql;
 use outboxd_core::inbox::store::dedupe_table;
 use outboxd_core::maintenance::check::{self, Finding, Level};
@@ -25,6 +24,7 @@ use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::sqlite::separate_wal;
 use outboxd_core::suggestion::spelling::advise_similar_file;
 use outboxd_core::{capture, suggest};
+use outboxd_event::time;
 
 /// The name of the check of the free space.
 pub(super) const DISK: &str = "disk";

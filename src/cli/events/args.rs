@@ -6,7 +6,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Subcommand, ValueEnum};
 
 use crate::cli::args::{ChangeFlags, JsonFlag, parse_duration};
-use outboxd_core::event::Seq;
+use outboxd_event::Seq;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum EventsCommand {

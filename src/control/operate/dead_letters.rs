@@ -7,13 +7,13 @@ use super::outcome::RowId;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
 use outboxd_core::copy::TableCopier;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::dead_letters;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::store::messages;
 use outboxd_core::outbox::{audit, operations};
 use outboxd_core::schema::captures;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_event::Millis;
 
 pub(super) fn retry(
     tx: &Transaction<'_>,

@@ -7,13 +7,13 @@ use rusqlite::{Connection, Transaction};
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
 use outboxd_core::copy::TableCopier;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_core::schema::captures;
 use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_event::Millis;
+use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
 
 /// Leaves an event that does not exist, so that the others proceed.
 fn or_left(id: WaitingId, result: Result<RowOutcome>) -> Result<RowOutcome> {

@@ -4,9 +4,9 @@ use super::description::Description;
 use super::outbox::{blocked, since, waiting_for_retry};
 use crate::control::status::{PauseEnd, WebhookStatus};
 use crate::telemetry::humanize::{count, count_with, duration};
-use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{Retries, WebhookBacklog};
 use outboxd_core::suggest;
+use outboxd_event::Millis;
 
 pub(super) fn removed(name: &str, WebhookBacklog { pending, failed, .. }: WebhookBacklog) -> Description {
     let detail = format!(

@@ -2,7 +2,7 @@
 
 use crate::control::problems::STARTUP_SECONDS;
 use crate::telemetry::shared_status::LiveStatus;
-use outboxd_core::event::{Millis, time};
+use outboxd_event::{Millis, time};
 
 /// Returns whether the relay is still making its first attempt to connect since the database was opened. An attempt
 /// that hangs counts as an outage after a while.
@@ -17,8 +17,8 @@ mod tests {
     use super::*;
     use crate::control::status::Status;
     use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
-    use outboxd_core::jetstream::types::ConnectionState;
     use outboxd_core::reports::statistics::DatabaseStats;
+    use outboxd_event::jetstream::types::ConnectionState;
 
     const GRACE_MILLIS: Millis = 10_000;
 

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{CaptureCoverage, TableSets};
+use outboxd_event::Millis;
 
 /// A capture is the rule if more than this many tenants have it for each older one that does not.
 const CAPTURE_MAJORITY: u64 = 2;

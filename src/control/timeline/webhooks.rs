@@ -3,8 +3,8 @@
 use super::TimelineEntry;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::LiveStatus;
-use outboxd_core::event::{Millis, time};
 use outboxd_core::reports::browse::{DeliveryOutcome, EventOverview, EventStatus, WebhookDelivery};
+use outboxd_event::{Millis, time};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
 pub(crate) fn timeline(event: &EventOverview, status: &LiveStatus) -> Vec<TimelineEntry> {

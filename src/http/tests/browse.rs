@@ -7,7 +7,7 @@ use super::*;
 use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
 use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_event::jetstream::subject::SubjectTemplate;
 
 impl TestServer {
     async fn read(&self, path: &str) -> Value {

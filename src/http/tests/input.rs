@@ -1,7 +1,7 @@
 //! Tests of CloudEvents, times, encodings and limits at `POST /v1/events` and `PUT /v1/assets/{id}`.
 
 use axum::http::Method;
-use outboxd_core::jetstream::subject::SubjectTemplate;
+use outboxd_event::jetstream::subject::SubjectTemplate;
 
 use super::*;
 use crate::http::tests::write::{JSON, NDJSON, event};

@@ -4,7 +4,7 @@ use axum::http::Method;
 
 use super::*;
 use crate::http::tests::write::TestResponse;
-use outboxd_core::event::time;
+use outboxd_event::time;
 
 const RETRY: &str = "{\"verb\":\"events_retry\",\"ids\":[\"evt-1\"]}";
 const JSON: &str = "Content-Type: application/json\r\n";

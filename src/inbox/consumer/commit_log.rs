@@ -7,12 +7,13 @@ use std::collections::{BTreeSet, HashSet};
 
 use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
-use outboxd_core::inbound::identity::DeadLetterCause;
 use outboxd_core::inbox::apply::traced::{LOG_TARGET, TracedMessage};
 use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
 use outboxd_core::inbox::consumer::version_tracker::VersionTracker;
 use outboxd_core::inbox::types::Disposition;
-use outboxd_core::{limits, suggest, text};
+use outboxd_core::suggest;
+use outboxd_event::inbound::identity::DeadLetterCause;
+use outboxd_event::{limits, text};
 
 /// What earlier transactions have shown.
 #[derive(Debug, Default)]

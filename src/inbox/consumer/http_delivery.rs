@@ -16,14 +16,14 @@ use tokio::time::Instant;
 use super::{ConsumerMsg, ConsumerState};
 use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
-use outboxd_core::event::{Millis, time};
-use outboxd_core::inbound::identity::identify;
 use outboxd_core::inbox::apply::retries::{self, CompletedDelivery, DeliveryOutcome};
 use outboxd_core::inbox::consumer::ConsumerInput;
 use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, EndpointState};
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::fingerprint::Fingerprint;
 use outboxd_core::sqlite::error::{Result, chain};
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::{Millis, time};
 
 /// How many results may wait for the writer before new deliveries are suspended.
 const MAX_UNRECORDED: usize = 64;

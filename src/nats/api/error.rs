@@ -2,7 +2,7 @@
 
 use crate::nats::api::waiting::SILENCE_TIMEOUT;
 use crate::nats::permissions::PermissionError;
-use outboxd_core::jetstream::error_codes::{ApiError, STREAM_NOT_FOUND};
+use outboxd_event::jetstream::error_codes::{ApiError, STREAM_NOT_FOUND};
 
 /// A failed API request. `what` names the request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::limits;
-use outboxd_core::link::{LinkWindow, Transfer};
+use outboxd_event::link::{LinkWindow, Transfer};
 
 const KIB: usize = 1_024;
 
@@ -121,7 +121,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use outboxd_core::link::INITIAL_BYTES;
+    use outboxd_event::link::INITIAL_BYTES;
 
     #[tokio::test(start_paused = true)]
     async fn reads_wait_until_the_link_has_shown_that_it_carries_them() {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{ClientEvents, dial};
 use crate::config::Nats;
-use outboxd_core::jetstream::protocol_limits::{ProbeResult, SizeLimit, SizeProbe};
+use outboxd_event::jetstream::protocol_limits::{ProbeResult, SizeLimit, SizeProbe};
 
 /// If the server is silent for this long plus twice the handshake duration, it is assumed to be waiting for the
 /// payload. If it was merely slow, the message is sent, the connection is lost, and the size is probed again.

@@ -13,7 +13,7 @@ use async_nats::rustls::pki_types::pem::{PemObject, SectionKind};
 use super::{DialError, dial_error};
 use crate::config::Nats;
 use crate::platform::PrivateCopy;
-use outboxd_core::text;
+use outboxd_event::text;
 
 /// The contents of the files. Deliberately not `Debug`, so that they cannot be logged.
 #[derive(Clone, Default, PartialEq, Eq)]

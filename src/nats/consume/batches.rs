@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::limits;
 use crate::ports::{DeliveryReceipt, DeliveryResponse};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// How many batches the inbox may hold: one that is committing and one that waits.
 const MAX_OPEN_BATCHES: usize = 2;
@@ -144,7 +144,7 @@ impl BatchBuffer {
 
 #[cfg(test)]
 mod tests {
-    use outboxd_core::jetstream::inbound::InboundHeaders;
+    use outboxd_event::jetstream::inbound::InboundHeaders;
 
     use super::*;
 

@@ -12,7 +12,7 @@ use crate::nats::api::{self, Api, RequestError, RequestKind, StreamInfo};
 use crate::nats::connect::PermissionErrors;
 use crate::nats::consume::PullSettings;
 use crate::nats::consume::plan::{ConsumerConfig, ConsumerInfo, consumer_config, lower_to_limit};
-use outboxd_core::jetstream::error_codes::CONSUMER_NOT_FOUND;
+use outboxd_event::jetstream::error_codes::CONSUMER_NOT_FOUND;
 
 /// A handle to a durable consumer, which may not exist yet.
 pub(in crate::nats) struct DurableConsumer {

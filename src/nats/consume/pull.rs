@@ -37,7 +37,7 @@ use crate::ports::Delivery;
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_core::inbox::consumer::deliveries;
 use outboxd_core::inbox::types::AckAction;
-use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
+use outboxd_event::jetstream::inbound::{InboundHeaders, InboundMessage};
 use requests::PullRequests;
 use window::PullWindow;
 

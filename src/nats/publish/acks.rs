@@ -10,9 +10,9 @@ use crate::nats::api::RequestError;
 use crate::nats::publish::pipeline::MAX_FILE_STORE_RECORD;
 use crate::nats::publish::session::{PublishSession, TaskResult};
 use crate::nats::read::lookup;
-use outboxd_core::jetstream::ack::{AckStatus, AckVerification, MessageComparison, PubAck};
-use outboxd_core::jetstream::error_codes::{self, ApiError};
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::jetstream::ack::{AckStatus, AckVerification, MessageComparison, PubAck};
+use outboxd_event::jetstream::error_codes::{self, ApiError};
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 /// An ack that cannot be validated until the stream's last sequence is known.
 pub(super) struct UnconfirmedAck {

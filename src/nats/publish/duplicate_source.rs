@@ -22,7 +22,7 @@ use crate::config::Nats;
 use crate::limits;
 use crate::nats::{JetStream, connect};
 use crate::ports::ConnectionState;
-use outboxd_core::jetstream::subject;
+use outboxd_event::jetstream::subject;
 
 /// The source is appended as one token.
 const SUBJECT_PREFIX: &str = "_OUTBOXD.relay.";

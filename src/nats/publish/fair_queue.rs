@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::throttle::Admission;
 use crate::ports::CompletionSink;
-use outboxd_core::limits::TENANT_BACKLOG;
+use outboxd_event::limits::TENANT_BACKLOG;
 
 /// How many messages a sender may have in flight although the window is full. A sender whose acks are lost can thus
 /// fill the window without stopping the others.

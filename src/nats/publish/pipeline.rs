@@ -29,12 +29,12 @@ use crate::nats::publish::fair_queue::FairQueue;
 use crate::nats::publish::header_block::{BATCH_COMMIT, BATCH_ID, BATCH_SEQUENCE, HeaderBlock};
 use crate::nats::publish::throttle::{Admission, Throttle};
 use crate::ports::{CompletionSink, Message, PublishCompletion, PublishRequest};
-use outboxd_core::jetstream::error_codes;
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::in_flight::InFlightMap;
-use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, Messages, PublishResult};
-use outboxd_core::wire::escape::all_bytes;
+use outboxd_event::jetstream::error_codes;
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::in_flight::InFlightMap;
+use outboxd_event::jetstream::protocol_limits::{ProtocolLimits, SizeLimit, WireSize};
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, Messages, PublishResult};
+use outboxd_event::wire::escape::all_bytes;
 
 /// The limit on atomic batches in flight. The server allows 50 per stream, which other daemons may share.
 const MAX_ATOMIC_BATCHES: usize = 24;

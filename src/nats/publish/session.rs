@@ -41,10 +41,10 @@ use crate::nats::read::{FailedReads, ReadContext};
 use crate::nats::reconnect::SessionEnd;
 use crate::nats::stream_setup::{self, StreamView};
 use crate::ports::{LookupError, LookupRequest, LookupResponse};
-use outboxd_core::jetstream::ack::MessageComparison;
-use outboxd_core::jetstream::ack_validation::AckValidator;
-use outboxd_core::jetstream::protocol_limits::{ProtocolLimits, SizeLimit};
-use outboxd_core::jetstream::types::DuplicateStatus;
+use outboxd_event::jetstream::ack::MessageComparison;
+use outboxd_event::jetstream::ack_validation::AckValidator;
+use outboxd_event::jetstream::protocol_limits::{ProtocolLimits, SizeLimit};
+use outboxd_event::jetstream::types::DuplicateStatus;
 
 /// A command from a publisher or the daemon.
 pub(in crate::nats) enum SessionCommand {

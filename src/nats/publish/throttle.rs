@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use outboxd_core::limits::PUBLISH_WINDOW;
+use outboxd_event::limits::PUBLISH_WINDOW;
 
 /// How long [`Throttle::engage`] lasts.
 const THROTTLE_TIME: Duration = Duration::from_millis(50);

@@ -21,8 +21,8 @@ use crate::nats::reconnect::{self, ConnectionHandler, SessionEnd, Shutdown};
 use crate::nats::stream_setup::{StreamFinding, StreamView};
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::{Clock, ConnectionState, StreamCapabilities};
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::protocol_limits::ProtocolLimits;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::protocol_limits::ProtocolLimits;
 
 /// Receives the result of the first stream check of a worker that is trying to take over.
 pub(in crate::nats) type TakeoverSender = oneshot::Sender<Result<(), String>>;

@@ -8,7 +8,7 @@ use super::failed_reads::{Failure, ReadTarget};
 use super::page::{PageRead, StreamEntry};
 use super::{ReadContext, ReplicaRead, StreamReader};
 use crate::nats::api::RequestError;
-use outboxd_core::link;
+use outboxd_event::link;
 
 /// One attempt at a read. Records a failure also if the caller notices the end of the connection first, and drops it.
 struct Attempt<'a, F: Fn() -> ReadTarget> {

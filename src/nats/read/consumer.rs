@@ -16,7 +16,7 @@ use serde_json::json;
 use super::page::{ALL_SUBJECTS, PageRead, StreamEntry, stored_headers};
 use super::route::MAX_SUBJECT_LEN;
 use crate::nats::api::{Api, Measurement, RequestError, nanos};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 pub(super) const CREATE: &str = "CONSUMER.CREATE";
 const NEXT: &str = "CONSUMER.MSG.NEXT";

@@ -14,7 +14,7 @@ use super::CONCURRENCY;
 use super::page::{PageRead, PageSize, StreamEntry, stored_headers};
 use crate::limits;
 use crate::nats::api::{Api, RequestError, RequestKind, unix_nanos};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 const DIRECT_GET: &str = "DIRECT.GET";
 

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use crate::nats::api::RequestError;
 use crate::nats::read::{CONCURRENCY, ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::ports::{LookupError, LookupRequest, LookupResponse, LookupResult};
-use outboxd_core::jetstream::ack::MessageComparison;
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
+use outboxd_event::jetstream::ack::MessageComparison;
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
 
 /// How often a long lookup logs its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(20);

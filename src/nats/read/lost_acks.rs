@@ -10,9 +10,9 @@ use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::StreamReadError;
 use crate::nats::read::{CONCURRENCY, StreamEntry, StreamReader, msg_id};
-use outboxd_core::event::time;
-use outboxd_core::jetstream::inbound::InboundMessage;
 use outboxd_core::refill::stream::{MessageIds, StreamHead};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::time;
 
 /// Gaps of up to this many sequences between two acks are read through rather than skipped with another request.
 const MAX_GAP: u64 = 2;

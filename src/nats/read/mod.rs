@@ -44,7 +44,7 @@ use consumer::{Content, TemporaryConsumer};
 pub(super) use failed_reads::FailedReads;
 use failed_reads::ReadTarget;
 use history::ReadHistory;
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use page::{ALL_SUBJECTS, PageRead, PageSize};
 pub(super) use page::{StreamEntry, msg_id};
 use route::ReadRoute;

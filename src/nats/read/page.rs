@@ -2,7 +2,7 @@
 
 use async_nats::HeaderMap;
 
-use outboxd_core::jetstream::inbound::{InboundHeaders, InboundMessage};
+use outboxd_event::jetstream::inbound::{InboundHeaders, InboundMessage};
 
 /// The filter that matches every subject.
 pub(super) const ALL_SUBJECTS: &str = ">";

@@ -10,9 +10,9 @@ use crate::nats::api::{RequestError, none_if_missing};
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::page::{PageRead, StreamEntry};
 use crate::nats::read::{ReadContext, StreamReader};
-use outboxd_core::jetstream::error_codes::STREAM_NOT_FOUND;
-use outboxd_core::jetstream::stored_event::{StoredEvent, StoredEventPage};
-use outboxd_core::jetstream::subject::matches;
+use outboxd_event::jetstream::error_codes::STREAM_NOT_FOUND;
+use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
+use outboxd_event::jetstream::subject::matches;
 
 /// The number of sequences in the first page. It is small because the newest message usually shows that the database is
 /// up to date. Later pages grow up to the maximum.

@@ -15,11 +15,10 @@ use crate::nats::read::lookup;
 use crate::nats::read::{CONCURRENCY, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup;
 use crate::ports::{LookupRequest, LookupResult};
-use outboxd_core::event::Millis;
-use outboxd_core::event::time;
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::message;
-use outboxd_core::wire::body::contains_payload;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::message;
+use outboxd_event::wire::body::contains_payload;
+use outboxd_event::{Millis, time};
 
 /// Gaps of up to this many sequences between two events are read through rather than skipped with another request.
 const MAX_GAP: u64 = 64;

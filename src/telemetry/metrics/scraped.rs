@@ -11,8 +11,8 @@ use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
 use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, TenantCounts};
-use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{ApplicationFile, DatabaseStats};
+use outboxd_event::Millis;
 
 /// Rows of metric name, help text and a function that reads the value.
 type MetricTable<F> = &'static [(&'static str, &'static str, F)];

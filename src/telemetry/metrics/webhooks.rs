@@ -14,9 +14,9 @@ use super::{
     DELIVERY_BUCKETS, FloatGauge, LabelFamily, LatencyBuckets, LatencyCounts, Metrics, PUBLISH_BUCKETS, register_metric,
 };
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
-use outboxd_core::event::Millis;
 use outboxd_core::reports::statistics::{Counts, WebhookCounts};
 use outboxd_core::webhook::types::ResultClass;
+use outboxd_event::Millis;
 
 /// A metric family with the `webhook` label and one more.
 type PairFamily<M> = Family<[(&'static str, String); 2], M>;

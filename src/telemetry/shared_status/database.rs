@@ -15,8 +15,6 @@ use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::CaptureHealth;
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::types::ConnectionState;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::Retries;
@@ -24,6 +22,8 @@ use outboxd_core::suggest;
 use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::types::ConnectionState;
 
 /// The lifecycle phase of a database in the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::telemetry::heartbeat::LoopMonitor;
 use crate::telemetry::request_log::RequestLogs;
-use outboxd_core::event::{Millis, time};
-use outboxd_core::jetstream::types::{ConnectionState, Outage};
+use outboxd_event::jetstream::types::{ConnectionState, Outage};
+use outboxd_event::{Millis, time};
 
 /// The state of the relay's NATS connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -175,7 +175,7 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use outboxd_core::jetstream::types::StreamCapabilities;
+    use outboxd_event::jetstream::types::StreamCapabilities;
 
     pub(crate) fn up(generation: u64, unconfirmed_outage: Option<Outage>) -> ConnectionState {
         let capabilities = StreamCapabilities {

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::{CreationContext, PublishSpan};
 use crate::limits;
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 /// The time limit for one export.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use outboxd::ports::Clock;
 use outboxd::relay::RelayMsg;
 use outboxd::telemetry::shared_status::RelayRole;
-use outboxd_core::jetstream::types::PublishResult;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
 use outboxd_core::outbox::pause;
 use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::operations::discard_everywhere;
+use outboxd_event::jetstream::types::PublishResult;
 use rusqlite::Connection;
 
 use super::fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};

@@ -18,18 +18,18 @@ use outboxd::ports::{
 use outboxd::relay::{RelayArgs, RelayMsg};
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::Synchronous;
-use outboxd_core::wire::body::BodyFormat;
+use outboxd_event::Millis;
+use outboxd_event::backoff::{Backoff, Jitter};
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
+use outboxd_event::rate_limiter::MaxRate;
+use outboxd_event::wire::body::BodyFormat;
 use tokio::sync::watch;
 
 /// Overrides the result of publishing a message. The message is stored normally if this returns `None`.

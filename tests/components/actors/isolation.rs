@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outboxd::daemon::supervisor::SettingsUpdate;
-use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_event::backoff::{Backoff, Jitter};
+use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 
 use super::fixture::{FakeServer, Fixture, Options, relay_settings, up};
 use super::{assert_in_order, await_published, insert_many, rejected};

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use super::fixture::{FakeServer, Fixture, Options, by_aggregate, up};
 use super::{await_published, insert_many, rejected};
-use outboxd_core::jetstream::types::ErrorClass;
+use outboxd_event::jetstream::types::ErrorClass;
 
 async fn await_last_error(fixture: &Fixture, text: &str) {
     fixture

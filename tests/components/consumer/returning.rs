@@ -2,7 +2,7 @@
 
 use futures_util::StreamExt;
 use outboxd::config::{Config, Deliver};
-use outboxd_core::jetstream::first_stored::{self, StreamLocation};
+use outboxd_event::jetstream::first_stored::{self, StreamLocation};
 use serde_json::{Value, json};
 
 use crate::consumer::fixture::*;
@@ -22,7 +22,7 @@ async fn publish(feed: &TestStream, event: &Event) -> StreamLocation {
     StreamLocation {
         stream_created: info["created"].as_str().unwrap().into(),
         stream_seq: info["state"]["last_seq"].as_u64().unwrap(),
-        acked_at: outboxd_core::event::time::parse(info["state"]["last_ts"].as_str().unwrap()).unwrap(),
+        acked_at: outboxd_event::time::parse(info["state"]["last_ts"].as_str().unwrap()).unwrap(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
 use outboxd::ports::{Broker, LookupResult};
-use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
+use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 

@@ -22,9 +22,9 @@ use outboxd::ports::{
     Broker, ConnectionState, LookupError, LookupRequest, LookupResult, Message, PublishCompletion, PublishRequest,
     PublishSender, StreamCapabilities,
 };
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_lab::nats_client::Client;
 use outboxd_lab::server::{NatsServer, ServerOptions};
 use outboxd_lab::wait;

@@ -8,7 +8,7 @@ use super::{TIMEOUT, TestBroker, TestServer, lookup_request, message, rejection,
 use async_nats::jetstream::stream::DiscardPolicy;
 use futures_util::StreamExt;
 use outboxd::ports::{ConnectionState, LookupResult, PublishRequest};
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 

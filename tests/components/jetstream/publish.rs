@@ -6,8 +6,8 @@ use super::{TestBroker, TestServer, lookup_request, message, rejection, stored};
 use async_nats::jetstream::consumer::pull;
 use futures_util::{FutureExt, StreamExt};
 use outboxd::ports::{ConnectionState, LookupRequest, LookupResult, PublishRequest};
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 
 #[test]
 fn missing_stream_is_created_from_the_configuration() {

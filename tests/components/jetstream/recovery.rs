@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{TIMEOUT, TestBroker, TestServer, message, rejection, stored};
 use crate::proxy::Proxy;
 use outboxd::ports::ConnectionState;
-use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::server::ServerOptions;
 use outboxd_lab::wait;
 

@@ -19,7 +19,7 @@ use crate::support::{eventually, query_string, s};
 const KEPT_CONNECTIONS: usize = 4;
 
 /// More events than make a backlog, which the daemon schedules differently.
-const BACKLOG: usize = outboxd_core::limits::TENANT_BACKLOG + 1;
+const BACKLOG: usize = outboxd_event::limits::TENANT_BACKLOG + 1;
 
 struct TenantFile {
     /// Every name that the file has had, oldest first.

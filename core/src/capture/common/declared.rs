@@ -15,7 +15,7 @@ use super::{fallback_key, table};
 use crate::schema;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::suggestion::spelling::did_you_mean;
-use crate::text::matches_pattern;
+use outboxd_event::text::matches_pattern;
 
 /// The reason for skipping a declared name that belongs to a view.
 pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select \

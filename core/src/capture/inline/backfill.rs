@@ -24,13 +24,13 @@ use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::table;
 use crate::capture::inline::record::{find, not_captured};
-use crate::event::headers::AFTER_GAP;
 use crate::outbox::audit;
 use crate::schema::meta::{self, Cache, Key};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::{schema, suggest};
+use outboxd_event::headers::AFTER_GAP;
 
 pub(crate) use rows::WrittenRows;
 pub use rows::write_rows;

@@ -20,12 +20,12 @@ use crate::capture::common::secrets::SecretRules;
 use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::secrets::rows::{self, Omitted, RowRules, UnsentName};
 use crate::capture::common::spec::CaptureSpec;
-use crate::event::PendingEvent;
 use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::SqlValue;
 use crate::sqlite::statements::CachedStatements;
-use crate::text::from_hex;
+use outboxd_event::PendingEvent;
+use outboxd_event::text::from_hex;
 
 const STEP: &str = "look for secrets in captured events";
 

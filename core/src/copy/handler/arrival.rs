@@ -9,12 +9,12 @@ use super::change;
 use super::divergence::Divergence;
 use super::session::CopySession;
 use super::state::{CopiedTable, Origin};
-use crate::event::envelope::cloudevent::decode_header;
-use crate::event::{Millis, Seq, time};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::HandlerContext;
 use crate::inbox::types::TableTarget;
 use crate::sqlite::error::Result;
+use outboxd_event::envelope::cloudevent::decode_header;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::{Millis, Seq, time};
 
 pub(super) struct Arrival<'a> {
     pub(super) tx: &'a Transaction<'a>,

@@ -9,7 +9,8 @@ use rusqlite::Connection;
 use super::change::Row;
 use super::plan::WritePlan;
 use crate::inbox::handlers::HandlerError;
-use crate::{limits, schema};
+use crate::schema;
+use outboxd_event::limits;
 
 /// The plans of one handler.
 #[derive(Debug, Default)]

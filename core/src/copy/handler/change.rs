@@ -7,11 +7,11 @@ use serde::Deserialize;
 
 use crate::capture::Image;
 use crate::capture::spec::contains;
-use crate::event::envelope::json;
-use crate::event::{Millis, time};
-use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::sql_value::SqlValue;
+use outboxd_event::envelope::json;
+use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_event::{Millis, time};
 
 /// A row and the table that it belongs to. All names are untrusted.
 #[derive(Debug, Default)]

@@ -10,15 +10,15 @@ use super::resync::MarkerHandler;
 use super::session::CopySession;
 use super::sweep::{self, Sweeper};
 use super::{TableHandler, relay, routing, state};
-use crate::event::Millis;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier::{Copier, CopyNotice, CopyTransaction, Gap};
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, InboxSettings, TableTarget};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// The implementation of `apply = "table"`.
 #[derive(Debug)]

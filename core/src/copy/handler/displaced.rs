@@ -16,14 +16,14 @@ use super::change::{Row, RowChange};
 use super::plan::{WritePlan, Written};
 use super::relay::Path;
 use super::session::CopySession;
-use crate::event::Millis;
-use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::store::waiting::{self, DISPLACED_LANE, Entry};
 use crate::inbox::types::{Disposition, Wait};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::{InboundEvent, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// Returns the lane in which this row waits while it is displaced.
 pub(super) fn lane(plan: &WritePlan, row: &Row<'_>) -> String {

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::Millis;
+use outboxd_event::Millis;
 
 /// Evidence that a table may differ from its source. It stands until a later resync has finished.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -32,7 +32,7 @@
 //! The simpler rules fail. Evicting the other row loses it if its last event has already arrived. Letting the event
 //! wait keeps the row's previous values in the table, so two rows that swap values wait for each other.
 //!
-//! Displaced rows count against [`limits::INBOX_WAITING`](crate::limits::INBOX_WAITING), which bounds how many can be
+//! Displaced rows count against [`limits::INBOX_WAITING`](outboxd_event::limits::INBOX_WAITING), which bounds how many can be
 //! displaced at once.
 
 mod affinity;
@@ -62,8 +62,6 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::Image;
-use crate::event::headers::{AFTER_GAP, ERASED, RESYNC};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
@@ -74,6 +72,8 @@ use cache::PlanCache;
 use change::RowChange;
 pub use copier::TableCopier;
 pub(crate) use divergence::Divergence;
+use outboxd_event::headers::{AFTER_GAP, ERASED, RESYNC};
+use outboxd_event::inbound::identity::InboundEvent;
 use plan::{WritePlan, Written};
 use relay::Path;
 use state::{CopiedTable, Phase};

@@ -7,12 +7,12 @@ use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, to_json};
 use crate::capture::markers::Start;
 use crate::capture::spec::contains;
-use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 /// Which of the source's tables a copy is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

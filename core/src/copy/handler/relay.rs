@@ -12,17 +12,16 @@ use super::session::{CopySession, Effect};
 use super::state::{OWN_CHANGES, Origin};
 use super::target::TargetTable;
 use crate::capture::external::log;
-use crate::event::Seq;
-use crate::event::headers::VIA;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::types::TableTarget;
-use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::outbox::generation::highest_seq;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::triggers;
+use outboxd_event::headers::VIA;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Seq, limits};
 
 /// The events after one `seq` and up to another, which an inline capture has written, and the headers that they need.
 #[derive(Debug)]

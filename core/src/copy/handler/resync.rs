@@ -12,13 +12,13 @@ use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
 use super::{routing, sweep};
 use crate::capture::markers::{End, STARTED, Start};
-use crate::event::Millis;
-use crate::event::headers::RESYNC;
-use crate::inbound::identity::{EventBody, InboundEvent};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
+use outboxd_event::headers::RESYNC;
+use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 
 /// Applies the markers for the handler of their rows. A marker does not wait for its table, because rows could then be
 /// applied before it.

@@ -8,10 +8,10 @@ use rusqlite::Connection;
 use super::arrival::Arrival;
 use super::state::{self, CopiedTable, Origin, READ};
 use super::target::TargetTable;
-use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 /// What the copy knows about the events of a table that it does not have.
 #[derive(Debug)]

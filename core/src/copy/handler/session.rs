@@ -13,13 +13,13 @@ use super::routing::AbsentTable;
 use super::state::{self, CopiedTable, Origin, WRITE};
 use super::status::SourceConflict;
 use super::target::TargetTable;
-use crate::event::Millis;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::handlers::copier::CopyNotice;
 use crate::inbox::types::TableTarget;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::InboundEvent;
 
 /// Every change to the state is written at once, and empties the cache.
 #[derive(Debug, Default)]

@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::divergence::Divergence;
 use crate::capture::markers::End;
 use crate::capture::spec::contains;
-use crate::event::{Millis, Seq};
 use crate::schema::meta::{self, Json, Key};
 use crate::schema::{self, ddl};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, Seq};
 
 pub(super) const READ: &str = "read the state of a copy";
 pub(super) const WRITE: &str = "record the state of a copy";

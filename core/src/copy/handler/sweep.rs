@@ -16,7 +16,6 @@ use super::session::{CopySession, Effect};
 use super::state::{CopiedTable, OWN_CHANGES, Phase, Resync, WRITE};
 use super::versions::RowKey;
 use crate::capture::markers::End;
-use crate::event::Millis;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::handlers::copier::CopyNotice;
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
@@ -27,7 +26,7 @@ use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::writes::pacer::TIME_BUDGET;
-use crate::text;
+use outboxd_event::{Millis, text};
 
 pub const SWEEPS: Family<Cache<Progress>> = meta::COPY_SWEEP.typed();
 

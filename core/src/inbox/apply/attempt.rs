@@ -5,14 +5,15 @@ use std::time::Instant;
 use rusqlite::Connection;
 
 use super::ApplyJob;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::store::dedupe_table;
 use crate::inbox::types::Disposition;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
-use crate::{limits, suggest};
+use crate::suggest;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::limits;
 
 /// Removes the progress handler when dropped, so that it cannot affect the next job even if the handler panics.
 struct TimeoutGuard<'a>(&'a Connection);

@@ -2,16 +2,16 @@
 
 use super::ApplyJob;
 use super::process::Candidate;
-use crate::inbound::identity::{DeadLetterCause, InboundEvent};
 use crate::inbox::handlers::copier::Gap;
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::quota::RetainedContent;
 use crate::inbox::store::{given_up, messages};
 use crate::inbox::types::{Disposition, MAX_RETRY_DELAY, Wait};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
-use crate::text;
+use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::text;
 
 impl ApplyJob<'_> {
     /// Stores a dead letter that holds its aggregate.

@@ -9,13 +9,13 @@
 
 use super::ApplyJob;
 use super::process::{Candidate, Origin};
-use crate::event::Seq;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::selection::own_time;
 use crate::inbox::store::position;
 use crate::inbox::store::replay::deferral_key;
 use crate::outbox::{generation, repeats};
 use crate::sqlite::error::Result;
+use outboxd_event::Seq;
 
 /// The end of the outbox before a handler has run, unless that run is known to be the first.
 #[derive(Clone, Copy)]

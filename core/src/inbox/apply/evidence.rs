@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::event::{Millis, time};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::{HandlerKind, Record, ReplayFacts};
@@ -16,8 +14,10 @@ use crate::inbox::store::given_up_index::GivenUpIndex;
 use crate::inbox::store::replay::deferral_key;
 use crate::inbox::store::waiting::index::{RowPosition, WaitingIndex};
 use crate::inbox::store::waiting::unreached::Unreached;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, time};
 
 /// What is known about one event.
 #[derive(Debug)]

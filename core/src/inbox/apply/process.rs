@@ -12,14 +12,14 @@
 use super::attempt::HandlerResult;
 use super::route::Route;
 use super::{ApplyJob, StaleEvent};
-use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::handlers::{HandlerError, HttpHandler};
 use crate::inbox::rules::fingerprint::aggregate_key;
 use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::waiting::{self, Entry};
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL, Wait};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
+use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// Where an event comes from.
 #[derive(Clone, Copy, Debug)]

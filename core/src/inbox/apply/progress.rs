@@ -4,13 +4,13 @@
 use rusqlite::Transaction;
 
 use super::InboundBatch;
-use crate::event::{Millis, time};
 use crate::inbox::rules::passed::{self, Passed, PassedStatus};
 use crate::inbox::store::position;
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::first_stored;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
+use outboxd_event::jetstream::first_stored;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, time};
 
 pub(super) struct BatchProgress<'a> {
     tx: &'a Transaction<'a>,

@@ -7,16 +7,16 @@ use super::evidence::{Evidence, Findings};
 use super::process::{Attempt, Candidate, Origin};
 use super::route::without_refill_header;
 use super::{ApplyJob, ApplyResult, InboundBatch, continuity};
-use crate::inbound::identity::{InboundEvent, identify};
 use crate::inbox::rules::admission::{self, Admission, Arrival};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
 use crate::inbox::store::waiting::index::{self, RowPosition};
 use crate::inbox::types::Disposition;
-use crate::jetstream::inbound::InboundMessage;
 use crate::schema::meta;
 use crate::sqlite::error::Result;
+use outboxd_event::inbound::identity::{InboundEvent, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 impl ApplyJob<'_> {
     /// Applies the messages in `range` up to the end of the replay. The caller submits any later ones again. An empty

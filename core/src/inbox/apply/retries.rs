@@ -7,8 +7,6 @@ use rusqlite::{Connection, Transaction};
 use super::process::{Attempt, Candidate, Origin};
 use super::route::without_refill_header;
 use super::{ApplyJob, ApplyResult};
-use crate::event::Millis;
-use crate::inbound::identity::{DeadLetterCause, identify};
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::{Handler, HandlerError};
@@ -17,8 +15,10 @@ use crate::inbox::store::messages::StoredMessage;
 use crate::inbox::store::waiting::{self, Entry, WaitingEvent};
 use crate::inbox::store::{position, replay};
 use crate::inbox::types::{Disposition, Wait};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::{DeadLetterCause, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// The result of a waiting event's HTTP delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]

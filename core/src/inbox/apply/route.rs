@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::ApplyJob;
-use crate::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use crate::inbox::handlers::copier;
 use crate::inbox::handlers::{self, Handler};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::given_up;
 use crate::inbox::types::{Disposition, HandlerAction, TableTarget, UnmatchedPolicy};
-use crate::jetstream::first_stored;
-use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::sqlite::error::Result;
+use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use outboxd_event::jetstream::first_stored;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::limits;
 
 /// What becomes of an event.
 pub(super) enum Route {

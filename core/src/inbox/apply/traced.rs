@@ -3,9 +3,9 @@
 use tracing::Level;
 
 use super::ApplyJob;
-use crate::inbound::identity::identify;
 use crate::inbox::types::{Disposition, Wait};
-use crate::jetstream::inbound::InboundMessage;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// The log target whose level decides whether messages are collected.
 pub const LOG_TARGET: &str = "outboxd::inbox";

@@ -10,14 +10,14 @@ use rusqlite::{Connection, Row};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Millis, time};
-use crate::inbound::identity::identify;
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::store::columns;
 use crate::inbox::store::waiting::state::{BLOCKED, WaitCause, events};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::{Millis, time};
 
 const STEP: &str = "read the waiting inbound events";
 

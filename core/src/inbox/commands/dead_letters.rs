@@ -3,8 +3,6 @@
 use rusqlite::Transaction;
 use serde::Serialize;
 
-use crate::event::Millis;
-use crate::inbound::identity::identify;
 use crate::inbox::apply::retries::{self, LetterOutcome, Obstacle};
 use crate::inbox::commands::waiting::RetryState;
 use crate::inbox::handlers::copier::{Copier, Gap};
@@ -14,7 +12,8 @@ use crate::inbox::store::messages::{self, MessageDetails, OVERTAKEN, StoredMessa
 use crate::inbox::store::replay::{self, Replay};
 use crate::inbox::types::Disposition;
 use crate::sqlite::error::{Result, StoreError};
-use crate::text;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::{Millis, text};
 
 /// The result of retrying a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -5,8 +5,6 @@ pub mod preview;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::Millis;
-use crate::inbound::identity::identify;
 use crate::inbox::handlers::inboxes::{Inbox, Inboxes};
 use crate::inbox::rules::digest;
 use crate::inbox::rules::selection::Selection;
@@ -19,6 +17,8 @@ use crate::inbox::types::InboxPosition;
 use crate::outbox::audit;
 use crate::schema::meta::{self, Json, Key};
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::identify;
 use preview::Refusal;
 
 /// A replay whose [preview] has found no reason to refuse it.

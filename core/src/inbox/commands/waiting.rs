@@ -4,7 +4,6 @@
 use rusqlite::{Connection, Transaction};
 use serde::Serialize;
 
-use crate::event::Millis;
 use crate::inbox::apply::retries;
 use crate::inbox::commands::browse::{self, WaitingDetails, WaitingId};
 use crate::inbox::handlers::copier::{Copier, Gap};
@@ -14,6 +13,7 @@ use crate::inbox::store::{given_up, waiting};
 use crate::inbox::types::{Disposition, Wait};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 const STEP: &str = "change a waiting inbound event";
 

@@ -23,9 +23,9 @@ mod tests;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::backoff::doubled;
 use crate::inbox::rules::fingerprint::Fingerprint;
-use crate::limits;
+use outboxd_event::backoff::doubled;
+use outboxd_event::limits;
 use queue::{DeliveryQueue, Group, Suspicion};
 
 /// The number of failures in a row that make an outage, if each of them may have been caused by its event.

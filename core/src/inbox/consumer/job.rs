@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use rusqlite::Transaction;
 
-use crate::event::Millis;
 use crate::inbox::apply::retries::{self, RetryRequest};
 use crate::inbox::apply::{self, ApplyResult, InboundBatch, Obstacles};
 use crate::inbox::handlers::inboxes::Inbox;
@@ -13,6 +12,7 @@ use crate::inbox::store::waiting::summary::{self, PreviousSummary};
 use crate::inbox::store::{replay, waiting};
 use crate::schema::{self, captures};
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
 
 /// The work of one write transaction.
 #[derive(Debug)]

@@ -4,7 +4,7 @@
 //! `STREAM.MSG.GET` returns the block inside a JSON response, where it is harmless. This module parses that block and
 //! reports what is wrong with it, so that the message can become a dead letter.
 
-use crate::jetstream::inbound::InboundHeaders;
+use outboxd_event::jetstream::inbound::InboundHeaders;
 
 /// Parses a header block like the NATS client. Also returns the first problem that the client would reject, if any.
 pub fn parse(block: &[u8]) -> (InboundHeaders, Option<String>) {

@@ -5,14 +5,13 @@ use std::time::Duration;
 use super::rechecks::{RecheckCause, Rechecks};
 use super::search::{Next, Search};
 use super::{ConsumerEnv, ConsumerJob, ConsumerWork, MAX_BACKOFF, Pace};
-use crate::event::Millis;
 use crate::inbox::apply::ApplyResult;
 use crate::inbox::apply::retries::{CompletedDelivery, RetryRequest};
 use crate::inbox::store::waiting::summary::PreviousSummary;
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
-use crate::limits;
 use crate::sqlite::error::StoreError;
 use crate::sqlite::writes::pacer::Pacer;
+use outboxd_event::{Millis, limits};
 
 /// The minimum time between two retries of waiting events, which lets a new batch in between.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

@@ -5,8 +5,8 @@ use super::*;
 use crate::inbox::apply::retries::{DeliveryOutcome, RetryRequest};
 use crate::inbox::store::waiting::summary::WaitingSummary;
 use crate::inbox::types::{Disposition, Wait};
-use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::limits;
 
 const NOW: Millis = 1_790_000_000_000;
 

@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use foldhash::HashMap;
 
-use crate::limits;
+use outboxd_event::limits;
 
 /// An increase of at most this much is never a jump.
 const MIN_JUMP: i64 = 1_000_000;

@@ -9,15 +9,15 @@ use std::sync::Arc;
 
 use rusqlite::Transaction;
 
-use crate::event::Millis;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::Handler;
 use crate::inbox::handlers::enforcement::EnforcementGuard;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::types::{InboxSettings, TableTarget};
-use crate::jetstream::inbound::InboundMessage;
 use crate::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// Creates the handlers of copies.
 pub trait Copier: Debug + Send + Sync {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::copier::Copier;
 use crate::inbox::handlers::{self, Handler, Handlers};
 use crate::inbox::rules::dedupe::dedupe_key;
@@ -15,6 +14,7 @@ use crate::inbox::store::quota::DeadLetterQuota;
 use crate::inbox::store::waiting::index::WaitingIndexCache;
 use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
 use crate::sqlite::error::Result;
+use outboxd_event::inbound::identity::InboundEvent;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {

@@ -10,7 +10,6 @@ mod mismatch;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, with_advice};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
@@ -19,6 +18,7 @@ use crate::sqlite::error::{Step, StoreError, chain};
 use crate::sqlite::event_parameters::{parameter_problem, parameter_value};
 use crate::sqlite::sql_text::tokens;
 pub use mismatch::SqlProblemKind;
+use outboxd_event::inbound::identity::InboundEvent;
 
 /// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -9,10 +9,10 @@
 
 use std::time::Duration;
 
-use crate::event::Millis;
 use crate::inbox::rules::selection::event_time;
-use crate::jetstream::first_stored;
-use crate::jetstream::inbound::InboundMessage;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::first_stored;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// The clocks of the sender and the server may be ahead of the clock that dates the dedupe records. The margin for that
 /// is `retention.processed` divided by this number, which gives one day by default.

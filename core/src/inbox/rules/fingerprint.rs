@@ -4,8 +4,8 @@ use std::fmt;
 
 use twox_hash::XxHash64;
 
-use crate::inbound::identity::{InboundEvent, identify};
-use crate::jetstream::inbound::InboundMessage;
+use outboxd_event::inbound::identity::{InboundEvent, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// The hash of an event's source and id. Its text is stored in the database, so it must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

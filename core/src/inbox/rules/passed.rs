@@ -3,7 +3,7 @@
 //! Dedupe records cover only the events that were applied. An inbox also passes over events: those without a handler,
 //! dead letters, and those before the start of `deliver = "new"`. Such an event returns in one of two ways:
 //!
-//! - Its sender publishes it again, with the [locations](crate::jetstream::first_stored) at which it was stored before.
+//! - Its sender publishes it again, with the [locations](outboxd_event::jetstream::first_stored) at which it was stored before.
 //! - The original message returns, with its sequence and timestamp, because a store or a backup has come back.
 //!
 //! A wrong skip loses an event, so whatever is unknown or forgotten here does not count as passed. If the status of a
@@ -14,11 +14,10 @@ mod history;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Millis, time};
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::first_stored::StreamLocation;
-use crate::limits;
 pub(crate) use history::{ConsumerHistory, is_pause};
+use outboxd_event::jetstream::first_stored::StreamLocation;
+use outboxd_event::{Millis, limits, time};
 
 pub(crate) const NANOS_PER_MILLI: i64 = 1_000_000;
 

@@ -4,14 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::event::envelope::json;
-use crate::event::{Millis, time};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::rules::passed;
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::inbound::InboundMessage;
 use crate::suggestion::shell;
-use crate::text;
+use outboxd_event::envelope::json;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, text, time};
 
 /// An event is selected if it meets every condition that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

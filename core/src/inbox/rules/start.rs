@@ -14,9 +14,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::event::Millis;
 use crate::inbox::rules::passed::{self, Beginning, ConsumerHistory, Passed, PassedRange};
 use crate::inbox::types::{InboxPosition, MessageMarker};
+use outboxd_event::Millis;
 
 /// All that the database has recorded about the progress of a durable consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]

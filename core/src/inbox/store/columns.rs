@@ -1,6 +1,6 @@
 //! How a message is stored in the columns that `inbox_events` and the waiting table share.
 
-use crate::jetstream::inbound::{InboundHeaders, InboundMessage};
+use outboxd_event::jetstream::inbound::{InboundHeaders, InboundMessage};
 
 /// Serializes headers as a JSON object of strings, with an array for a repeated name. Returns `None` if there are none.
 pub(crate) fn headers_json(headers: &InboundHeaders) -> Option<String> {

@@ -2,10 +2,10 @@
 
 use rusqlite::Connection;
 
-use crate::event::time;
 use crate::inbox::rules::dedupe::dedupe_key;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::time;
 
 /// Writes the record with the key `?1` and the time `?2`, unless it exists.
 pub(crate) const INSERT: &str = "INSERT INTO processed_events (event_id, processed_at) VALUES (?1, ?2 || 'Z')

@@ -15,17 +15,17 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Row};
 
-use crate::event::Millis;
 use crate::inbox::rules::admission::Verdict;
 use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{durables, messages, position, waiting};
 use crate::inbox::types::{InboxPosition, InboxSettings};
-use crate::jetstream::inbound::InboundMessage;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 const STEP: &str = "read what the earlier durable consumers of the inbox have done";
 

@@ -5,14 +5,14 @@ use std::collections::{HashMap, HashSet};
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, Row};
 
-use crate::event::Millis;
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{durables, messages};
 use crate::inbox::types::InboxSettings;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 const STEP: &str = "read the dead letters and the discarded events";
 

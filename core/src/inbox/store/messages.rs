@@ -10,15 +10,15 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::{Millis, time};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::store::columns::{headers_json, read_bytes, read_message};
 use crate::inbox::store::waiting;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
 use crate::suggest;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, time};
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.

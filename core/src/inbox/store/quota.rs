@@ -3,11 +3,10 @@
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::event::Millis;
-use crate::jetstream::inbound::InboundMessage;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, limits};
 
 /// How much of a dead letter is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,13 +2,13 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::event::Millis;
 use crate::inbox::store::dedupe_records::own_time;
 use crate::inbox::types::InboxSettings;
 use crate::outbox::rows::timestamp;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 pub(crate) struct RecordSummary {
     /// The number of events for which the inbox has a record.

@@ -14,7 +14,6 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::event::{Millis, time};
 use crate::inbox::rules::admission::SkipReason;
 use crate::inbox::rules::digest;
 use crate::inbox::rules::fingerprint::Fingerprint;
@@ -22,10 +21,10 @@ use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::position;
 use crate::inbox::store::waiting::unreached::{EarlierRows, Unreached};
 use crate::inbox::types::{HandlerAction, InboxPosition, InboxSettings, MessageMarker};
-use crate::jetstream::subject;
 use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, StoreError};
-use crate::text;
+use outboxd_event::jetstream::subject;
+use outboxd_event::{Millis, text, time};
 
 pub const REPLAYS: Family<Json<Replay>> = meta::INBOX_REPLAY.typed();
 pub const INTERRUPTED: Family<Json<Replay>> = meta::INBOX_INTERRUPTED_REPLAY.typed();

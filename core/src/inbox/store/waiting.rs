@@ -18,14 +18,14 @@ pub mod unreached;
 
 use rusqlite::{Connection, Transaction, params};
 
-use crate::event::Millis;
-use crate::inbound::identity::identify;
 use crate::inbox::store::columns;
 use crate::inbox::types::{MAX_RETRY_DELAY, Wait};
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::sql_seq;
+use outboxd_event::Millis;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use state::{AWAITING_DELIVERY, BLOCKED, WaitColumns};
 use summary::RemovedRow;
 use unreached::Unreached;
@@ -167,7 +167,7 @@ fn read_event(row: &rusqlite::Row<'_>) -> rusqlite::Result<WaitingEvent> {
 }
 
 /// Returns the ids of the rows that are ready for HTTP delivery, without the `unreached` ones.
-/// [`crate::limits::INBOX_WAITING`] bounds their number.
+/// [`outboxd_event::limits::INBOX_WAITING`] bounds their number.
 pub(crate) fn awaiting_delivery(conn: &Connection, inbox: &str, unreached: Option<&Unreached>) -> Result<Vec<i64>> {
     const SQL: &str = "SELECT id FROM outboxd_inbox_waiting WHERE inbox = ?1 AND retry_at = ?2
         AND (?3 IS NULL OR stream_seq NOT BETWEEN ?3 AND ?4) ORDER BY id";

@@ -6,9 +6,9 @@ use std::time::Instant;
 use super::{LeaderEffect, LeaderElection, Role, WebhookCommand};
 use crate::leader::jobs::LeaderJob;
 use crate::leader::store::RegisteredWebhooks;
-use crate::limits;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::state_machine::{Assignment, Notice};
+use outboxd_event::limits;
 
 impl LeaderElection {
     /// Starts the webhooks that are not running, or registers again if a reload has overtaken the registration.

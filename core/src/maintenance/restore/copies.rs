@@ -8,13 +8,13 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::event::Seq;
 use crate::maintenance::direct;
 use crate::outbox::generation;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::webhook::store;
+use outboxd_event::Seq;
 
 const STEP: &str = "find what was published after the backup";
 

@@ -12,7 +12,7 @@ use crate::maintenance::direct;
 use crate::outbox::generation;
 use crate::schema::{ddl, meta};
 use crate::sqlite::error::{Result, StoreError};
-use crate::text::{count, count_with};
+use outboxd_event::text::{count, count_with};
 
 const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent with their current state, so \
     receivers miss any earlier state that was still undelivered; a new row may arrive as `updated` instead of \

@@ -18,8 +18,6 @@ use rusqlite::{Connection, Transaction, params_from_iter};
 use super::salvage::{self, COLUMNS, IS_OWED, SalvagedEvent, WIDTH};
 use crate::capture::external::emit;
 use crate::capture::external::restore::{restored, succession};
-use crate::event::{AggregateKey, Seq};
-use crate::limits;
 use crate::outbox::insert::with_savepoint;
 use crate::outbox::{generation, reconcile, rows, versions};
 use crate::schema::{meta, webhooks};
@@ -30,6 +28,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::{store, summary};
+use outboxd_event::{AggregateKey, Seq, limits};
 
 const STEP: &str = "carry over the events of the previous file";
 

@@ -4,12 +4,12 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Row};
 
-use crate::event::{AggregateKey, Seq};
 use crate::outbox::rows;
 use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{AggregateKey, Seq};
 
 /// The columns of [`SalvagedEvent::values`].
 pub(super) const COLUMNS: &str = "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type,

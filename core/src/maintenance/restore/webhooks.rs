@@ -11,16 +11,16 @@ use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::restore::restored::{self, Restored};
-use crate::event::Millis;
 use crate::maintenance::direct;
 use crate::outbox::{generation, reconcile, versions};
 use crate::sqlite::error::{Result, Step, chain};
 use crate::sqlite::statements::CachedStatements;
-use crate::text::{count, count_with};
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
-use crate::{capture, limits, suggest};
+use crate::{capture, suggest};
+use outboxd_event::text::{count, count_with};
+use outboxd_event::{Millis, limits};
 
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.

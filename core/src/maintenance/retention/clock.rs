@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::event::Millis;
+use outboxd_event::Millis;
 
 /// How long a forward jump of the system clock must persist before it makes rows expire.
 const TRUST_PERIOD: Duration = Duration::from_secs(24 * 3_600);

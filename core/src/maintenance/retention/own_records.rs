@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use rusqlite::Connection;
 
-use crate::event::Millis;
 use crate::outbox::rows::timestamp;
 use crate::schema::{self, meta};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 const STEP: &str = "read processed_events";
 

@@ -3,11 +3,10 @@
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::schema;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
-use crate::text::count_with;
+use crate::{schema, suggest};
+use outboxd_event::text::count_with;
 
 /// The inbound events that have not taken effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]

@@ -26,10 +26,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use foldhash::HashMap;
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::jetstream::in_flight::InFlightMap;
-use crate::limits;
 use crate::outbox::lease::LeaseToken;
+use outboxd_event::jetstream::in_flight::InFlightMap;
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 
 /// An event that is held in memory under a lease.
 #[derive(Clone, Debug)]

@@ -2,12 +2,11 @@
 
 use std::ops::Bound;
 
-use crate::event::{AggregateKey, Millis, PendingEvent, Seq};
-use crate::limits;
 use crate::publisher::queues::{
     Admission, AggregateQueue, AggregateQueues, BlockState, Freshness, LeasedEvent, RequestedRow, UNBATCHED_CRASHES,
     pop_due, quarantine_delay,
 };
+use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 
 /// The delay before rereading a row whose queue is waiting for an update to commit.
 const REREAD_DELAY: Millis = 5;

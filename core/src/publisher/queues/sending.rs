@@ -2,11 +2,11 @@
 //!
 //! The `send` module may then merge [`RequestKind::Batchable`] requests of several aggregates into one batch.
 
-use crate::jetstream::types::RequestId;
 use crate::publisher::queues::{
     AggregateKey, AggregateQueue, AggregateQueues, BlockState, InFlightRequest, LeasedEvent, LeasedEvents, LookupState,
     Millis, QUARANTINE_CRASHES, RequestKind, RequestOptions, Seq, pop_due,
 };
+use outboxd_event::jetstream::types::RequestId;
 
 impl AggregateQueue {
     /// Returns whether a row that needs no lookup may be part of an atomic batch.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::*;
-use crate::event::InDoubt;
+use outboxd_event::InDoubt;
 
 const NOW: Millis = 1_000_000;
 

@@ -7,12 +7,12 @@ use rusqlite::{Connection, Row};
 use serde::Serialize;
 
 use super::summary::{COLUMNS, EventSummary};
-use crate::event::{Millis, Seq, time};
 use crate::outbox::lease;
 use crate::outbox::rows::{StoredText, integer};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::{optional_text, text};
+use outboxd_event::{Millis, Seq, time};
 
 /// Identifies an event. It is displayed as what follows the word "event".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

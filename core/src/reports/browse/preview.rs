@@ -4,10 +4,10 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::Seq;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::optional_text;
+use outboxd_event::Seq;
 
 /// The most characters in a preview.
 const MAX_CHARS: usize = 200;

@@ -11,11 +11,11 @@ use serde::Serialize;
 use super::filter::{EventFilter, StatusFilter};
 use super::summary::{COLUMNS, CREATED_AT, EventSummary, SEQ};
 use super::webhook_search::{self, WebhookView};
-use crate::event::Seq;
 use crate::outbox::rows::StoredText;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::Seq;
 
 const STEP: &str = "list the events";
 

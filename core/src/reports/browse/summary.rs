@@ -5,11 +5,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::finishes::ResolvedState;
-use crate::event::Seq;
 use crate::outbox::rows::integer;
 use crate::sqlite::values::{optional_text, text};
 use crate::webhook::event_state::EventStatus;
 use crate::webhook::store::outcomes::DeliveryOutcome;
+use outboxd_event::Seq;
 
 /// Columns of `outbox_events`. Times are UTC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]

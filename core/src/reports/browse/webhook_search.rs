@@ -7,7 +7,6 @@ use rusqlite::{Connection, Row};
 use super::filter::{EventFilter, StatusFilter};
 use super::finishes::Finishes;
 use super::summary::{EVENT_ID, EVENT_TYPE, EventSummary, SEQ};
-use crate::event::Seq;
 use crate::schema::webhooks::SUMMARY_MARKER;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -15,6 +14,7 @@ use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::Seq;
 
 const STEP: &str = "list the events of a webhook";
 

@@ -6,7 +6,6 @@ use serde::Serialize;
 
 use super::finishes::{Finishes, ResolvedState};
 use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
-use crate::event::{Millis, time};
 use crate::outbox::rows::StoredText;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
@@ -15,6 +14,7 @@ use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::is_paused;
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
+use outboxd_event::{Millis, time};
 
 /// The state of an event at one webhook. Times are UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]

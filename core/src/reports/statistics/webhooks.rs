@@ -8,7 +8,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Retries, unsigned};
-use crate::event::{Millis, Seq};
 use crate::outbox::commit_times::age_columns;
 use crate::outbox::rows::timestamp;
 use crate::schema::webhooks::resumes;
@@ -16,6 +15,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::{Millis, Seq};
 
 /// The most consecutive rows that a query reads from a table.
 const SCAN_LIMIT: i64 = 10_000;

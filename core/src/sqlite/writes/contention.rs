@@ -5,9 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::limits;
 use crate::sqlite::writes::WriteTracker;
 use crate::sqlite::writes::pacer::LONG_PAUSE;
+use outboxd_event::limits;
 
 const WINDOW: Duration = WriteTracker::EXTERNAL_WRITER_WINDOW;
 const BURST: Duration = LONG_PAUSE;

@@ -5,8 +5,6 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use rusqlite::Connection;
 
 use super::{DueWork, InspectSettings, Inspector, add_task, insert_count};
-use crate::event::Millis;
-use crate::limits;
 use crate::outbox::generation;
 use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
@@ -14,6 +12,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::tenants::types::{FileState, Task};
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::sweep::{self, SweepCursor};
+use outboxd_event::{Millis, limits};
 
 const STEP: &str = "look for due deliveries";
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Row};
 
-use crate::event::Millis;
 use crate::outbox::checked_stream::CheckedStream;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::Millis;
 
 const STEP: &str = "read the last ack";
 

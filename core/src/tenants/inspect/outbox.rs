@@ -9,13 +9,12 @@ use foldhash::HashSet;
 use rusqlite::{Connection, Row};
 
 use super::{DueWork, InspectSettings, insert_count};
-use crate::event::{Millis, Seq};
-use crate::limits;
 use crate::outbox::generation::OutboxGeneration;
 use crate::outbox::lease::Fenced;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::values::text;
+use outboxd_event::{Millis, Seq, limits};
 
 const STEP: &str = "look for due events";
 

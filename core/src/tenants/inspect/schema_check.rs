@@ -10,12 +10,12 @@ use super::{InspectCache, Inspector, SettledSchema, last_write};
 use crate::capture::declared::Declarations;
 use crate::capture::inline::health::{self, CaptureProblem, SchemaStamp};
 use crate::capture::inline::{declared, sidecar};
-use crate::event::Millis;
 use crate::maintenance::dropped_tables;
 use crate::schema::repair;
 use crate::sqlite::error::{Result, chain};
 use crate::tenants::types::WithStats;
 use crate::{capture, suggest};
+use outboxd_event::Millis;
 
 /// How long a schema must be unchanged before the file is opened to repair it. Opening is a write, which could make the
 /// next step of a migration fail.

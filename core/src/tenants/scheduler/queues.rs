@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::WorkClass;
-use crate::event::Millis;
 use crate::tenants::types::TenantName;
+use outboxd_event::Millis;
 
 /// What a tenant waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,8 +7,8 @@
 use super::queues::Queue;
 use super::tenant::Phase;
 use super::{Scheduler, SchedulerEffect};
-use crate::event::Millis;
 use crate::tenants::types::TenantName;
+use outboxd_event::Millis;
 
 /// The number of files that may be starting at a time, and for how long one counts as starting. Opening a file mostly
 /// takes CPU time, so more of them at once would only need more threads and memory.

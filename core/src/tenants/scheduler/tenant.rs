@@ -9,10 +9,10 @@ use super::queues::{Place, Queue};
 use super::slots::{START_TIME, WorkClass};
 use super::sources::SourceRight;
 use super::{Clocks, CloseOutcome};
-use crate::backoff::doubled_millis;
-use crate::event::Millis;
 use crate::tenants::inspect::COPY_PAUSE;
 use crate::tenants::types::{Condition, FileState, Inspection, Task, WithStats};
+use outboxd_event::Millis;
+use outboxd_event::backoff::doubled_millis;
 
 /// How long an idle file stays open after an operator's request, or if it is busy and another process has it open too.
 ///

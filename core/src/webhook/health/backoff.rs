@@ -1,8 +1,8 @@
 //! Series of failed requests, and the delays that follow them. All times are monotonic.
 
 use super::{Attempt, OUTAGE_THRESHOLD};
-use crate::backoff::doubled_millis;
-use crate::event::Millis;
+use outboxd_event::Millis;
+use outboxd_event::backoff::doubled_millis;
 
 /// How long failures must last before they are reported or start a search.
 const PATIENCE: Millis = 1_000;

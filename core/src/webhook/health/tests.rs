@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::*;
-use crate::rate_limiter::RequestRate;
+use outboxd_event::rate_limiter::RequestRate;
 
 const TIMEOUT: Millis = 15_000;
 

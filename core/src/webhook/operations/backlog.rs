@@ -7,7 +7,6 @@ use serde_json::json;
 
 use super::selection::Selection;
 use super::{audit_verb, dequeue_everywhere, find_webhook, give_up, select_discard, would_discard_everywhere};
-use crate::event::{Millis, Seq};
 use crate::outbox::operations::{self as stream, OperationResult};
 use crate::outbox::{audit, rows, status};
 use crate::sqlite::error::{Result, Step};
@@ -15,6 +14,7 @@ use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::{Millis, Seq};
 
 /// The command under which the audit log records such a discard.
 pub(super) const COMMAND: &str = "discard --pending";

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Row};
 
-use crate::event::{AggregateKey, Millis, Seq};
 use crate::outbox::operations::OperationResult;
 use crate::outbox::replay::is_erased;
 use crate::outbox::rows::{self, StoredText};
@@ -15,6 +14,7 @@ use crate::sqlite::values::text;
 use crate::suggestion::spelling::did_you_mean;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::store::{self, StoredWebhook};
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// Looks up a webhook by name.
 ///

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::event::AggregateKey;
-use crate::jetstream::message::build_message;
-use crate::jetstream::subject::SubjectTemplate;
 use crate::webhook::expression::{check, check_method, check_path};
-use crate::wire::body::BodyFormat;
+use outboxd_event::AggregateKey;
+use outboxd_event::jetstream::message::build_message;
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::wire::body::BodyFormat;
 
 const PAYLOAD: &str = r#"{"event_id":"evt-1", "data":{"total":150,"items":[{"sku":"a"},{"sku":"b"}]}}"#;
 

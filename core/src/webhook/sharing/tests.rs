@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::rate_limiter::RequestRate;
+use outboxd_event::rate_limiter::RequestRate;
 
 type Endpoint = SharedEndpoint<&'static str>;
 

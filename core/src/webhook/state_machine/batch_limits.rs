@@ -2,9 +2,8 @@
 
 use foldhash::HashMap;
 
-use crate::event::Seq;
-use crate::limits;
 use crate::webhook::types::PostResult;
+use outboxd_event::{Seq, limits};
 
 /// After a full batch has succeeded, the ceiling rises by this part of itself.
 const GROWTH_DIVISOR: usize = 16;

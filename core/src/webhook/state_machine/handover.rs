@@ -10,11 +10,10 @@ use std::hash::BuildHasher;
 use foldhash::HashMap;
 
 use super::{Assignment, Phase, Step, WebhookEffect, WebhookStateMachine, reading};
-use crate::event::{AggregateKey, Millis, Seq};
-use crate::limits;
 use crate::webhook::types::WebhookRequest;
 use crate::webhook::window::Delivery;
 use crate::webhook::write::DeliveryUpdate;
+use outboxd_event::{AggregateKey, Millis, Seq, limits};
 
 /// Identifies the request for an event, even if the outbox has been reset and has reused the `seq` and the ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

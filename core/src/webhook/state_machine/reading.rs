@@ -12,8 +12,6 @@ use foldhash::HashSet;
 
 use super::handover::Fingerprint;
 use super::{CONFIRMATION, Phase, RETRY_DELAY, Step, WebhookEffect, WebhookReport, WebhookStateMachine};
-use crate::event::{AggregateKey, Millis};
-use crate::limits;
 use crate::outbox::lease::Fenced;
 use crate::sqlite::error::Result;
 use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, ReadOutput};
@@ -21,6 +19,7 @@ use crate::webhook::sweep::SweepCursor;
 use crate::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{DeliveryUpdate, Unfinished};
+use outboxd_event::{AggregateKey, Millis, limits};
 
 /// More events are read when fewer than this are ready, or fewer than the concurrency or a batch if that is higher.
 const LOW_WATER: usize = 128;

@@ -11,13 +11,13 @@ use foldhash::HashMap;
 use super::batch_limits::BatchLimits;
 use super::handover::Ownership;
 use super::{Notice, Step, WebhookEffect, WebhookInput, WebhookReport, WebhookStateMachine};
-use crate::event::{AggregateKey, Millis, Seq};
-use crate::text::sanitize_reason;
 use crate::webhook::batch;
 use crate::webhook::health::{self, Attempt, Demand, EndpointHealth, MAX_BACKOFF, SLOW_PACE};
 use crate::webhook::types::{Lane, PostResult, RequestKind, ResultClass};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::DeliveryUpdate;
+use outboxd_event::text::sanitize_reason;
+use outboxd_event::{AggregateKey, Millis, Seq};
 
 /// The least delay before an event is sent again after a failure that did not count.
 const UNCOUNTED_RETRY_DELAY: Millis = 200;

@@ -14,11 +14,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::pages::Pages;
-use crate::event::{Millis, Seq};
 use crate::schema::meta::{self, Cache, Key};
 use crate::schema::webhooks;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, Seq};
 
 /// A page with a run for each event still needs no overflow page.
 const PAGE_EVENTS: usize = 128;

@@ -8,7 +8,6 @@
 use rusqlite::{Row, Transaction};
 
 use super::{StoredWebhook, outcomes};
-use crate::event::Seq;
 use crate::outbox::generation::highest_seq;
 use crate::outbox::rows;
 use crate::schema::meta;
@@ -17,6 +16,7 @@ use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
 use crate::webhook::deliveries::{self, Queue};
+use outboxd_event::Seq;
 
 /// The number of pending events that one transaction reads for a webhook.
 const EVENTS_PER_STEP: u32 = 500;

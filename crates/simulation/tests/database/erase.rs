@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
-use outboxd_core::event::AggregateKey;
 use outboxd_core::example::idempotency::{self, StoredResponse};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
@@ -14,6 +13,7 @@ use outboxd_core::sqlite::error::Result;
 use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{operations as webhook_operations, store};
+use outboxd_event::AggregateKey;
 use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
 

@@ -15,9 +15,7 @@ use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::event::{Millis, time};
 use outboxd_core::example::assets;
-use outboxd_core::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_core::inbox::apply::retries::{
     CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver,
 };
@@ -36,13 +34,14 @@ use outboxd_core::inbox::types::{
     HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
     RECHECK_INTERVAL, UnmatchedPolicy,
 };
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::limits;
 use outboxd_core::maintenance;
 use outboxd_core::reports::statistics;
 use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::sqlite::error::{Result, Step};
 use outboxd_core::sqlite::values::sql_seq;
+use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, limits, time};
 
 const BUDGET: Duration = limits::INBOX_TRANSACTION_TIME;
 const NOW: Millis = 1_790_000_000_000;

@@ -4,7 +4,6 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outboxd_core::event::time;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::maintenance::{backup, migrate, uninstall};
@@ -15,6 +14,7 @@ use outboxd_core::schema;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::operations::discard_everywhere;
+use outboxd_event::time;
 use rusqlite::{Connection, Transaction, params};
 
 use crate::own_records::INBOX_HAS_RUN;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use outboxd_core::event::{Millis, time};
 use outboxd_core::maintenance::retention::clock::ProcessTime;
 use outboxd_core::maintenance::retention::{self, RetentionClass, schedule};
+use outboxd_event::{Millis, time};
 use rusqlite::Connection;
 
 use crate::support::new_outbox;

@@ -5,13 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::subject::SubjectTemplate;
-use outboxd_core::jetstream::types::{
-    ConnectionState, DuplicateStatus, ErrorClass, LookupResponse, LookupResult, PublishCompletion, PublishRequest,
-    PublishResult, RequestId, StreamCapabilities,
-};
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Epoch};
 use outboxd_core::outbox::rows;
@@ -19,10 +12,17 @@ use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::rate_limiter::MaxRate;
 use outboxd_core::sqlite::connection::{self, Access};
 use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::wire::body::BodyFormat;
+use outboxd_event::Millis;
+use outboxd_event::backoff::{Backoff, Jitter};
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::jetstream::types::{
+    ConnectionState, DuplicateStatus, ErrorClass, LookupResponse, LookupResult, PublishCompletion, PublishRequest,
+    PublishResult, RequestId, StreamCapabilities,
+};
+use outboxd_event::rate_limiter::MaxRate;
+use outboxd_event::wire::body::BodyFormat;
 use rusqlite::{Connection, Transaction};
 
 use crate::support::{in_transaction, new_outbox};

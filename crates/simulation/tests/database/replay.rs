@@ -1,8 +1,6 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
 use bytes::Bytes;
-use outboxd_core::event::SearchLimit;
-use outboxd_core::event::{Seq, time};
 use outboxd_core::outbox::checked_stream::CheckedStream;
 use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
 use outboxd_core::outbox::lost_events::{self, Loss, LostAck, Remedy};
@@ -13,6 +11,7 @@ use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckSettings
 use outboxd_core::refill::stream::StreamHead;
 use outboxd_core::reports::browse;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_event::{SearchLimit, Seq, time};
 use rusqlite::{Connection, Transaction, params};
 
 use crate::support::{ids, in_transaction, new_outbox};
@@ -71,7 +70,7 @@ impl TestDb {
         self.write(|tx| replay::replay(tx, "ann", &names, manner).unwrap())
     }
 
-    fn pending(&self, seq: Seq) -> Box<outboxd_core::event::PendingEvent> {
+    fn pending(&self, seq: Seq) -> Box<outboxd_event::PendingEvent> {
         match rows::read_rows(&self.conn, &[seq], 1 << 20).unwrap().remove(0) {
             RowLookup::Pending(found) => found.event,
             other => panic!("{other:?}"),

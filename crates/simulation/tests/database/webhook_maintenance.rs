@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use outboxd_core::event::{AggregateKey, Millis, Seq};
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::retention::{self, RetentionClass};
@@ -17,6 +16,7 @@ use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{store, summary};
+use outboxd_event::{AggregateKey, Millis, Seq};
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::event::{AggregateKey, Millis, Seq, time};
 use outboxd_core::outbox::operations::OperationResult;
 use outboxd_core::outbox::{audit, reconcile};
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
@@ -16,6 +15,7 @@ use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::store::outcomes::{Changes, Entry};
 use outboxd_core::webhook::{operations, store, summary};
+use outboxd_event::{AggregateKey, Millis, Seq, time};
 use rusqlite::{Connection, Transaction};
 
 use crate::support::{ids, in_transaction, new_outbox};

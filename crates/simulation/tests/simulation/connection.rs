@@ -7,21 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::ack::{AckStatus as Meaning, AckVerification, MessageComparison, PubAck};
-use outboxd_core::jetstream::ack_validation::AckValidator;
-use outboxd_core::jetstream::error_codes;
-use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::search::StreamSearch;
-use outboxd_core::jetstream::types::RequestId;
-use outboxd_core::jetstream::types::{
-    ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
-};
-use outboxd_core::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
-use outboxd_core::limits;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::reconcile::Reconciliation;
 use outboxd_core::publisher::state_machine::PublisherInput;
+use outboxd_event::jetstream::ack::{AckStatus as Meaning, AckVerification, MessageComparison, PubAck};
+use outboxd_event::jetstream::ack_validation::AckValidator;
+use outboxd_event::jetstream::error_codes;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::search::StreamSearch;
+use outboxd_event::jetstream::types::RequestId;
+use outboxd_event::jetstream::types::{
+    ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
+};
+use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
+use outboxd_event::{Millis, limits};
 
 use super::daemon::Daemon;
 use super::database::SOURCE;

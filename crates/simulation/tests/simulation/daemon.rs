@@ -6,9 +6,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::backoff::{Backoff, Jitter};
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::subject::SubjectTemplate;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::{self, LeadershipClaim};
@@ -23,7 +20,10 @@ use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::wire::body::BodyFormat;
+use outboxd_event::Millis;
+use outboxd_event::backoff::{Backoff, Jitter};
+use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_event::wire::body::BodyFormat;
 
 use super::connection::SimConnection;
 use super::database::SOURCE;

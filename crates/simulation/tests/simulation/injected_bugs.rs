@@ -6,16 +6,16 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use outboxd_core::event::{Millis, Seq};
-use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
-use outboxd_core::jetstream::types::{LookupRequest, LookupResult};
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::LeadershipClaim;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{Fenced, RecordRequest};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::Result;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
+use outboxd_event::jetstream::types::{LookupRequest, LookupResult};
+use outboxd_event::{Millis, Seq};
 use rusqlite::Transaction;
 use rusqlite::config::DbConfig;
 

@@ -3,9 +3,9 @@
 #[cfg(test)]
 mod tests;
 
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::message::WireMessage;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::message::WireMessage;
 
 /// What the protocol adds to a published message: the command, the reply subject and the fixed headers.
 const FRAMING_BYTES: usize = 120;

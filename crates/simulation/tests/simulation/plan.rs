@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use outboxd_core::event::Millis;
-use outboxd_core::rate_limiter::MaxRate;
+use outboxd_event::Millis;
+use outboxd_event::rate_limiter::MaxRate;
 
 use super::faults::Fault;
 use super::link::Link;

@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use outboxd_core::event::Millis;
-use outboxd_core::limits;
+use outboxd_event::{Millis, limits};
 
 use super::faults::ActiveFault;
 use super::plan::{PlannedCommit, PlannedEvent, RateSettings};

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outboxd_core::event::{Millis, time};
-use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::types::{LookupRequest, RequestId};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::outbox::{operations, pause, versions};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::webhook::operations::discard_everywhere;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::types::{LookupRequest, RequestId};
+use outboxd_event::{Millis, time};
 
 use super::daemon::{Configuration, Daemon, ReaderJob, WriterJob};
 use super::database::Database;
@@ -124,7 +124,7 @@ pub(crate) enum SimEvent {
         connection: u64,
         id: u64,
         seq: u64,
-        duplicate: outboxd_core::jetstream::types::DuplicateStatus,
+        duplicate: outboxd_event::jetstream::types::DuplicateStatus,
     },
     Search {
         daemon: usize,

@@ -14,12 +14,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::head::MessageHead;
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::stored_event::{StoredEvent, StoredEventPage};
-use outboxd_core::jetstream::subject::matches;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::head::MessageHead;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::stored_event::{StoredEvent, StoredEventPage};
+use outboxd_event::jetstream::subject::matches;
 
 /// A stored message.
 #[derive(Clone, Debug)]

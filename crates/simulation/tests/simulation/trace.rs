@@ -1,12 +1,12 @@
 //! Formats the publisher's inputs and effects compactly for the trace.
 
-use outboxd_core::event::Seq;
-use outboxd_core::jetstream::types::{LookupRequest, PublishCompletion, PublishRequest};
 use outboxd_core::outbox::lease::RowUpdate;
 use outboxd_core::outbox::lease::{Fenced, LeaseGrant, RecordRequest, format_ranges};
 use outboxd_core::outbox::rows::{PendingRow, RowLookup};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_core::sqlite::error::Result;
+use outboxd_event::Seq;
+use outboxd_event::jetstream::types::{LookupRequest, PublishCompletion, PublishRequest};
 
 fn format_seqs<'a>(found: impl IntoIterator<Item = &'a PendingRow>) -> String {
     format_ranges(&found.into_iter().map(|found| found.event.seq).collect::<Vec<Seq>>())

@@ -6,7 +6,6 @@ use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
-use outboxd_core::event::{Millis, time};
 use outboxd_core::inbox::commands::replay::preview::{
     Forecast, HandlerForecast, LostPeriod, ReplayPlan, SideEffect, SourceForecast,
 };
@@ -14,6 +13,7 @@ use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
 use outboxd_core::suggest;
 use outboxd_core::suggestion::shell;
+use outboxd_event::{Millis, time};
 
 #[derive(Serialize)]
 pub(super) struct ReplayReport {

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::nats::consume::plan::ConsumerConfig;
-use outboxd_core::jetstream::error_codes::ApiError;
+use outboxd_event::jetstream::error_codes::ApiError;
 
 /// The metadata key that records the `max_ack_pending` requested by outboxd. If the consumer has another value, that
 /// value is a limit.

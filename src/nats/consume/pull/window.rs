@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use outboxd_core::link::{LinkWindow, TARGET_DELAY, Transfer};
+use outboxd_event::link::{LinkWindow, TARGET_DELAY, Transfer};
 
 /// About what a delivery adds to the stored message. Most of it is the reply subject.
 const DELIVERY_OVERHEAD: usize = 100;

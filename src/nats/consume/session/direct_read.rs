@@ -16,7 +16,7 @@ use crate::nats::consume::plan::ConsumerInfo;
 use crate::nats::read::StreamReader;
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::{Delivery, DeliveryReceipt};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 
 /// A batch is committed after this time even if it is not full, because each of its messages takes a round trip.
 const BATCH_TIME: Duration = Duration::from_secs(1);

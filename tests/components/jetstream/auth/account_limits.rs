@@ -3,7 +3,7 @@
 use super::{Operator, UNLIMITED};
 use crate::jetstream::{TIMEOUT, TestBroker, message, rejection, stored};
 use outboxd::ports::Message;
-use outboxd_core::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_lab::wait;
 
 /// Sends messages as the relay does, retrying after each lost connection until there is a definite result.

@@ -6,7 +6,7 @@ use super::domain;
 use crate::jetstream::{TIMEOUT, TestBroker, TestServer, lookup_request, message, stored};
 use outboxd::nats::PublishSettings;
 use outboxd::ports::{LookupResult, Message};
-use outboxd_core::jetstream::types::{DuplicateStatus, PublishResult};
+use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_lab::server::unused_port;
 use outboxd_lab::wait;
 

@@ -10,7 +10,6 @@ use super::report::RejectedRow;
 use super::scan::{self, Emitted, PlacedRow};
 use super::store::{self, IntakeOutcome, READ, Remembered, WRITE};
 use crate::capture::external::log::emit_table::EmitRow;
-use crate::event::Millis;
 use crate::outbox::commit_times;
 use crate::outbox::insert::{self, InsertResult};
 use crate::outbox::repeats::Repeats;
@@ -18,6 +17,7 @@ use crate::outbox::replay::is_erased;
 use crate::outbox::versions::Allocator;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 const REUSED_ID: &str = "a different event has had this event_id, or the row was changed after it had been read";
 

@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
 use crate::capture::external::log::emit_table::{EmitTable, STEP};
-use crate::event::AggregateKey;
 use crate::outbox::rows;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::AggregateKey;
 
 /// The most rejected rows that are described.
 const LISTED: i64 = 5;

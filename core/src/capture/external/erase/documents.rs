@@ -9,12 +9,12 @@ use crate::capture::external::query::read_set::Read;
 use crate::capture::external::query::record::{QueryRecord, Search};
 use crate::capture::external::restore::returned::tombstone::stored_hash;
 use crate::capture::external::store::{READ, State, read_sets};
-use crate::event::AggregateKey;
 use crate::outbox::versions;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
+use outboxd_event::AggregateKey;
 
 /// The documents whose events may contain data from the rows that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -16,7 +16,6 @@ use crate::capture::external::log::row::Row;
 use crate::capture::external::log::{self, Continuity, FIRST_VALUE, STEP, layout};
 use crate::capture::external::restore::returned::tombstone::stored_hash;
 use crate::capture::external::store::{READ, State};
-use crate::event::AggregateKey;
 use crate::outbox::replay::is_erased;
 use crate::schema::{self, SchemaLayout};
 use crate::sqlite::error::{Result, Step, StoreError};
@@ -26,6 +25,7 @@ use crate::sqlite::separate_wal;
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::lossy;
+use outboxd_event::AggregateKey;
 
 /// What an external capture holds about the aggregates that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

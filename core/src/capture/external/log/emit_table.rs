@@ -9,7 +9,6 @@ use super::row;
 use super::triggers::PREFIX;
 use crate::capture::common::spec::contains;
 use crate::capture::external::log::TABLE as LOG;
-use crate::event::AggregateKey;
 use crate::schema::{self, emit_table::NAME};
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
@@ -17,6 +16,7 @@ use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::table_info::TableInfo;
 use crate::sqlite::values::as_text;
 use crate::suggest;
+use outboxd_event::AggregateKey;
 
 pub(crate) const STEP: &str = "read the table outboxd_emit";
 

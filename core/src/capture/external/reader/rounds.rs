@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::backoff::doubled;
+use outboxd_event::backoff::doubled;
 
 /// The time from a write to the round that it causes, and the shortest time between two rounds.
 const DELAY: Duration = Duration::from_secs(10);

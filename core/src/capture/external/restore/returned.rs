@@ -14,10 +14,10 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::store::{self, CapturedFile, READ};
-use crate::event::AggregateKey;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::AggregateKey;
 use tombstone::{RowStatus, Tombstone};
 
 /// The most rows that are listed.

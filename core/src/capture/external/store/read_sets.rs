@@ -15,7 +15,7 @@ use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::transfer;
 use crate::sqlite::values::lossy;
-use crate::text::count_with;
+use outboxd_event::text::count_with;
 
 /// A value that sorts before every key. An entry of the backlog has this value as its `document` until the entry's
 /// first document has been evaluated.

@@ -3,9 +3,9 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::event::Millis;
 use crate::schema::meta::{self, Cache, Family};
 use crate::sqlite::error::Result;
+use outboxd_event::Millis;
 
 pub const VERIFIED: Family<Cache<Verified>> = meta::CAPTURE_VERIFIED.typed();
 

@@ -6,11 +6,11 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::event::Millis;
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_text::{literal, quote};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 /// A table that missed changes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,7 +19,6 @@ use crate::capture::common::plan::Image;
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::Observer;
 use crate::capture::inline::record::recorded;
-use crate::event::Seq;
 use crate::outbox::{generation, origin};
 use crate::schema;
 use crate::sqlite::connection::{parent_dir, sidecar};
@@ -27,6 +26,7 @@ use crate::sqlite::error::{Result, Step, StoreError, chain};
 use crate::sqlite::lock_file;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
+use outboxd_event::Seq;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 

@@ -25,7 +25,6 @@ use super::installed::InstalledTriggers;
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::table::{self, split_rejection};
 use crate::capture::inline::record::recorded;
-use crate::event::Seq;
 use crate::outbox::generation;
 use crate::schema;
 use crate::sqlite::connection::{self, Synchronous};
@@ -36,6 +35,7 @@ use crate::sqlite::values::as_text;
 use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::sqlite::writes::yielder::Yielder;
 use baseline::{BaselineClaim, BaselineHeader, SavedCapture};
+use outboxd_event::Seq;
 use rows::Members;
 
 const STEP: &str = "write events for the rows that changed";

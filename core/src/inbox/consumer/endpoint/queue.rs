@@ -5,9 +5,9 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use crate::backoff::doubled;
 use crate::inbox::types::MAX_RETRY_DELAY;
-use crate::limits;
+use outboxd_event::backoff::doubled;
+use outboxd_event::limits;
 
 /// A part of the queue from which the next event can be taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

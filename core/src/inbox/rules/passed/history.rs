@@ -7,10 +7,9 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::{ACK_SLACK, PassedStatus, millis};
-use crate::event::Millis;
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::first_stored::StreamLocation;
-use crate::limits;
+use outboxd_event::jetstream::first_stored::StreamLocation;
+use outboxd_event::{Millis, limits};
 
 /// The shortest time in which a server can restart. It is also the tolerance for the recorded time of an ack, which
 /// is an estimate of the server's clock and can be up to this much earlier than the timestamp of its message.

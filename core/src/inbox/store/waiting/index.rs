@@ -8,11 +8,11 @@ use rusqlite::{Connection, Row};
 
 use super::DISPLACED_LANE;
 use super::unreached::Unreached;
-use crate::event::Millis;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::columns;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::Millis;
 
 const STEP: &str = "read the waiting inbound events";
 

@@ -12,8 +12,8 @@ use rusqlite::Row;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::event::Millis;
 use crate::inbox::types::Wait;
+use outboxd_event::Millis;
 
 pub(super) const AWAITING_DELIVERY: Millis = -1;
 pub(crate) const BLOCKED: Millis = Millis::MAX;

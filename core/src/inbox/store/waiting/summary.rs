@@ -12,10 +12,9 @@ use rusqlite::{Connection, Row};
 
 use super::state::{AWAITING_DELIVERY, BLOCKED};
 use super::unreached::EarlierRows;
-use crate::event::Millis;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{Millis, limits};
 
 const STEP: &str = "count the waiting inbound events";
 

@@ -1,6 +1,6 @@
 use super::*;
-use crate::event::time::format_stored;
 use crate::schema;
+use outboxd_event::time::format_stored;
 
 const START: Millis = 1_800_000_000_000;
 const HOUR: Millis = 3_600_000;

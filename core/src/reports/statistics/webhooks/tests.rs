@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::event::{AggregateKey, time};
 use crate::maintenance;
 use crate::reports::statistics;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::settings::WebhookSettings;
+use outboxd_event::{AggregateKey, time};
 
 const NOW: Millis = 1_800_000_000_000;
 
@@ -146,7 +146,7 @@ fn retries_are_lasting_only_after_a_long_wait_or_several_attempts() {
     };
     let last_error = "error of 4".to_owned();
     // The webhook has accepted event 3, and does not take event 5.
-    let oldest_created_at = Some(crate::event::time::rfc3339(NOW - 9_000));
+    let oldest_created_at = Some(outboxd_event::time::rfc3339(NOW - 9_000));
     let brief =
         Retries { events: 2, oldest_created_at, blocked_aggregates: 1, lasting: false, last_error, since_accepted: 1 };
     assert_eq!(retries(1, 5), brief);

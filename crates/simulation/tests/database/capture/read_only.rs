@@ -6,7 +6,7 @@ use outboxd_core::capture::external::admin::report;
 use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
 use outboxd_core::capture::external::reader::Next;
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::event::AggregateKey;
+use outboxd_event::AggregateKey;
 use rusqlite::functions::FunctionFlags;
 use serde_json::json;
 

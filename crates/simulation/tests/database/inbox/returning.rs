@@ -3,7 +3,7 @@
 use super::*;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_core::jetstream::first_stored::{self, StreamLocation};
+use outboxd_event::jetstream::first_stored::{self, StreamLocation};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;

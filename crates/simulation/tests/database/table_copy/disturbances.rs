@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::inbound::identity::identify;
+use outboxd_event::inbound::identity::identify;
 use rusqlite::ErrorCode;
 
 use super::deployment::{CopyBackup, Deployment, SourceBackup};

@@ -1,7 +1,7 @@
 //! The `capture` member of events, and events that lack it.
 
 use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use serde_json::{Value, json};
 
 use super::generator::Generator;

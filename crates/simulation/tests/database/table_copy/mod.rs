@@ -21,7 +21,6 @@ use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, session};
 use outboxd_core::inbox::commands;
 use outboxd_core::inbox::commands::browse::WaitingId;
@@ -32,12 +31,13 @@ use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::limits::INBOX_TRANSACTION_TIME;
 use outboxd_core::schema;
 use outboxd_core::schema::captures;
 use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_core::sqlite::error::Result;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::limits::INBOX_TRANSACTION_TIME;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::kinds::real_time;

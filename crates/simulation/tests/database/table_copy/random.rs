@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::inbound::identity::identify;
-use outboxd_core::jetstream::inbound::InboundMessage;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use rusqlite::ErrorCode;
 
 use super::generator::Generator;

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::event::Millis;
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Fenced};
 use outboxd_core::webhook::request::RequestBuilder;
@@ -13,6 +12,7 @@ use outboxd_core::webhook::state_machine::{
 };
 use outboxd_core::webhook::store;
 use outboxd_core::webhook::types::PostResult;
+use outboxd_event::Millis;
 use rusqlite::Transaction;
 
 use super::{TenantFile, events};

@@ -3,8 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::event::time;
-use outboxd_core::limits::TENANT_BACKLOG;
 use outboxd_core::outbox::{pause, reconcile};
 use outboxd_core::schema::ddl;
 use outboxd_core::sqlite::claim::FileClaim;
@@ -13,6 +11,8 @@ use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{Inspection, Task};
 use outboxd_core::webhook::store;
+use outboxd_event::limits::TENANT_BACKLOG;
+use outboxd_event::time;
 use rusqlite::Connection;
 
 use super::{HOUR, TenantFile, events, ready};

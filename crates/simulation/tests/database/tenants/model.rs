@@ -5,7 +5,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::event::{Millis, time};
 use outboxd_core::outbox::generation::OutboxGeneration;
 use outboxd_core::outbox::lease::{self, Fenced};
 use outboxd_core::outbox::rows;
@@ -16,6 +15,7 @@ use outboxd_core::tenants::types::{Task, WithStats};
 use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::{PostResult, Prepared, WebhookRequest};
 use outboxd_core::webhook::{operations, store};
+use outboxd_event::{Millis, time};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::{Connection, Transaction};

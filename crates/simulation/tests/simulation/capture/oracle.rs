@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::custom_events;
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 use rusqlite::Connection;
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! Scripted runs, which measure how well the publisher uses its link.
 
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 use super::super::faults::ActiveFault;
 use super::super::plan::{PlannedCommit, PlannedEvent, RateSettings, SeedPlan};

@@ -6,15 +6,15 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::event::Millis;
-use outboxd_core::jetstream::error_codes;
-use outboxd_core::jetstream::message::WireMessage;
-use outboxd_core::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
-use outboxd_core::jetstream::types::{
+use outboxd_core::publisher::state_machine::PublisherInput;
+use outboxd_event::Millis;
+use outboxd_event::jetstream::error_codes;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::jetstream::search::{MessageLocation, SearchIndex, SearchStep, StreamSearch};
+use outboxd_event::jetstream::types::{
     ConnectionState, DuplicateStatus, LookupError, LookupRequest, LookupResponse, LookupResult, PublishCompletion,
     PublishRequest, PublishResult, RequestId, StreamCapabilities,
 };
-use outboxd_core::publisher::state_machine::PublisherInput;
 
 use super::injected_bugs::InjectedBug;
 use super::plan::EffectKind;

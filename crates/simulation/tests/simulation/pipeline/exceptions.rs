@@ -15,7 +15,7 @@
 //! | `BeforeBeginning` | yes | | | yes | |
 //! | `ForgottenHistory` | yes | | | | |
 
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 use super::faults::MIN_DOWNTIME;
 use super::history::{Event, EventCopy};

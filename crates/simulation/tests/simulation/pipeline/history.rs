@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 use super::exceptions::Exception;
 use super::server::Stream;

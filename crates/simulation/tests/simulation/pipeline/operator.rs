@@ -1,7 +1,6 @@
 //! The operator's commands at the receiver, which mirror `src/control/operate`, and the receiver's retention.
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::commands::browse::{self, WaitingFilter, WaitingRow};
 use outboxd_core::inbox::commands::waiting::RetryState;
 use outboxd_core::inbox::commands::{dead_letters, waiting};
@@ -11,6 +10,7 @@ use outboxd_core::inbox::store::messages::{self, MessageSummary};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::outbox::audit;
 use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_event::Millis;
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! The settings, the events and the faults that a seed generates.
 
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::types::UnmatchedPolicy;
+use outboxd_event::Millis;
 
 use super::super::rng::Rng;
 use super::faults::Fault;

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::event::Millis;
 use outboxd_core::inbox::apply::{InboundBatch, session};
 use outboxd_core::inbox::consumer::{
     ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, ConsumerWork,
@@ -20,6 +19,7 @@ use outboxd_core::inbox::store::{position, replay};
 use outboxd_core::inbox::types::{
     Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy,
 };
+use outboxd_event::Millis;
 
 use super::super::daemon::{disk_full, millis};
 use super::super::database::Database;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use outboxd_core::event::Millis;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::{self, LeadershipClaim};
@@ -13,6 +12,7 @@ use outboxd_core::publisher::jobs::RecordResultsJob;
 use outboxd_core::publisher::settings::Partitioning;
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::sqlite::error::Step;
+use outboxd_event::Millis;
 use rusqlite::Connection;
 
 use super::super::daemon::Configuration;

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outboxd_core::event::{Millis, time};
-use outboxd_core::jetstream::inbound::InboundMessage;
-use outboxd_core::jetstream::message::WireMessage;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::message::WireMessage;
+use outboxd_event::{Millis, time};
 
 use super::simulator::Owner;
 

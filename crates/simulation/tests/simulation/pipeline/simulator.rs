@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 use super::super::database::Database;
 use super::super::rng::Rng;

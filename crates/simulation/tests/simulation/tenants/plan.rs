@@ -1,6 +1,6 @@
 //! The settings and the steps of one seed.
 
-use outboxd_core::event::Millis;
+use outboxd_event::Millis;
 
 use super::super::rng::Rng;
 

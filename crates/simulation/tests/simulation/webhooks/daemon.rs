@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::event::Millis;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput, WebhookCommand};
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store;
@@ -14,6 +13,7 @@ use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::schema::webhooks;
 use outboxd_core::webhook::state_machine::WebhookInput;
 use outboxd_core::webhook::write::WriteJob;
+use outboxd_event::Millis;
 use rusqlite::Connection;
 
 use super::super::daemon::{Configuration as StreamConfiguration, disk_full, millis};

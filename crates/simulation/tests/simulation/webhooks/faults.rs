@@ -1,6 +1,6 @@
 //! The faults that can be injected, including the commands of operators and the application's changes to its events.
 
-use outboxd_core::event::{Millis, Seq};
+use outboxd_event::{Millis, Seq};
 
 use super::super::rng::Rng;
 use super::injected_bugs::InjectedBug;

@@ -5,8 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::event::{Millis, Seq};
-use outboxd_core::limits;
 use outboxd_core::outbox::lease::Epoch;
 use outboxd_core::outbox::pause;
 use outboxd_core::schema::webhooks::SUMMARY_MARKER;
@@ -16,6 +14,7 @@ use outboxd_core::webhook::store::outcomes::{DeliveryOutcome, Outcomes};
 use outboxd_core::webhook::store::{self, StoredWebhook};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_core::webhook::write::WriteJob;
+use outboxd_event::{Millis, Seq, limits};
 use rusqlite::{Connection, OptionalExtension};
 
 use super::super::database::SOURCE;

@@ -5,12 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::event::{Millis, Seq};
-use outboxd_core::limits;
-use outboxd_core::rate_limiter::RequestRate;
 use outboxd_core::webhook::batch::BatchFormat;
 use outboxd_core::webhook::route::Method;
 use outboxd_core::webhook::settings::{MethodStatuses, WebhookSettings};
+use outboxd_event::rate_limiter::RequestRate;
+use outboxd_event::{Millis, Seq, limits};
 
 use super::super::rng::Rng;
 use super::faults::Fault;

@@ -1,7 +1,6 @@
 //! A backlog of which an endpoint refuses long runs, and the time within which the other events must be sent (W7).
 
-use outboxd_core::event::{Millis, Seq};
-use outboxd_core::limits;
+use outboxd_event::{Millis, Seq, limits};
 
 use super::super::rng::Rng;
 use super::oracle::{Invariant, ensure};

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use outboxd_core::event::{Millis, Seq};
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::schema::webhooks;
 use outboxd_core::sqlite::error::Result;
@@ -12,6 +11,7 @@ use outboxd_core::webhook::read::ReadJob;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::WebhookInput;
 use outboxd_core::webhook::store;
+use outboxd_event::{Millis, Seq};
 use rusqlite::Transaction;
 
 use super::super::database::Database;

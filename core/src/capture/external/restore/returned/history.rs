@@ -9,13 +9,12 @@ use serde_json::value::RawValue;
 use crate::capture::common::plan::Image;
 use crate::capture::external::log::row;
 use crate::capture::external::store::READ;
-use crate::event::AggregateKey;
-use crate::limits;
 use crate::sqlite::error::{Result, Step};
 use crate::sqlite::sql_value::OwnedValue;
 use crate::sqlite::statements::CachedStatements;
 use crate::sqlite::values::text;
-use crate::text::from_hex;
+use outboxd_event::text::from_hex;
+use outboxd_event::{AggregateKey, limits};
 
 /// The states of one row that the outbox still has.
 #[derive(Debug, Default)]

@@ -12,10 +12,10 @@ use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::{self, CapturedFile, READ};
-use crate::event::{AggregateKey, Millis};
 use crate::schema::meta::{self, Family, Json};
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
+use outboxd_event::{AggregateKey, Millis};
 
 pub const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
 

@@ -4,17 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::SourceForecast;
-use crate::event::{Millis, time};
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::admission::Record;
 use crate::inbox::rules::passed;
 use crate::inbox::rules::selection::{Selection, event_time};
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::types::MessageMarker;
-use crate::jetstream::inbound::InboundMessage;
 use crate::sqlite::error::Result;
-use crate::text;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::{Millis, text, time};
 
 /// The number of sources that are named. A service with a file per tenant has thousands.
 const MAX_SOURCES: usize = 20;

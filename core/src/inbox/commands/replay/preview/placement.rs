@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
-use crate::inbound::identity::InboundEvent;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::waiting::index::IndexedRow;
+use outboxd_event::inbound::identity::InboundEvent;
 
 /// Compares the waiting events with the stream.
 #[derive(Debug, Default)]

@@ -2,10 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::event::{Millis, time};
 use crate::sqlite::error::StoreError;
 use crate::suggest;
 use crate::suggestion::Target;
+use outboxd_event::{Millis, time};
 
 /// Why a replay cannot begin. Nothing has been changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

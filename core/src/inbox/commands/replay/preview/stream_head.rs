@@ -1,6 +1,6 @@
 //! The beginning of a stream, which moves while the operator prepares a rebuild.
 
-use crate::event::Millis;
+use outboxd_event::Millis;
 
 /// The time that an operator is given between the dry run and the replay, unless the stream keeps its messages for less
 /// than ten times as long.
