@@ -1,6 +1,6 @@
 //! The exit codes of the commands and the daemon, as documented in `docs/reference/codes.md`.
 
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 use serde::{Deserialize, Serialize};
 
 /// A process exit code.

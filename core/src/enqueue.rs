@@ -13,14 +13,14 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 
-#[cfg(feature = "rusqlite")]
-use crate::outbox::insert::{self, InsertOptions};
-#[cfg(feature = "rusqlite")]
-use crate::outbox::versions;
-#[cfg(feature = "rusqlite")]
-use crate::sqlite::error::StoreError;
 use outboxd_event::envelope::{self, Envelope, NewEvent};
 use outboxd_event::{INSERT, Millis, time};
+#[cfg(feature = "rusqlite")]
+use outboxd_store::outbox::insert::{self, InsertOptions};
+#[cfg(feature = "rusqlite")]
+use outboxd_store::outbox::versions;
+#[cfg(feature = "rusqlite")]
+use outboxd_store::sqlite::error::StoreError;
 
 /// Inserts an event and lets the database assign the aggregate version.
 const INSERT_UNVERSIONED: &str = "INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data,

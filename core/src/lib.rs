@@ -53,24 +53,6 @@ pub mod capture;
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod outbox;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod platform;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod schema;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod sqlite;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod suggestion;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
-pub mod test_support;
 
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
@@ -127,5 +109,5 @@ pub struct InitError(String);
 #[cfg(feature = "rusqlite")]
 pub fn init(database: impl AsRef<std::path::Path>) -> Result<(), InitError> {
     let result = maintenance::init(database.as_ref(), "", false);
-    result.map(drop).map_err(|error| InitError(sqlite::error::chain(&error)))
+    result.map(drop).map_err(|error| InitError(outboxd_store::sqlite::error::chain(&error)))
 }

@@ -7,7 +7,7 @@
 
 // The module is private to its crate.
 #[allow(dead_code)]
-#[path = "../../core/src/sqlite/sql_text.rs"]
+#[path = "../../crates/store/src/sqlite/sql_text.rs"]
 mod sql_text;
 
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::schema::ddl::{TIME_INSERT, TIME_UPDATE};
 use outboxd_event::time;
+use outboxd_store::schema::ddl::{TIME_INSERT, TIME_UPDATE};
 use rusqlite::Connection;
 
 thread_local! {

@@ -39,7 +39,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::path::PathBuf;
 
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// An error of the harness. The message is shown to users of `outboxd demo` and `outboxd bench`.
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::control::protocol::{DashboardAccess, Request};
 use crate::http::{self, Role};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 #[derive(Serialize)]
 pub(super) struct DashboardLink {

@@ -12,7 +12,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, context};
 use outboxd_core::example::assets::{self, Asset, AssetWrite};
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 pub(super) fn dispatch(path: &Path, command: AssetCommand) -> Result<Exit, CliError> {
     match command {

@@ -7,7 +7,7 @@ use crate::cli::context::Context;
 use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::audit::{self, AuditEntry};
+use outboxd_store::outbox::audit::{self, AuditEntry};
 
 #[derive(Serialize)]
 pub(super) struct AuditLog(Vec<AuditEntry>);

@@ -13,8 +13,8 @@ use crate::config::{self, Apply, EffectiveValue, LoadOptions, LoadedConfig, Loca
 use crate::telemetry::humanize::count;
 use outboxd_core::inbox::handlers::sql;
 use outboxd_core::maintenance::{direct, lock};
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::separate_wal;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::separate_wal;
 
 /// The result of `config check`. The exit code is 78 if there are errors.
 #[derive(Serialize)]

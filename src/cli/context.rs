@@ -17,12 +17,12 @@ use crate::control::{socket, starting};
 use crate::daemon::SystemClock;
 use crate::ports::Clock;
 use outboxd_core::dev::DevDirectory;
-use outboxd_core::schema;
-use outboxd_core::sqlite::connection;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggestion::spelling::advise_similar_file;
-use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_event::Millis;
+use outboxd_store::schema;
+use outboxd_store::sqlite::connection;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::suggestion::spelling::advise_similar_file;
+use outboxd_store::suggestion::{Target, Tenants};
 
 /// The configuration of a subcommand, and the sockets on which its daemon may listen.
 ///

@@ -23,12 +23,12 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::maintenance::upgrade;
-use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::connection::{self, ConnectionSettings, Synchronous};
-use outboxd_core::sqlite::error::{Step, StoreError};
-use outboxd_core::sqlite::journal::Journal;
-use outboxd_core::sqlite::wal;
-use outboxd_core::sqlite::writes::yielder::Yielder;
+use outboxd_store::outbox::pause;
+use outboxd_store::sqlite::connection::{self, ConnectionSettings, Synchronous};
+use outboxd_store::sqlite::error::{Step, StoreError};
+use outboxd_store::sqlite::journal::Journal;
+use outboxd_store::sqlite::wal;
+use outboxd_store::sqlite::writes::yielder::Yielder;
 
 const COMMIT: &str = "commit the change";
 

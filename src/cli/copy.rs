@@ -22,9 +22,9 @@ use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
 use outboxd_core::copy::CopyOptions;
-use outboxd_core::sqlite::connection::FileIdentity;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, Tenants};
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Target, Tenants};
 use source::Sources;
 
 #[derive(Debug, Subcommand)]

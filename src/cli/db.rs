@@ -23,8 +23,8 @@ pub(super) use args::DbCommand;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::migrate::MigrateOptions;
-use outboxd_core::schema;
-use outboxd_core::suggestion::Target;
+use outboxd_store::schema;
+use outboxd_store::suggestion::Target;
 
 pub(super) fn dispatch(load: LoadOptions, command: DbCommand) -> Result<Exit, CliError> {
     let existing = || Context::load_any(&load)?.valid();

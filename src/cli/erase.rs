@@ -21,10 +21,10 @@ use crate::nats::erase::Eraser;
 use crate::telemetry::humanize::{abridged, count_with};
 use outboxd_core::erase::{AggregateName, PLACES, empty_wal};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::submit::SubjectRule;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::wal::TruncateResult;
-use outboxd_core::suggest;
+use outboxd_store::outbox::submit::SubjectRule;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::wal::TruncateResult;
+use outboxd_store::suggest;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct EraseArgs {

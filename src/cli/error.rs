@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::exit::Exit;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggestion::spelling::advise_similar_file;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::suggestion::spelling::advise_similar_file;
 
 /// The error of a subcommand, with an exit code and an optional fix.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,8 +7,8 @@ use serde::Serialize;
 
 use crate::cli::CliError;
 use crate::cli::report::{Output, Report};
-use outboxd_core::suggest;
-use outboxd_core::suggestion::spelling::did_you_mean;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 const PAGES: [&str; 2] = [include_str!("../../docs/reference/codes.md"), include_str!("../../docs/troubleshooting.md")];
 

@@ -58,7 +58,7 @@ pub(crate) use error::CliError;
 use tenants::Scope;
 
 use crate::config::LoadOptions;
-use outboxd_core::suggestion::Tenants;
+use outboxd_store::suggestion::Tenants;
 
 /// The heading of the options that every subcommand has.
 const GLOBAL: &str = "Global options";

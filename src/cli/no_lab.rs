@@ -5,7 +5,7 @@ use std::process::ExitStatus;
 
 use crate::cli::args::BenchArgs;
 use crate::cli::{CliError, Exit};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 pub(super) fn demo(_fast: bool, _keep: bool) -> Result<Exit, CliError> {
     Err(not_included("demo"))

@@ -8,7 +8,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
 use crate::control::{ReloadOutcome, ReloadResult};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// Runs `reload`. The daemon replies once the reload has finished, so `--wait` has no effect.
 pub(super) fn reload(context: Result<Context, CliError>) -> Result<ReloadResult, CliError> {

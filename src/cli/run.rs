@@ -12,7 +12,7 @@ use crate::config::{self, LoadOptions, LogFormat};
 use crate::daemon::{self, RunOptions};
 use crate::telemetry::logging;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::suggestion::Tenants;
+use outboxd_store::suggestion::Tenants;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {

@@ -31,9 +31,9 @@ use outboxd_core::capture::inline::health;
 use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::separate_wal;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
 
 /// The refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);

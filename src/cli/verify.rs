@@ -24,12 +24,12 @@ use crate::control::protocol::Request;
 use crate::nats::read::verify::{PublishedEvent, VerifyResult};
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
-use outboxd_core::outbox::subjects;
-use outboxd_core::suggest;
 use outboxd_event::jetstream::message;
 use outboxd_event::jetstream::subject::{SubjectFields, SubjectTemplate};
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::replay::{self, MissingEvent, OutboxRecord, PageRequest};
+use outboxd_store::outbox::subjects;
+use outboxd_store::suggest;
 use streams::Streams;
 
 /// The rows compared at a time, limited because their payloads are held in memory.

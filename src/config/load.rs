@@ -15,10 +15,10 @@ use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, Problems};
 use crate::config::relations;
 use crate::config::tables::{KeyEntry, RepeatedTable, entries};
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_event::fnv1a;
 use outboxd_event::text::{self, DecodeError};
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Target, Tenants};
 
 /// The maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 1 << 20;

@@ -31,7 +31,7 @@ pub use generate::{default_file, schema};
 pub use keys::{Config, Handler, Http, Inbox, Nats, Stream, Webhook};
 pub(crate) use load::{EffectiveValue, is_same_file};
 pub use load::{LoadOptions, LoadedConfig, MAX_FILE_BYTES, load, load_lenient, parse};
-pub use outboxd_core::sqlite::connection::Synchronous;
+pub use outboxd_store::sqlite::connection::Synchronous;
 pub(crate) use overrides::DEFAULT_WEBHOOK;
 pub use problem::{Location, MAX_PROBLEMS, Problem, Problems};
 pub(crate) use reload::KeyChange;

@@ -3,8 +3,8 @@
 use toml::de::{DeTable, DeValue};
 
 use crate::config::keys::{self, KEYS};
-use outboxd_core::suggestion::spelling::nearest;
 use outboxd_event::fnv1a;
+use outboxd_store::suggestion::spelling::nearest;
 
 /// The tables that few other programs have. Names such as `database` and `log` prove nothing.
 const DISTINCTIVE_TABLES: [&str; 7] = ["nats", "relay", "stream", "webhook", "inbox", "retention", "tenants"];

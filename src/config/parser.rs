@@ -17,7 +17,7 @@ use crate::config::paths::{self, PathOrigin, PathResolver};
 use crate::config::problem::{Location, MAX_PROBLEMS, Problem, did_you_mean};
 use crate::config::tables::{RepeatedTable, shorthand};
 use crate::config::value::{Apply, Field, Value, months_warning, quoted};
-use outboxd_core::suggestion::spelling::nearest;
+use outboxd_store::suggestion::spelling::nearest;
 
 pub(super) const DATABASE_PATH: &str = "database.path";
 

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use outboxd_core::suggestion::spelling::nearest;
+use outboxd_store::suggestion::spelling::nearest;
 
 /// The maximum number of problems that one load reports.
 pub const MAX_PROBLEMS: usize = 20;

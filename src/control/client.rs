@@ -17,9 +17,9 @@ use crate::control::protocol::{
 };
 use crate::control::socket::is_trusted_server;
 use crate::platform;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
 use outboxd_event::Millis;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// The outcome of a request to the daemon.
 #[derive(Debug)]

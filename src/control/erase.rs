@@ -24,13 +24,13 @@ use outboxd_core::erase::reassigned::ReassignedRow;
 use outboxd_core::erase::{
     AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered, empty_wal_beside_capture,
 };
-use outboxd_core::outbox::generation;
-use outboxd_core::outbox::submit::SubjectRule;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::orphaned_wal;
-use outboxd_core::sqlite::wal::TruncateResult;
 use outboxd_core::{capture, dev};
 use outboxd_event::Seq;
+use outboxd_store::outbox::generation;
+use outboxd_store::outbox::submit::SubjectRule;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::orphaned_wal;
+use outboxd_store::sqlite::wal::TruncateResult;
 use related::Scope;
 pub(crate) use removed_tenant::erase_removed_tenant;
 pub use report::STREAM;

@@ -18,9 +18,9 @@ use crate::database::current_store::CurrentStore;
 use crate::database::pool::Store;
 use crate::database::writer::{JobKind, Writer};
 use crate::limits;
-use outboxd_core::outbox::submit::SubjectRule;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_event::jetstream::subject::SubjectTemplate;
+use outboxd_store::outbox::submit::SubjectRule;
+use outboxd_store::sqlite::error::StoreError;
 
 /// A permit that counts the bytes of a request body against [`limits::HTTP_BUFFERED_BYTES`] until it is dropped.
 pub(crate) type BytesPermit = OwnedSemaphorePermit;

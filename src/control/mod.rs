@@ -43,11 +43,11 @@ use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus,
 use operate::Outcome;
 use outboxd_core::capture::inline::sidecar;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::outbox::pause;
 use outboxd_core::reports::statistics::DatabaseStats;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggestion::spelling::did_you_mean;
 use outboxd_event::Millis;
+use outboxd_store::outbox::pause;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::suggestion::spelling::did_you_mean;
 use protocol::Request;
 use status::Status;
 

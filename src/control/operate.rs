@@ -24,11 +24,11 @@ use outboxd_core::inbox::commands::replay as inbox_replay;
 use outboxd_core::inbox::commands::replay::preview::Refusal;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::store::replay::ReplayStatus;
-use outboxd_core::outbox::pause;
-use outboxd_core::outbox::replay::{self, ReplaySettings};
-use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_core::webhook::{operations as webhook_operations, store};
 use outboxd_event::Millis;
+use outboxd_store::outbox::pause;
+use outboxd_store::outbox::replay::{self, ReplaySettings};
+use outboxd_store::sqlite::error::{Result, StoreError, chain};
 pub(crate) use outcome::Paused;
 pub(crate) use outcome::{
     BackfillStep, Outcome, OutcomeKind, ReplayCancelled, Resumed, ResyncStep, RowOutcome, RowState, Tally,

@@ -16,10 +16,10 @@ use outboxd_core::capture;
 use outboxd_core::erase::EraseStep;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::replay::ReplayOrder;
-use outboxd_core::outbox::replay::MissingEvent;
-use outboxd_core::suggestion::Target;
 use outboxd_core::webhook::removal::RemovalStep;
 use outboxd_event::Millis;
+use outboxd_store::outbox::replay::MissingEvent;
+use outboxd_store::suggestion::Target;
 
 /// The protocol version. Both sides reject any other.
 pub(crate) const VERSION: u32 = 1;

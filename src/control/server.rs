@@ -22,11 +22,11 @@ use crate::control::webhook_test::{self, TestEvent, TestOutcome, WebhookTester};
 use crate::control::{ControlMsg, Services};
 use crate::exit::Exit;
 use crate::limits;
-use outboxd_core::outbox::rows;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
 use outboxd_event::{Millis, PendingEvent};
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// The delay between attempts to bind. The socket may belong to another daemon on the same database, which may exit.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,8 +15,8 @@ use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::{self, DatabaseStats};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::Result;
 
 /// The maximum age of the cached count of published rows.
 const MAX_CACHE_AGE: Duration = Duration::from_secs(60);

@@ -26,8 +26,8 @@ use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
-use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_event::{Millis, time};
+use outboxd_store::suggestion::{Target, Tenants};
 pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};
 pub(crate) use webhook::WebhookStatus;
 

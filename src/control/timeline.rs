@@ -146,8 +146,8 @@ mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, ParkedAggregate};
 
-    use outboxd_core::outbox::audit::AuditEntry;
     use outboxd_core::reports::browse::EventStatus::{Failed, Pending, Published};
+    use outboxd_store::outbox::audit::AuditEntry;
 
     const NOW: Millis = 1_800_000_000_000;
 

@@ -29,8 +29,8 @@ use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::pause::{self, Pause};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::outbox::pause::{self, Pause};
+use outboxd_store::sqlite::error::StoreError;
 
 /// Where the relay delivers events.
 #[derive(Clone)]
@@ -199,7 +199,7 @@ pub(super) async fn resolve_source(config: &Config, store: &Store) -> Result<Str
     if !config.source.is_empty() {
         return Ok(config.source.clone());
     }
-    let stored = store.read(|conn| outboxd_core::schema::meta::SOURCE.get(conn)).await.map_err(store_failure)?;
+    let stored = store.read(|conn| outboxd_store::schema::meta::SOURCE.get(conn)).await.map_err(store_failure)?;
     stored.filter(|source| !source.is_empty()).ok_or_else(|| {
         fail(
             Exit::Config,

@@ -15,7 +15,7 @@ use crate::daemon::{Daemon, DaemonUser, Environment, RunOptions, run_on_runtimes
 use crate::exit::Exit;
 use crate::signals::{Signal, Signals};
 use crate::telemetry::sd_notify::Notifier;
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// The host's handle to a running daemon.
 ///

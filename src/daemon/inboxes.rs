@@ -15,7 +15,7 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::handlers::sql::{self, HandlerProblem};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.
 pub(super) struct RunningInboxes {

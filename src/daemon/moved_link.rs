@@ -24,11 +24,11 @@ use crate::exit::Exit;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::DatabasePhase;
 use outboxd_core::reports::statistics::{self, Counts};
-use outboxd_core::sqlite::connection::{FileIdentity, sidecar};
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::locks;
-use outboxd_core::suggest;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::connection::{FileIdentity, sidecar};
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::locks;
+use outboxd_store::suggest;
 
 /// The interval between two counts of the old file's events.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -14,8 +14,8 @@ use crate::daemon::supervisor::SettingsUpdate;
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
-use outboxd_core::outbox::pause::{self, Pause};
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::outbox::pause::{self, Pause};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// The delay before retrying after a database error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ mod tests {
     use outboxd_core::maintenance;
     use outboxd_event::Millis;
 
-    use outboxd_core::sqlite::connection::Synchronous;
+    use outboxd_store::sqlite::connection::Synchronous;
 
     struct FrozenClock(Millis);
 

@@ -20,8 +20,8 @@ use crate::control::socket::PreboundSockets;
 use crate::daemon::ResolvedPath;
 use crate::http;
 use crate::platform::{self, PrivateCopy};
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
-use outboxd_core::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::connection::parent_dir;
 
 /// What the daemon retains after dropping root privileges. Empty if it did not switch users.
 #[derive(Default)]

@@ -22,8 +22,8 @@ use outboxd_core::capture::external::admin::query_check::{self, Refusal};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::statistics::WebhookCounts;
-use outboxd_core::sqlite::error::chain;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.
 pub(super) const STOPPING: &str = "the daemon is stopping; the configuration will be read at the next start";

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::ports::{Clock, ConnectionState};
-use outboxd_core::outbox::lease::Epoch;
+use outboxd_store::outbox::lease::Epoch;
 
 /// A connection state that is `Up` only in an epoch in which the database has been compared with the stream.
 pub(super) struct ReportedConnection {

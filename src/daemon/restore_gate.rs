@@ -35,16 +35,16 @@ use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::capture;
 use outboxd_core::capture::external::restore::restored;
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::lease::Epoch;
-use outboxd_core::outbox::reconcile::{LostEvents, Reconciliation};
-use outboxd_core::outbox::subjects;
 use outboxd_core::refill::state_machine::Obstacle;
-use outboxd_core::sqlite::error::{StoreError, chain};
 pub(crate) use outboxd_core::tenants::compared::ComparedMarker;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_event::jetstream::stored_event::StoredEventPage;
 use outboxd_event::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_event::rate_limiter::SharedRateLimiter;
+use outboxd_store::outbox::lease::Epoch;
+use outboxd_store::outbox::reconcile::{LostEvents, Reconciliation};
+use outboxd_store::outbox::subjects;
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::schema::{self, ddl::SchemaObject, repair};
-use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::SettledSchema;
+use outboxd_store::schema::{self, ddl::SchemaObject, repair};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How often the schema version is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -198,7 +198,7 @@ fn sample_other_writers(context: &DatabaseContext) -> OtherWriters {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::schema::ddl::{EMIT_ID, EMIT_VIEW, GUARD_INSERT, INDEXES};
+    use outboxd_store::schema::ddl::{EMIT_ID, EMIT_VIEW, GUARD_INSERT, INDEXES};
 
     /// Returns the first second at which the repair is due. `others` gives the activity of other processes in each
     /// second.

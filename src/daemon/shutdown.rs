@@ -25,7 +25,7 @@ use crate::database::pool::Store;
 use crate::exit::Exit;
 use crate::signals::Signal;
 
-use outboxd_core::sqlite::error::chain;
+use outboxd_store::sqlite::error::chain;
 
 /// The time limit for sending the last HTTP responses.
 const HTTP_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -35,8 +35,8 @@ use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::SharedStatus;
 use crate::{http, limits};
 use outboxd_core::maintenance::lock::SharedLock;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggestion::spelling::advise_similar_file;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::suggestion::spelling::advise_similar_file;
 
 /// The process-wide parts that exist before any database is opened.
 pub(super) struct Startup {
@@ -72,7 +72,7 @@ impl Startup {
             tracing::info!(
                 "a table that matches a pattern publishes every column that is not excluded or recognized as a \
                  secret; check the columns with `{}`",
-                outboxd_core::suggest!(CaptureList)
+                outboxd_store::suggest!(CaptureList)
             );
         }
         let config = environment.user.with_readable_files(&loaded.config);

@@ -15,13 +15,13 @@ use crate::nats::inspector::StreamReadError;
 use crate::nats::read::lost_acks::AckChecker;
 use crate::ports::{Broker, ConnectionState, StreamCapabilities};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, loss_remedy};
-use outboxd_core::outbox::lease::Epoch;
-use outboxd_core::outbox::lost_events::Ack;
 use outboxd_core::refill::jobs::WriteJob;
 use outboxd_core::refill::state_machine::{
     CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind, Obstacle,
 };
 use outboxd_event::time;
+use outboxd_store::outbox::lease::Epoch;
+use outboxd_store::outbox::lost_events::Ack;
 
 /// What the checks of a database have found. A tenant keeps it while its file is closed. Clones share it.
 #[derive(Clone, Default)]

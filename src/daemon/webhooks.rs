@@ -20,12 +20,12 @@ use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedStatus;
 use logged::LoggedEndpoint;
-use outboxd_core::outbox::private_stream;
-use outboxd_core::outbox::stream_history::published_stream;
 use outboxd_core::reports::statistics::WebhookBacklog;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
 use outboxd_core::webhook::store::is_summarizing;
+use outboxd_store::outbox::private_stream;
+use outboxd_store::outbox::stream_history::published_stream;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::suggest;
 
 /// The client of each webhook, by name.
 type Clients = BTreeMap<String, Arc<LoggedEndpoint>>;

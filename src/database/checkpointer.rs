@@ -22,9 +22,9 @@ use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
 use outboxd_core::reports::statistics;
-use outboxd_core::sqlite::error::chain;
-use outboxd_core::sqlite::wal::TruncateResult;
-use outboxd_core::sqlite::wal::idle::{Commits, IdleDetector};
+use outboxd_store::sqlite::error::chain;
+use outboxd_store::sqlite::wal::TruncateResult;
+use outboxd_store::sqlite::wal::idle::{Commits, IdleDetector};
 
 /// Messages handled by the [`Checkpointer`].
 pub(crate) enum CheckpointerMsg {
@@ -167,7 +167,7 @@ impl CheckpointerState {
         {
             // On a full disk the WAL is the only file we can shrink. Recording results then needs no new space.
             let _ = self.context.store.truncate_wal().await;
-            let probe = self.context.writer.write(JobKind::Operate, outboxd_core::schema::probe_write);
+            let probe = self.context.writer.write(JobKind::Operate, outboxd_store::schema::probe_write);
             let _ = tokio::time::timeout(PROBE_TIMEOUT, probe).await;
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use parking_lot::RwLock;
 
 use crate::database::pool::Store;
-use outboxd_core::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// The open store, or the reason why the database is closed. Clones share the same slot.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@
 //! - **Notifications.** The directories are watched rather than the files, because SQLite deletes the WAL when its last
 //!   connection closes, and a watch would end with it.
 //! - **Sweeps.** At startup, after lost notifications and every [`limits::TENANT_SWEEP`], the root is listed and each
-//!   file is compared with its last [`FileStamp`](outboxd_core::sqlite::stamp::FileStamp).
+//!   file is compared with its last [`FileStamp`](outboxd_store::sqlite::stamp::FileStamp).
 //! - **Polling.** Files that cannot be watched are compared with their stamps as often as a small share of a core
 //!   allows, and those that have changed recently more often.
 //!

@@ -11,9 +11,9 @@ use crate::database::DatabaseContext;
 use crate::telemetry::humanize::file_sizes;
 use outboxd_core::capture;
 use outboxd_core::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
-use outboxd_core::sqlite::disk_forecast::{DiskForecast, DiskUsage};
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::disk_forecast::{DiskForecast, DiskUsage};
+use outboxd_store::sqlite::error::StoreError;
 
 /// How often the free disk space is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::database::commit_watcher::data_version;
 use crate::limits;
-use outboxd_core::sqlite::error::{Result, Step};
-use outboxd_core::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::locks::LockInspector;
 
 /// Pages by which the snapshot advances at a time. Syncing many more would delay the application's fsyncs.
 const STEP_PAGES: i32 = 250;

@@ -27,16 +27,16 @@ use crate::database::wal_watcher::WalWatcher;
 use idle::EmptyWal;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::maintenance::upgrade;
-use outboxd_core::sqlite::claim::FileClaim;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
-use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::locks::{self, LockInspector};
-use outboxd_core::sqlite::separate_wal::{self, ExpendableCommits};
-use outboxd_core::sqlite::wal::{self, TruncateResult};
-use outboxd_core::sqlite::writes::WriteTracker;
-use outboxd_core::sqlite::writes::yielder::Yielder;
-use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::held::{ClaimedConnection, HeldFile};
+use outboxd_store::sqlite::claim::FileClaim;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::locks::{self, LockInspector};
+use outboxd_store::sqlite::separate_wal::{self, ExpendableCommits};
+use outboxd_store::sqlite::wal::{self, TruncateResult};
+use outboxd_store::sqlite::writes::WriteTracker;
+use outboxd_store::sqlite::writes::yielder::Yielder;
+use outboxd_store::suggestion::Target;
 use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.

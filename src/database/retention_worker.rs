@@ -19,9 +19,9 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use outboxd_core::maintenance::retention::clock::{ProcessTime, RetentionClock};
 use outboxd_core::maintenance::retention::{self, DeleteResult, RetentionClass, schedule};
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::writes::pacer::Pacer;
 
 /// The retention period of each class of rows, in the order in which they are scanned. Zero keeps rows forever.
 pub(crate) type RetentionPeriods = [(RetentionClass, Duration); 4];

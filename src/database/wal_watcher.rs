@@ -15,8 +15,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::limits;
 use crate::platform::WalNotifier;
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::locks::LockInspector;
 
 #[derive(Debug)]
 pub(super) enum WalWatcher {

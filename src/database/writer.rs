@@ -18,7 +18,7 @@
 //! The writer waits indefinitely for a lock held by another process, and no job fails because of it. When other
 //! processes write, it leaves gaps between its transactions so that they are not starved. It also yields to their open
 //! read transactions, which may be about to write: it waits before it begins, and rolls back and runs the jobs again if
-//! one starts before the commit (see [`Yielder`](outboxd_core::sqlite::writes::yielder::Yielder)).
+//! one starts before the commit (see [`Yielder`](outboxd_store::sqlite::writes::yielder::Yielder)).
 //!
 //! The jobs of inboxes have gaps of their own, the [`InboxGaps`], because their transactions are much longer. Other jobs
 //! pass them meanwhile. Beside an application with deferred transactions, which fail whenever they meet our lock, the
@@ -43,12 +43,12 @@ use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::publisher::jobs::NextWrite;
-use outboxd_core::sqlite::connection::{self, Synchronous};
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::sqlite::locks;
-use outboxd_core::sqlite::writes::WriteTracker;
-use outboxd_core::sqlite::writes::inbox_gaps::InboxGaps;
-use outboxd_core::suggestion::Target;
+use outboxd_store::sqlite::connection::{self, Synchronous};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::locks;
+use outboxd_store::sqlite::writes::WriteTracker;
+use outboxd_store::sqlite::writes::inbox_gaps::InboxGaps;
+use outboxd_store::suggestion::Target;
 
 mod job_kind;
 mod stall;
@@ -451,9 +451,9 @@ mod tests {
     use crate::database::commit_watcher::{self, CommitSource};
     use crate::database::pool::StoreOptions;
     use outboxd_core::maintenance;
-    use outboxd_core::sqlite::wal;
-    use outboxd_core::sqlite::writes::contention::Contention;
-    use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
+    use outboxd_store::sqlite::wal;
+    use outboxd_store::sqlite::writes::contention::Contention;
+    use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
 
     async fn store() -> (tempfile::TempDir, Store) {
         let dir = tempfile::tempdir().unwrap();

@@ -20,12 +20,12 @@ use crate::http::{AppState, json_response};
 use crate::limits;
 use outboxd_core::example::assets::{self, AssetWrite, Precondition};
 use outboxd_core::example::idempotency::{self, StoredResponse};
-use outboxd_core::outbox::insert::InsertOptions;
-use outboxd_core::outbox::submit::Submission;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_event::envelope::{Envelope, NewEvent, name_problem};
 use outboxd_event::headers::OrderedObject;
 use outboxd_event::time;
+use outboxd_store::outbox::insert::InsertOptions;
+use outboxd_store::outbox::submit::Submission;
+use outboxd_store::sqlite::error::StoreError;
 
 /// The asset ID extracted from the request path.
 type AssetPath = Result<Path<String>, PathRejection>;

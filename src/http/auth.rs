@@ -22,7 +22,7 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::routes::{Access, Caller, ListenerPolicy};
 use crate::http::token;
 use crate::telemetry::metrics::RejectReason;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// Rejects unknown `Host` headers to prevent DNS rebinding, and adds the security headers to every response.
 pub(super) async fn check_host(hosts: Arc<[String]>, request: Request, next: Next) -> Response {

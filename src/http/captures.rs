@@ -14,7 +14,7 @@ use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
 use outboxd_core::capture::overview::CaptureOverview;
 use outboxd_core::capture::overviews;
 use outboxd_core::reports::statistics::CaptureStats;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The time limit for counting the rows of tables with an unfinished backfill.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(250);

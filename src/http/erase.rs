@@ -16,8 +16,8 @@ use crate::http::operate::{self, AuditActor, HttpFrontEnd, unprocessable};
 use crate::http::problem::Problem;
 use crate::http::response::{Json, JsonResult};
 use outboxd_core::erase::AggregateName;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::wal::TruncateResult;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::wal::TruncateResult;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -23,10 +23,10 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::{AppState, RouteResult, json_response, ndjson, trace_context};
 use crate::telemetry::metrics::{IngestResult, RejectReason};
 use crate::{http, limits};
-use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
-use outboxd_core::outbox::submit::Submission;
 use outboxd_event::envelope::{self, AcceptedFormats, EnvelopeError, EventDocument, SubmittedEvent, cloudevent};
 use outboxd_event::{headers, time};
+use outboxd_store::outbox::insert::{InsertOptions, InsertResult};
+use outboxd_store::outbox::submit::Submission;
 
 /// How a request carries its events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

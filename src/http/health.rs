@@ -15,7 +15,7 @@ use crate::http::tenants::requested_tenant;
 use crate::http::{AppState, RouteResult, json_response};
 use crate::telemetry::metrics;
 use crate::telemetry::shared_status::DaemonState;
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How long a request waits for the database before reporting it as unavailable.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -29,8 +29,8 @@ use crate::http::problem::{Problem, ProblemDocument};
 use crate::http::response::json_line;
 use crate::telemetry::metrics::IngestResult;
 use crate::{http, limits};
-use outboxd_core::outbox::insert::{InsertOptions, InsertResult};
 use outboxd_event::envelope::{self, SubmittedEvent, json};
+use outboxd_store::outbox::insert::{InsertOptions, InsertResult};
 
 /// Starts ingesting `body` in a task, and returns a response that streams the results.
 pub(super) fn serve(app: &AppState, extras: InsertOptions, body: Body) -> Response {

@@ -20,8 +20,8 @@ use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
 use outboxd_core::inbox::commands::browse::{WaitingGroups, WaitingRow};
 use outboxd_core::inbox::store::messages::MessageSummary;
-use outboxd_core::outbox::audit::AuditEntry;
 use outboxd_core::reports::browse::{EventCounts, EventPayload};
+use outboxd_store::outbox::audit::AuditEntry;
 
 pub(super) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let mut document = handwritten();

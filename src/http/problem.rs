@@ -6,8 +6,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::http::response::json_line;
-use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_event::envelope::EnvelopeError;
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq)]

@@ -19,15 +19,15 @@ use crate::limits;
 use crate::telemetry::recent_log::{self, LogLine};
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::inbox::store::messages::{self, MessageSummary};
-use outboxd_core::outbox::audit::AuditEntry;
-use outboxd_core::outbox::submit::SubjectRule;
 use outboxd_core::reports::browse::{
     self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
     SearchCursor, StatusFilter,
 };
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_event::jetstream::subject::SubjectFields;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_store::outbox::audit::AuditEntry;
+use outboxd_store::outbox::submit::SubjectRule;
+use outboxd_store::sqlite::error::StoreError;
 
 /// The number of rows in a list if the request has no `limit`.
 const DEFAULT_LIMIT: u32 = 100;

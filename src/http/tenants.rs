@@ -20,9 +20,9 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::queries::{query_params, row_limit};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, Tenants};
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Target, Tenants};
 
 /// The query parameters of `GET /v1/tenants`.
 #[derive(Debug, Deserialize)]

@@ -27,8 +27,8 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus, SharedProcessStatus};
 use outboxd_core::maintenance;
 use outboxd_core::reports::statistics::DatabaseStats;
-use outboxd_core::sqlite::connection::Synchronous;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::connection::Synchronous;
+use outboxd_store::sqlite::error::StoreError;
 
 /// How long a request waits for its commit in the test of that timeout. A commit to a busy disk can take over a second.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -25,8 +25,8 @@ use crate::control::socket::OVERFLOW_UID;
 use crate::http::problem::Problem;
 use crate::http::routes::{Caller, Role};
 use crate::limits;
-use outboxd_core::suggest;
 use outboxd_event::text;
+use outboxd_store::suggest;
 
 /// The maximum size of a token file.
 const MAX_FILE_BYTES: u64 = 64 * 1024;

@@ -39,7 +39,7 @@ use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::store::waiting::summary::WaitingSummary;
 use outboxd_core::inbox::store::{durables, position};
-use outboxd_core::sqlite::error::{Result, StoreError, chain};
+use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Describes the effect of too many waiting events, for the log and the status.
 const BACKPRESSURE_NOTE: &str = "nothing more is taken from the stream until half of the waiting events are processed";

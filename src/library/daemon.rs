@@ -12,7 +12,7 @@ use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::exit::Exit;
 use crate::library::inbound::{self, Inbound};
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The same default as in `outboxd run`.
 const DEFAULT_GRACE: Duration = Duration::from_secs(20);

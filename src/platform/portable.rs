@@ -11,8 +11,8 @@ use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{AddressFamily, SocketType};
 
 use super::Credentials;
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
-use outboxd_core::sqlite::locks;
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::locks;
 
 /// Creates a stream socket that child processes do not inherit.
 pub(crate) fn unix_socket() -> io::Result<OwnedFd> {

@@ -23,12 +23,12 @@ use crate::relay::{RelayArgs, RelayMsg, screen};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::trace;
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::lease::{Epoch, Fenced};
-use outboxd_core::outbox::rows::{self, HasEvents};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::Millis;
 use outboxd_event::rate_limiter::{SenderId, SharedRateLimiter};
+use outboxd_store::outbox::lease::{Epoch, Fenced};
+use outboxd_store::outbox::rows::{self, HasEvents};
+use outboxd_store::sqlite::error::Result;
 
 /// A message to a publisher.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use outboxd_core::capture::inline::screen::SecretColumns;
 use outboxd_core::erase::secrets::FlaggedEvents;
-use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::outbox::rows::HasEvents;
-use outboxd_core::sqlite::error::Result;
-use outboxd_core::suggest;
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::rows::HasEvents;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::suggest;
 
 /// Runs a job that reads events on a read-only connection.
 pub(super) async fn read<T: HasEvents + Send + 'static>(

@@ -25,8 +25,8 @@ use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::store::{self, LeadershipClaim};
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::sqlite::error::{Result, chain};
-use outboxd_core::sqlite::lock_file::LeaderLock;
+use outboxd_store::sqlite::error::{Result, chain};
+use outboxd_store::sqlite::lock_file::LeaderLock;
 
 /// A message to the relay supervisor.
 #[derive(Debug)]

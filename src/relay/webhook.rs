@@ -18,14 +18,14 @@ use crate::database::{ActorResult, DatabaseContext};
 use crate::ports::WebhookEndpoint;
 use crate::relay::{RelayArgs, RelayMsg, screen};
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::read::{ReadJob, ReadOutput};
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 mod actors;
 mod reporter;

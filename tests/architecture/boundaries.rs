@@ -145,7 +145,7 @@ fn only_reviewed_modules_access_files() {
     assert_eq!(Source::new("src/cli/x.rs", text).mentions(FILE_ACCESS).len(), 2);
 }
 
-const PLATFORM_MODULES: [&str; 3] = ["core/src/platform", "lab/src/platform", "src/platform"];
+const PLATFORM_MODULES: [&str; 3] = ["crates/store/src/platform", "lab/src/platform", "src/platform"];
 
 /// Conditional compilation, and interfaces that only one of Linux and macOS has. `tools/cross-check` finds those that are
 /// missing here.
@@ -249,7 +249,7 @@ fn assert_no_sql(matches: impl Fn(&str) -> bool, allowed: &[&str], advice: &str)
 #[test]
 fn status_of_an_event_changes_in_one_file() {
     let sets_status = |sql: &str| sql.contains("UPDATE outbox_events") && sql.contains("SET status");
-    assert_no_sql(sets_status, &["core/src/outbox/status.rs"], "add the transition to outbox/status.rs");
+    assert_no_sql(sets_status, &["crates/store/src/outbox/status.rs"], "add the transition to outbox/status.rs");
 }
 
 #[test]
@@ -258,9 +258,9 @@ fn keys_of_outboxd_meta_come_from_their_list() {
     const ALLOWED: &[&str] = &[
         "core/src/capture/inline/triggers.rs",
         "core/src/maintenance/check.rs",
-        "core/src/outbox/commit_times.rs",
-        "core/src/schema/mod.rs",
-        "core/src/schema/portable/migration.rs",
+        "crates/store/src/outbox/commit_times.rs",
+        "crates/store/src/schema/mod.rs",
+        "crates/store/src/schema/portable/migration.rs",
     ];
     let spellings = ["key = '", "key GLOB '", "key IN ('", "(key, value) VALUES ('"];
     let spells_key = |sql: &str| sql.contains("outboxd_meta") && spellings.iter().any(|start| sql.contains(start));

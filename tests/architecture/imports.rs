@@ -26,28 +26,33 @@ const EVENT_LAYERS: Layers = &[
 ];
 
 #[rustfmt::skip]
-const CORE_LAYERS: Layers = &[
+const STORE_LAYERS: Layers = &[
     ("platform", &[]),
     ("suggestion", &[]),
     ("sqlite", &["platform", "suggestion"]),
     ("schema", &["sqlite"]),
-    ("test_support", &["schema", "sqlite"]),
     ("outbox", &["schema", "sqlite"]),
-    ("enqueue", &["outbox", "schema", "sqlite"]),
-    ("capture", &["outbox", "schema", "sqlite", "suggestion"]),
-    ("example", &["outbox", "schema", "sqlite"]),
-    ("inbox", &["example", "outbox", "schema", "sqlite", "suggestion"]),
-    ("webhook", &["outbox", "schema", "sqlite", "suggestion"]),
-    ("publisher", &["outbox", "schema", "sqlite", "webhook"]),
-    ("leader", &["outbox", "publisher", "schema", "sqlite", "webhook"]),
-    ("copy", &["capture", "inbox", "outbox", "schema", "sqlite", "suggestion", "webhook"]),
-    ("erase", &["capture", "copy", "inbox", "outbox", "schema", "sqlite", "webhook"]),
-    ("refill", &["erase", "outbox", "sqlite"]),
-    ("reports", &["capture", "copy", "inbox", "outbox", "schema", "sqlite", "webhook"]),
-    ("maintenance", &["capture", "erase", "inbox", "outbox", "platform", "schema", "sqlite", "webhook"]),
-    ("dev", &["capture", "maintenance", "outbox", "schema", "sqlite", "webhook"]),
-    ("tenants", &["capture", "maintenance", "outbox", "reports", "schema", "sqlite", "suggestion", "webhook"]),
-    ("lib", &["enqueue", "maintenance", "sqlite"]),
+    ("test_support", &["schema", "sqlite"]),
+    ("lib", &[]),
+];
+
+#[rustfmt::skip]
+const CORE_LAYERS: Layers = &[
+    ("enqueue", &[]),
+    ("capture", &[]),
+    ("example", &[]),
+    ("inbox", &["example"]),
+    ("webhook", &[]),
+    ("publisher", &["webhook"]),
+    ("leader", &["publisher", "webhook"]),
+    ("copy", &["capture", "inbox", "webhook"]),
+    ("erase", &["capture", "copy", "inbox", "webhook"]),
+    ("refill", &["erase"]),
+    ("reports", &["capture", "copy", "inbox", "webhook"]),
+    ("maintenance", &["capture", "erase", "inbox", "webhook"]),
+    ("dev", &["capture", "maintenance", "webhook"]),
+    ("tenants", &["capture", "maintenance", "reports", "webhook"]),
+    ("lib", &["enqueue", "maintenance"]),
 ];
 
 #[rustfmt::skip]
@@ -78,6 +83,7 @@ const DAEMON_LAYERS: Layers = &[
 #[rustfmt::skip]
 const LAYERED_CRATES: &[(&str, Layers)] = &[
     ("crates/event/src", EVENT_LAYERS),
+    ("crates/store/src", STORE_LAYERS),
     ("core/src", CORE_LAYERS),
     ("src", DAEMON_LAYERS),
 ];

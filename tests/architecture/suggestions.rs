@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use outboxd::cli::Cli;
-use outboxd_core::suggestion::{Command, Suggestion, Target, Tenants};
+use outboxd_store::suggestion::{Command, Suggestion, Target, Tenants};
 use proc_macro2::{TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::punctuated::Punctuated;
@@ -20,9 +20,9 @@ const GENERAL_TEXT: &[&str] = &[
     "src/config/generate.rs",
     "src/config/keys.rs",
     // Settings and SQL that go into the application's own files.
-    "core/src/schema/frameworks.rs",
-    "core/src/schema/migration_tools.rs",
-    "core/src/schema/portable/migration.rs",
+    "crates/store/src/schema/frameworks.rs",
+    "crates/store/src/schema/migration_tools.rs",
+    "crates/store/src/schema/portable/migration.rs",
     // The error of an application that uses the library.
     "core/src/enqueue.rs",
     // Reasons that are stored with a failed event.

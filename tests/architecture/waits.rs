@@ -21,7 +21,7 @@ const SLEEPS_AS_INPUT: &[(&str, &str)] = &[
     ("tests/process/lifecycle.rs", "signals_within_milliseconds_count_as_one"),
     ("tests/process/reload.rs", "sighup_storm_under_load_loses_no_event"),
     // The length of a fault.
-    ("core/src/sqlite/wal.rs", "waiting_for_a_writer_is_exempt_from_the_timeout"),
+    ("crates/store/src/sqlite/wal.rs", "waiting_for_a_writer_is_exempt_from_the_timeout"),
     ("src/database/commit_watcher.rs", "own_commit_is_reported_after_a_slow_fsync"),
     ("tests/components/actors/fixture.rs", "send"),
     ("tests/process/chaos/faults.rs", "lock_database"),

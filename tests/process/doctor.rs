@@ -438,7 +438,7 @@ fn file_without_outbox_schema_is_identified() {
     std::fs::remove_file(node.database()).expect("remove file");
     drop(rusqlite::Connection::open(node.database()).expect("open database").execute_batch("CREATE TABLE orders (id)"));
     DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db init");
-    let classic = outboxd_core::schema::ddl::CLASSIC_COLUMNS.map(|column| format!("{column} TEXT")).join(", ");
+    let classic = outboxd_store::schema::ddl::CLASSIC_COLUMNS.map(|column| format!("{column} TEXT")).join(", ");
     execute(&node, &format!("CREATE TABLE outbox_events ({classic})"));
     DoctorReport::run(&node).assert_finding("database", "fail", "", "outboxd db migrate --dry-run");
 }

@@ -21,10 +21,10 @@ mod webhooks;
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::schema::{self, ddl};
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::workdir::Workdir;
+use outboxd_store::schema::{self, ddl};
 
 use self::scenario::publish;
 use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};

@@ -1,7 +1,7 @@
 //! Rolling back a failed upgrade. The newer release is simulated by incrementing the schema version.
 
-use outboxd_core::schema::ddl;
 use outboxd_lab::application::{self, EventGenerator};
+use outboxd_store::schema::ddl;
 
 use super::support::{World, assert_delivered, await_published, run_args, s};
 

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::locks::LockInspector;
-use outboxd_core::sqlite::orphaned_wal;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::Receiver;
 use outboxd_lab::tenants::FLAT;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::orphaned_wal;
 use rusqlite::Connection;
 
 use super::support::webhooks::{Site, TIMEOUT};

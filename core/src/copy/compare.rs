@@ -12,14 +12,14 @@ use serde::Serialize;
 use super::row_comparer::{DifferingColumn, RowComparer};
 use super::{SourceDatabase, TableCopy};
 use crate::capture::secrets::values::contains_secret;
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::journal::Journal;
-use crate::sqlite::key_order::{KeyOrder, RowSelection};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::values::lossy;
-use crate::suggest;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::journal::Journal;
+use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::values::lossy;
+use outboxd_store::suggest;
 
 const STEP: &str = "compare a table with its copy";
 

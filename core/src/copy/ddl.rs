@@ -10,13 +10,13 @@ use super::SetupNote;
 use super::TableCopy;
 use super::differences::{self, SchemaDifference};
 use crate::copy::handler::registry::KnownColumns;
-use crate::schema;
-use crate::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::math;
-use crate::sqlite::sql_text::{mentions, quote, tokens};
-use crate::sqlite::statements::message_of;
-use crate::sqlite::table_info::is_builtin_collation;
+use outboxd_store::schema;
+use outboxd_store::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::math;
+use outboxd_store::sqlite::sql_text::{mentions, quote, tokens};
+use outboxd_store::sqlite::statements::message_of;
+use outboxd_store::sqlite::table_info::is_builtin_collation;
 
 const STEP: &str = "create the table of a copy";
 

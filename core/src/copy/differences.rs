@@ -6,9 +6,9 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::copy::handler::registry::KnownColumns;
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
-use crate::sqlite::sql_text::{mentions, normalize};
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
+use outboxd_store::sqlite::sql_text::{mentions, normalize};
 
 /// A difference between a copy's table and its source's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

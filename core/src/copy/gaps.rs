@@ -5,12 +5,12 @@ use rusqlite::Connection;
 use super::TableCopy;
 use super::handler::{Divergence, has_source};
 use crate::capture::count_if_some_have_no_event;
-use crate::outbox::{origin, stream_gaps};
-use crate::schema::meta;
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::outbox::{origin, stream_gaps};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "find what a copy lacks";
 

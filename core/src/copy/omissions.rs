@@ -10,11 +10,11 @@ use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
 use crate::capture;
 use crate::capture::spec::contains;
 use crate::copy::handler::registry::{self, KnownColumns};
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// Something that `copy compare` has not compared, or that a copy does not receive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -8,11 +8,11 @@ use rusqlite::{ErrorCode, Transaction, params_from_iter};
 
 use super::ddl::TableDdl;
 use super::differences::{SchemaDifference, signature, uses};
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{Token, quote, tokens};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::text::count;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::{Token, quote, tokens};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "bring the table of a copy in line";
 const FORMER: &str = "outboxd_former_table";

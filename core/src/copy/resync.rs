@@ -19,13 +19,13 @@ use crate::capture::markers::{self, End, Scan};
 use crate::capture::published::PublishedTable;
 use crate::capture::spec::CaptureSpec;
 use crate::capture::{Captures, Image};
-use crate::outbox::audit;
-use crate::schema::meta::{self, Cache, Family};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::store;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::meta::{self, Cache, Family};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// How far the resync of a table has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,8 +10,8 @@ use super::TableCopy;
 use crate::capture::secrets::SecretRules;
 use crate::capture::secrets::rows::{RowRules, UnsentName};
 use crate::capture::spec::contains;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::table_info;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::table_info;
 
 /// A column whose values differ.
 pub(super) struct DifferingColumn {

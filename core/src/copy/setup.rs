@@ -12,10 +12,10 @@ use crate::capture;
 use crate::capture::spec::contains;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// How a source appears in its events.
 #[derive(Clone, Debug)]

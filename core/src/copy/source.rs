@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use rusqlite::Connection;
 
 use crate::capture::external::application;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::GuestReader;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::GuestReader;
 
 /// The file that has the captured tables.
 #[derive(Clone, Copy, Debug)]

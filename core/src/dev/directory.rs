@@ -11,9 +11,9 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::maintenance::session;
-use crate::sqlite::connection::sidecar;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::lock_file;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::lock_file;
 
 /// The directory of one database. It need not exist.
 #[derive(Clone, Debug)]

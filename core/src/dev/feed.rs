@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Connection, Row};
 
-use crate::outbox::generation::highest_seq;
-use crate::schema::webhooks::{self, SUMMARY_MARKER};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use outboxd_event::Seq;
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::schema::webhooks::{self, SUMMARY_MARKER};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 const STEP: &str = "follow the outbox";
 

@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::capture::{self, CaptureOptions};
 use crate::maintenance::{self, direct, upgrade};
-use crate::outbox::private_stream;
-use crate::outbox::stream_history::published_stream;
-use crate::schema::meta::{self, Cache, Key};
-use crate::schema::{self, SchemaLayout, emit_table};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::orphaned_wal;
 use crate::webhook::store;
 pub use directory::DevDirectory;
+use outboxd_store::outbox::private_stream;
+use outboxd_store::outbox::stream_history::published_stream;
+use outboxd_store::schema::meta::{self, Cache, Key};
+use outboxd_store::schema::{self, SchemaLayout, emit_table};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::orphaned_wal;
 
 /// Where a database has published so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,10 +4,10 @@ use rusqlite::Connection;
 use rusqlite::types::Value;
 
 use super::{EnqueueError, Event, Receipt, to_millis};
-use crate::schema::emit_table::NAME;
-use crate::sqlite::error::Step;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::time;
+use outboxd_store::schema::emit_table::NAME;
+use outboxd_store::sqlite::error::Step;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "insert an event";
 

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
 use crate::inbox::store::columns;
-use crate::outbox::audit;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::outbox::audit;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 pub(super) const VERB: &str = "erase";
 

@@ -7,21 +7,21 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::capture::exclusion::Exclusion;
-use crate::outbox::{lease, reconcile};
-use crate::schema::ddl;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::secure_delete;
-use crate::sqlite::sql_text::literal;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::{lease, reconcile};
+use outboxd_store::schema::ddl;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::secure_delete;
+use outboxd_store::sqlite::sql_text::literal;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "remove excluded columns from events";
 
 /// How long one transaction works. It changes the schema, which every connection then parses again, so it is longer
-/// than the [budget of other series](crate::sqlite::writes::pacer::TIME_BUDGET).
+/// than the [budget of other series](outboxd_store::sqlite::writes::pacer::TIME_BUDGET).
 const TIME_BUDGET: Duration = Duration::from_millis(40);
 
 /// The rows that are read between two looks at the clock.

@@ -12,10 +12,10 @@ use super::type_names::are_same_noun;
 use super::{Aggregates, FIND};
 use crate::capture::external::erase::emitted_rows;
 use crate::capture::{self, Captures};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::AggregateKey;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The aggregates of custom events that have the id of an erased row.
 #[derive(Clone, Debug, Default)]

@@ -7,12 +7,6 @@ use rusqlite::{Connection, Row, Transaction};
 
 use super::places::Eraser;
 use super::{Aggregates, ERASE, FIND};
-use crate::outbox::insert::{self, InsertOptions, InsertResult};
-use crate::outbox::replay;
-use crate::outbox::rows::{self, StoredText};
-use crate::schema::{ddl, webhooks};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::{store, summary};
@@ -20,6 +14,12 @@ use outboxd_event::headers::{ERASED, READ_BACK, VIA};
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{AggregateKey, Seq, envelope};
+use outboxd_store::outbox::insert::{self, InsertOptions, InsertResult};
+use outboxd_store::outbox::replay;
+use outboxd_store::outbox::rows::{self, StoredText};
+use outboxd_store::schema::{ddl, webhooks};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The condition for an outbox row that was reduced.
 macro_rules! is_reduced {

@@ -7,9 +7,9 @@ use rusqlite::Transaction;
 
 use super::columns::{has_columns, without_columns};
 use crate::capture::{HiddenColumns, hidden_columns};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::{secure_delete, triggers};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::{secure_delete, triggers};
 
 const STEP: &str = "remove excluded columns from events";
 

@@ -11,13 +11,13 @@ use super::places::Eraser;
 use super::{Aggregates, ERASE, FIND, Inventory, Undelivered, deletions};
 use crate::copy::handler;
 use crate::inbox::store::{columns, given_up, waiting};
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::AggregateKey;
 use outboxd_event::headers::percent_decode;
 use outboxd_event::inbound::identity::{InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The reason of a deletion that was reduced. The earlier one may have quoted its data.
 const REDUCED: &str = "its data was erased, except for the key";

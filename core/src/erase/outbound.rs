@@ -7,19 +7,19 @@ use rusqlite::{Connection, ErrorCode, Row, Transaction};
 use super::deletions::{self, Deletion, is_reduced};
 use super::places::{self, Eraser};
 use super::{Aggregates, ERASE, FIND, Inventory, Undelivered};
-use crate::outbox::replay::is_erased;
-use crate::outbox::rows::{self, StoredText};
-use crate::outbox::submit::SubjectRule;
-use crate::outbox::{destinations, operations, origin, status, stream_history, subjects};
-use crate::schema::{meta, webhooks};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::event_state;
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::{AggregateKey, ERASED_PAYLOAD, Seq, limits};
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::outbox::rows::{self, StoredText};
+use outboxd_store::outbox::submit::SubjectRule;
+use outboxd_store::outbox::{destinations, operations, origin, status, stream_history, subjects};
+use outboxd_store::schema::{meta, webhooks};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 /// The most aggregates that each get a subject filter. Beyond that, one search of all messages is faster.
 const MAX_FILTERED: usize = 1_000;

@@ -5,14 +5,14 @@
 use rusqlite::{Connection, Transaction};
 
 use super::{Aggregates, ERASE, FIND, Inventory, audit_log, inbound, is_referenced, outbound};
-use crate::outbox::{lease, rows};
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::{lease, rows};
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// One kind of row that an erasure covers.
 pub struct Place {

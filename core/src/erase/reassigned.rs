@@ -16,11 +16,11 @@ use crate::capture::inline::backfill;
 use crate::capture::plan::{KeyColumn, column, split_id};
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures, cursor};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::optional_text;
 use outboxd_event::AggregateKey;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::optional_text;
 
 /// A related row that has outlived its reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,11 +10,11 @@ use serde_json::Value;
 use super::FIND;
 use crate::capture::published::PublishedTable;
 use crate::capture::{self, Captures};
-use crate::outbox::{rows, versions};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::{rows, versions};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// A foreign key of a captured table.
 struct ForeignKey {

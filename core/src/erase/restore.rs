@@ -11,12 +11,12 @@ use super::audit_log::{ErasureRecord, VERB};
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, PLACES, deletions, outbound};
 use crate::capture::external::restore::returned::tombstone;
-use crate::outbox::audit::{self, AuditEntry};
-use crate::outbox::{destinations, subjects, versions};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::secure_delete;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::text::count;
+use outboxd_store::outbox::audit::{self, AuditEntry};
+use outboxd_store::outbox::{destinations, subjects, versions};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::secure_delete;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(crate) const NO_HISTORY: &str = "the previous file is missing, is unreadable or belongs to another outbox, so \
     outboxd cannot tell what was erased since the backup was made; repeat those erasures before you start the daemon";

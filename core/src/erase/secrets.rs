@@ -12,12 +12,12 @@ use serde_json::Value;
 use super::columns;
 use crate::capture::inline::screen::{self, Screen, SecretColumns};
 use crate::capture::secrets::rows::Omitted;
-use crate::outbox::lease::Fenced;
-use crate::outbox::rows::{self, HasEvents};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::{secure_delete, triggers};
 use outboxd_event::{PendingEvent, Seq};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::rows::{self, HasEvents};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::{secure_delete, triggers};
 
 const STEP: &str = "remove secrets from captured events";
 

@@ -7,11 +7,11 @@ use std::borrow::Cow;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::schema;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::envelope::Envelope;
 use outboxd_event::{Millis, limits, time};
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A row of `assets`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -184,8 +184,8 @@ fn write_event(tx: &Transaction<'_>, id: &str, event_type: &str, now: Millis) ->
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::connection::{self, Access, ConnectionSettings};
-    use crate::test_support::create_outbox;
+    use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+    use outboxd_store::test_support::create_outbox;
     use rusqlite::TransactionBehavior;
 
     const NOW: Millis = 1_791_336_000_250;

@@ -5,10 +5,10 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, limits};
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The request and the response stored under an idempotency key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,8 +54,8 @@ pub fn store(tx: &Transaction<'_>, key: &str, stored: &StoredResponse, now: Mill
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sqlite::connection::{self, Access, ConnectionSettings};
-    use crate::test_support::create_outbox;
+    use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+    use outboxd_store::test_support::create_outbox;
 
     #[test]
     fn response_expires_and_is_deleted() {

@@ -47,10 +47,10 @@ use crate::inbox::store::waiting::summary::{WaitingChanges, WaitingSummary};
 use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::{messages, position, record_summary};
 use crate::inbox::types::{Backlog, Disposition, MessageMarker};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 use process::{Attempt, Origin};
 use progress::BatchProgress;
 use traced::TracedMessage;
@@ -133,8 +133,8 @@ pub struct StaleEvent {
 /// If `forced_failure` is set, no handler runs, and it is counted as a failure of each message instead.
 ///
 /// # Errors
-/// Returns [`Conflict`](crate::sqlite::error::StoreError::Conflict) if the messages do not continue from the recorded
-/// position, and [`RolledBack`](crate::sqlite::error::StoreError::RolledBack) if a handler rolled back the whole
+/// Returns [`Conflict`](outboxd_store::sqlite::error::StoreError::Conflict) if the messages do not continue from the recorded
+/// position, and [`RolledBack`](outboxd_store::sqlite::error::StoreError::RolledBack) if a handler rolled back the whole
 /// transaction. Any other error is a database failure that no message caused.
 pub fn apply(
     tx: &Transaction<'_>,

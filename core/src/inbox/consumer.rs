@@ -37,11 +37,11 @@ use crate::inbox::apply::retries::CompletedDelivery;
 use crate::inbox::apply::{ApplyResult, InboundBatch};
 use crate::inbox::store::waiting::summary::PreviousSummary;
 use crate::inbox::types::AckAction;
-use crate::sqlite::error::{Result, StoreError};
 use active_batch::{ActiveBatch, Recovery};
 pub use job::{ConsumerJob, ConsumerWork, Pace};
 use outboxd_event::Millis;
 use outboxd_event::backoff::doubled;
+use outboxd_store::sqlite::error::{Result, StoreError};
 use retries::RetrySchedule;
 
 /// The delay before a failed batch is retried. It doubles up to [`MAX_BACKOFF`].

@@ -21,12 +21,12 @@ use crate::inbox::handlers::copier::{Copier, CopyTransaction};
 use crate::inbox::handlers::enforcement::Enforcement;
 use crate::inbox::store::messages::{self, Received};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Step, StoreError, chain};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits};
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Step, StoreError, chain};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Why a handler did not apply an event.
 #[derive(Debug)]

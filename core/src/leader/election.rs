@@ -24,17 +24,17 @@ use std::time::{Duration, Instant};
 
 use crate::leader::jobs::LeaderJob;
 use crate::leader::store::{Heartbeats, Leadership, LeadershipClaim, RegisteredWebhooks};
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::Epoch;
-use crate::outbox::rows::ModifiedAggregate;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::state_machine::{PublisherInput, PublisherStateMachine};
-use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::state_machine::{Assignment, Notice};
 use outboxd_event::backoff::doubled;
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::{Millis, limits};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::Epoch;
+use outboxd_store::outbox::rows::ModifiedAggregate;
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 mod webhooks;
 
@@ -533,7 +533,7 @@ mod tests {
     fn of_three_schemas() -> [OutboxGeneration; 3] {
         let mut conn = rusqlite::Connection::open_in_memory().unwrap();
         let tx = conn.transaction().unwrap();
-        crate::schema::create(&tx, "test").unwrap();
+        outboxd_store::schema::create(&tx, "test").unwrap();
         ["a", "b", "c"].map(|table| {
             tx.execute_batch(&format!("CREATE TABLE {table} (id)")).unwrap();
             OutboxGeneration::read(&tx).unwrap()

@@ -7,11 +7,11 @@ use rusqlite::Transaction;
 
 use crate::leader::election::LeaderInput;
 use crate::leader::store::{self, LeadershipClaim};
-use crate::outbox::lease::{self, Epoch, Fenced};
 use crate::publisher::settings::RelaySettings;
-use crate::schema::meta;
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::Result;
 
 /// A write transaction of the leader election.
 #[derive(Clone, Debug)]

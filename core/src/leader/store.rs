@@ -1,6 +1,6 @@
 //! The persistent state of leader election: heartbeats and epochs.
 //!
-//! The leader holds the [lock file](crate::sqlite::lock_file), which is released when it dies but not when it freezes.
+//! The leader holds the [lock file](outboxd_store::sqlite::lock_file), which is released when it dies but not when it freezes.
 //! To cover that case, a standby announces itself in `outboxd_meta`, and only then does the leader write heartbeats
 //! there. If they stop for longer than the lease duration, the standby takes over by starting a new epoch, without the
 //! lock.
@@ -10,16 +10,16 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::destinations::{self, Destination};
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::{self, Epoch, Fenced};
-use crate::outbox::rows::{self, ModifiedAggregate};
-use crate::outbox::{private_stream, stream_gaps, subjects};
 use crate::publisher::settings::RelaySettings;
-use crate::schema::{self, meta};
-use crate::sqlite::error::Result;
 use crate::webhook::{self, settings::WebhookSettings};
 use outboxd_event::Millis;
+use outboxd_store::outbox::destinations::{self, Destination};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::outbox::rows::{self, ModifiedAggregate};
+use outboxd_store::outbox::{private_stream, stream_gaps, subjects};
+use outboxd_store::schema::{self, meta};
+use outboxd_store::sqlite::error::Result;
 
 /// The heartbeats that the leader and a standby exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -208,13 +208,13 @@ mod tests {
 
     #[test]
     fn backup_from_before_the_first_ack_records_the_stream() {
-        use crate::outbox::reconcile::{Reconciliation, mark_as_backup};
+        use outboxd_store::outbox::reconcile::{Reconciliation, mark_as_backup};
         const EVENT: &str =
             "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type) VALUES ('o', 'a', 'o.made');
             UPDATE outbox_events SET status = 'published', stream_seq = 10, stream = NULL";
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
-        crate::test_support::create_outbox(&path, "test").unwrap();
+        outboxd_store::test_support::create_outbox(&path, "test").unwrap();
         let conn = rusqlite::Connection::open(&path).unwrap();
         conn.execute_batch(EVENT).unwrap();
         let take_over_for = |stream: &str| {

@@ -12,13 +12,13 @@ use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
 use crate::capture::external::restore::restored;
-use crate::outbox::reconcile;
-use crate::schema::{self, ddl};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::integrity::{self, CheckDepth};
-use crate::sqlite::{orphaned_wal, permissions};
-use crate::suggest;
+use outboxd_store::outbox::reconcile;
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::integrity::{self, CheckDepth};
+use outboxd_store::sqlite::{orphaned_wal, permissions};
+use outboxd_store::suggest;
 
 const STEP: &str = "copy the database";
 

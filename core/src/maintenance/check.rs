@@ -11,15 +11,15 @@ use serde::Serialize;
 use crate::capture::inline::health::{self, CaptureFault};
 use crate::capture::{self, Captures};
 use crate::maintenance::direct;
-use crate::outbox::replay::is_erased;
-use crate::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
-use crate::sqlite::connection::with_time_limit;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::integrity::{self, CheckDepth, InconsistentTable};
-use crate::sqlite::sql_text::{quote, tokens};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use outboxd_event::text::count_with;
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};
+use outboxd_store::sqlite::connection::with_time_limit;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::integrity::{self, CheckDepth, InconsistentTable};
+use outboxd_store::sqlite::sql_text::{quote, tokens};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]

@@ -15,15 +15,15 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::maintenance::migrate::MigrateOptions;
-use crate::schema::dependents::{self, Dependents};
-use crate::schema::{self, ddl, portable};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{count_keyword, quote};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values;
-use crate::suggest;
 use outboxd_event::text::{count, count_with};
 use outboxd_event::time;
+use outboxd_store::schema::dependents::{self, Dependents};
+use outboxd_store::schema::{self, ddl, portable};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::{count_keyword, quote};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values;
+use outboxd_store::suggest;
 
 /// The number of anomalous rows that a plan lists. The rest are only counted.
 const MAX_ANOMALIES: usize = 100;

@@ -3,8 +3,9 @@
 use rusqlite::Connection;
 
 use crate::capture::declared::Survey;
-use crate::sqlite::error::{Result, Step};
-use crate::{capture, schema, webhook};
+use crate::{capture, webhook};
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// Work that a daemon does only if its configuration asks for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,8 +7,8 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction};
 
 use crate::maintenance::upgrade;
-use crate::sqlite::connection::{self, Access, ConnectionSettings, OpenedConnection};
-use crate::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, OpenedConnection};
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// Opens an initialized database read-only.
 ///

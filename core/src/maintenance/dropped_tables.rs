@@ -10,12 +10,13 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::{audit, reconcile, status};
-use crate::schema::{self, ddl, meta, portable, repair, webhooks};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
-use crate::{capture, suggest};
+use crate::capture;
+use outboxd_store::outbox::{audit, reconcile, status};
+use outboxd_store::schema::{self, ddl, meta, portable, repair, webhooks};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 /// Returns the names of our missing tables, in creation order.
 pub fn missing_tables(conn: &Connection) -> Result<Vec<&'static str>> {
@@ -144,8 +145,8 @@ mod tests {
     use super::*;
     use crate::capture::CaptureOptions;
     use crate::maintenance;
-    use crate::sqlite::connection::{self, Access, ConnectionSettings};
-    use crate::sqlite::lock_file::LeaderLock;
+    use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+    use outboxd_store::sqlite::lock_file::LeaderLock;
 
     const ORDER: &str = "INSERT INTO orders (state) VALUES ('placed')";
 

@@ -7,11 +7,11 @@ use rusqlite::{Connection, Transaction};
 use crate::capture::inline::sidecar;
 use crate::capture::{self, CaptureFault};
 use crate::maintenance::{dropped_tables, upgrade};
-use crate::schema::meta;
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::{lock_file, orphaned_wal};
-use crate::{schema, suggest};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::{lock_file, orphaned_wal};
+use outboxd_store::{schema, suggest};
 
 /// What [`init`] did.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,10 +23,10 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::maintenance::{session, upgrade};
-use crate::platform;
-use crate::sqlite::connection::{self, ConnectionSettings, sidecar};
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::lock_file;
+use outboxd_store::platform;
+use outboxd_store::sqlite::connection::{self, ConnectionSettings, sidecar};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::lock_file;
 
 /// How long daemons may take to close the database.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);

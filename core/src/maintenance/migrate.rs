@@ -13,12 +13,12 @@ use rusqlite::Connection;
 
 use crate::maintenance::classic::{self, ConversionPlan};
 use crate::maintenance::{dropped_tables, upgrade};
-use crate::outbox::audit;
-use crate::schema::versions;
-use crate::schema::{self, SchemaLayout, ddl, repair};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::orphaned_wal;
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::versions;
+use outboxd_store::schema::{self, SchemaLayout, ddl, repair};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::orphaned_wal;
 
 /// The options of `db migrate`.
 #[derive(Clone, Debug, Default)]
@@ -135,7 +135,7 @@ pub fn migrate_with_progress(
     match connection::open(path, Access::Write, &settings) {
         Ok(opened) => migration.notes.extend(opened.notes),
         // The migration has succeeded. The daemon converts the file to WAL mode at startup, or reports the same error.
-        Err(error) => migration.notes.push(crate::sqlite::error::chain(&error)),
+        Err(error) => migration.notes.push(outboxd_store::sqlite::error::chain(&error)),
     }
     Ok(migration)
 }

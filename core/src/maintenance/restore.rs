@@ -27,14 +27,14 @@ use rustix::fs::OFlags;
 use crate::capture::external::emit;
 use crate::erase;
 use crate::maintenance::{backup, direct, upgrade};
-use crate::outbox::{origin, pause};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file::LeaderLock;
-use crate::sqlite::locks::LockInspector;
-use crate::sqlite::orphaned_wal;
 use later_events::LaterEvents;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::{origin, pause};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::lock_file::LeaderLock;
+use outboxd_store::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::orphaned_wal;
 
 /// A temporary copy of a backup, next to the database and ready to replace it. It is deleted if dropped without being
 /// installed.
@@ -267,10 +267,10 @@ fn copy_ownership(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::maintenance;
-    use crate::outbox::pause::Pause;
-    use crate::sqlite::lock_file;
+    use outboxd_store::outbox::pause::Pause;
+    use outboxd_store::sqlite::lock_file;
 
-    use crate::schema;
+    use outboxd_store::schema;
 
     /// Creates a database whose last commit is only in the WAL, as after a crash, and a backup from before that commit.
     fn crashed() -> (tempfile::TempDir, PathBuf, PathBuf) {

@@ -38,15 +38,15 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use self::kept_prefix::{Extension, KeptPrefix};
 use crate::maintenance::direct;
-use crate::outbox::audit;
-use crate::outbox::lost_locations;
-use crate::outbox::rows::timestamp;
-use crate::schema::{meta, webhooks};
-use crate::sqlite::connection::{self, Synchronous};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use crate::webhook::store::outcomes;
 use outboxd_event::Millis;
+use outboxd_store::outbox::audit;
+use outboxd_store::outbox::lost_locations;
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::schema::{meta, webhooks};
+use outboxd_store::sqlite::connection::{self, Synchronous};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
 /// The time and row limits of one prefetch. A transaction deletes only prefetched rows.
 const PREFETCH_TIME: Duration = Duration::from_millis(20);

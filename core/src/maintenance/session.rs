@@ -21,14 +21,14 @@ use crate::capture::inline::reconcile::{self, baseline};
 use crate::capture::inline::sidecar;
 use crate::capture::{self, CaptureResult, Captures, Difference};
 use crate::maintenance;
-use crate::outbox::audit;
-use crate::schema::{self, SchemaLayout};
-use crate::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
-use crate::sqlite::error::{Result, Step, StoreError, chain};
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::{self, SchemaLayout};
+use outboxd_store::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
+use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
 
 pub use crate::capture::inline::reconcile::Observer;
 use crate::maintenance::lock;
-use crate::suggest;
+use outboxd_store::suggest;
 
 /// Maintenance of one database. The caller holds one of the locks of [`lock`].
 #[derive(Clone, Debug)]
@@ -160,7 +160,7 @@ impl Maintenance {
         while Cursor::read(own)?.follows_log() {
             observer.check()?;
             let mut write = |job: Job| self.change(own, |tx| job.run(tx));
-            let clock = crate::sqlite::orphaned_wal::system_time();
+            let clock = outboxd_store::sqlite::orphaned_wal::system_time();
             match reader.step(&mut write, false, Instant::now(), clock)? {
                 Next::Now => {}
                 Next::After(pause) | Next::Change(pause) => std::thread::sleep(pause),

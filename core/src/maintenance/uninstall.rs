@@ -12,17 +12,17 @@ use crate::capture::external::{LOG_TABLE, application};
 use crate::inbox::store::replay::{self, Replay};
 use crate::maintenance::retention::own_records;
 use crate::maintenance::{self, upgrade};
-use crate::schema::dependents::{self, Dependents};
-use crate::schema::{self, ddl, emit_table, meta, webhooks};
-use crate::sqlite::connection::{self, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::guest::writer::GuestWriter;
-use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
-use crate::sqlite::lock_file;
-use crate::sqlite::sql_text::{mentions, quote};
-use crate::suggest;
 use crate::webhook::{removal, store};
 use outboxd_event::text::count_with;
+use outboxd_store::schema::dependents::{self, Dependents};
+use outboxd_store::schema::{self, ddl, emit_table, meta, webhooks};
+use outboxd_store::sqlite::connection::{self, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::guest::writer::GuestWriter;
+use outboxd_store::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::sql_text::{mentions, quote};
+use outboxd_store::suggest;
 pub use unapplied::UnappliedEvents;
 
 /// What an uninstall removes and keeps.

@@ -9,17 +9,18 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
+use crate::capture;
 use crate::maintenance::{backup, dropped_tables};
-use crate::outbox::audit;
-use crate::schema::versions::{SCHEMA_1B53C8F, missing_columns};
-use crate::schema::{self, SchemaLayout, ddl, meta, migration_tools};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::disk_space::DiskSpace;
-use crate::sqlite::error::{self, Result, Step, StoreError, chain};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values;
-use crate::{capture, suggest};
 use outboxd_event::time;
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::versions::{SCHEMA_1B53C8F, missing_columns};
+use outboxd_store::schema::{self, SchemaLayout, ddl, meta, migration_tools};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::disk_space::DiskSpace;
+use outboxd_store::sqlite::error::{self, Result, Step, StoreError, chain};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values;
+use outboxd_store::suggest;
 
 /// The table that schema 5 lacks.
 const WAITING: &str = "outboxd_inbox_waiting";

@@ -5,8 +5,6 @@
 
 use std::time::Duration;
 
-use crate::outbox::lease::RowUpdate;
-use crate::outbox::lease::{InDoubtRow, LeasedUpdate};
 use crate::publisher::batch_tuner;
 use crate::publisher::broker_health::UnparkPolicy;
 use crate::publisher::next_action::{self, AttemptHistory, NextAction};
@@ -20,6 +18,8 @@ use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{ConnectionState, LookupError, LookupResponse, LookupResult, PublishCompletion};
 use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq};
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{InDoubtRow, LeasedUpdate};
 
 impl PublisherStateMachine {
     pub(super) fn on_publish_completed(&mut self, completions: Vec<PublishCompletion>, cx: &mut StepContext<'_>) {

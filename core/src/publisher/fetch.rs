@@ -16,15 +16,15 @@
 //!   +--low traffic--> ReadingAndLeasing -----------+
 //! ```
 
-use crate::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
-use crate::outbox::rows::{PendingRow, ReadAhead, ReadScope, RowLookup};
 use crate::publisher::jobs::{
     LeaseJob, NextWrite, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadOutput, ReadUnderOpenLeaseJob,
 };
 use crate::publisher::queues::{Admission, LeasedEvent, LookupState, RequestedRow};
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
+use outboxd_store::outbox::rows::{PendingRow, ReadAhead, ReadScope, RowLookup};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// The maximum number of rows and bytes that are read while holding the write lock.
 const LOW_TRAFFIC_ROWS: usize = 32;

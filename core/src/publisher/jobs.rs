@@ -10,13 +10,15 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::LeaseToken;
-use crate::outbox::lease::{self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest};
-use crate::outbox::pause;
-use crate::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
-use crate::sqlite::error::Result;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::LeaseToken;
+use outboxd_store::outbox::lease::{
+    self, Epoch, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, OpenRange, RecordRequest,
+};
+use outboxd_store::outbox::pause;
+use outboxd_store::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
+use outboxd_store::sqlite::error::Result;
 
 /// Reads rows without leasing them. Runs on a read-only connection.
 #[derive(Clone, Debug)]

@@ -13,14 +13,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use crate::outbox::lease::LeaseToken;
-use crate::outbox::lease::{Fenced, InDoubtRow, OpenRange};
 use crate::publisher::jobs::RenewJob;
 use crate::publisher::queues::LeasedEvent;
 use crate::publisher::state_machine::{PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::stream_position::StreamPosition;
-use crate::sqlite::error::Result;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::lease::LeaseToken;
+use outboxd_store::outbox::lease::{Fenced, InDoubtRow, OpenRange};
+use outboxd_store::sqlite::error::Result;
 
 /// How long an open lease waits for another event before it closes.
 const OPEN_LEASE_IDLE_TIMEOUT: Millis = 150;

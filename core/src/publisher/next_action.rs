@@ -9,12 +9,12 @@
 
 use std::time::Duration;
 
-use crate::outbox::lease::RowUpdate;
 use crate::publisher::settings::millis;
 use outboxd_event::Millis;
 use outboxd_event::backoff::Backoff;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::text::sanitize_reason;
+use outboxd_store::outbox::lease::RowUpdate;
 
 /// What the publisher does next with a row and its aggregate. Only `Record` can count as an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]

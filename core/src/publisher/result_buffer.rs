@@ -20,17 +20,17 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::LeaseToken;
-use crate::outbox::lease::RowUpdate;
-use crate::outbox::lease::{Epoch, Fenced, InDoubtRow, LeasedUpdate, RecordRequest};
 use crate::publisher::jobs::{NextWrite, RecordResultsJob};
 use crate::publisher::queues::AggregateQueues;
 use crate::publisher::settings::millis;
 use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, PublisherStateMachine, StepContext};
 use crate::publisher::telemetry::TelemetryEvent;
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::LeaseToken;
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{Epoch, Fenced, InDoubtRow, LeasedUpdate, RecordRequest};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// The number of chunks that a write is split into at most, so that the relay keeps up with other writers.
 const MAX_CHUNKS: usize = 100;

@@ -16,8 +16,6 @@
 
 use foldhash::HashMap;
 
-use crate::outbox::lease::InDoubtRow;
-use crate::outbox::lease::RowUpdate;
 use crate::publisher::broker_health::EVENTS_PER_PARKED;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::{AggregateQueues, LeasedEvent, RequestKind, RequestOptions};
@@ -30,6 +28,8 @@ use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, Messages, PublishRequest, StreamCapabilities};
 use outboxd_event::text::sanitize_reason;
 use outboxd_event::{Millis, limits};
+use outboxd_store::outbox::lease::InDoubtRow;
+use outboxd_store::outbox::lease::RowUpdate;
 
 /// The maximum number of aggregate batches that a publisher starts at once. A stream accepts 50 concurrent batches.
 const MAX_AGGREGATE_BATCHES: usize = 16;

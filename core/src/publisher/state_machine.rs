@@ -12,8 +12,6 @@
 
 use std::sync::Arc;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::{Epoch, Fenced, LeaseGrant};
 use crate::publisher::batch_tuner::{BatchTuner, Tuning};
 use crate::publisher::broker_health::BrokerHealth;
 use crate::publisher::fetch::Fetcher;
@@ -29,13 +27,15 @@ use crate::publisher::send_window::SendWindow;
 use crate::publisher::settings::{Partitioning, RelaySettings};
 use crate::publisher::stream_position::{StreamChange, StreamPosition};
 use crate::publisher::telemetry::TelemetryEvent;
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::jetstream::types::RequestId;
 use outboxd_event::jetstream::types::{
     ConnectionState, LookupError, LookupRequest, LookupResponse, PublishCompletion, PublishRequest, StreamCapabilities,
 };
 use outboxd_event::rate_limiter::RateLimiter;
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{Epoch, Fenced, LeaseGrant};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// An event or command for a publisher.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ pub enum PublisherEffect {
     RecordResults(RecordResultsJob),
     /// Read this row's aggregate with [`read_key`]. Reply with [`PublisherInput::AggregateKeyRead`].
     ///
-    /// [`read_key`]: crate::outbox::rows::read_key
+    /// [`read_key`]: outboxd_store::outbox::rows::read_key
     ReadAggregateKey(Seq),
     /// Run the job in a write transaction. Reply with [`PublisherInput::Released`].
     Release(ReleaseJob),

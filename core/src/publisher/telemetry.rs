@@ -8,9 +8,9 @@ use std::time::Duration;
 use crate::publisher::batch_tuner::PublishMode;
 use crate::publisher::next_action::NextAction;
 use crate::publisher::queues::LeasedEvents;
-use crate::sqlite::error::StoreError;
 use outboxd_event::jetstream::types::PublishResult;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq};
+use outboxd_store::sqlite::error::StoreError;
 
 /// An observable event in a publisher.
 #[derive(Debug)]

@@ -16,8 +16,8 @@
 //! stream.
 
 use super::stream::StreamHead;
-use crate::outbox::checked_stream::LostEnd;
-use crate::outbox::lost_events::{Ack, LostAck, Remedy};
+use outboxd_store::outbox::checked_stream::LostEnd;
+use outboxd_store::outbox::lost_events::{Ack, LostAck, Remedy};
 
 /// The limit on the recorded ends. The latest ones are kept.
 const MAX_LOST_ENDS: usize = 8;

@@ -7,11 +7,11 @@ use rusqlite::{Connection, Transaction};
 use super::holes::AckBelowEnd;
 use super::state_machine::{CheckInput, Obstacle};
 use crate::erase::excluded;
-use crate::outbox::checked_stream::{CheckedStream, LostEnd};
-use crate::outbox::lease::{self, Epoch};
-use crate::outbox::lost_events::{self, AckRange, Loss, add_histories};
-use crate::outbox::{audit, lost_locations, pause, reconcile, stream_gaps};
-use crate::sqlite::error::{Result, Step};
+use outboxd_store::outbox::checked_stream::{CheckedStream, LostEnd};
+use outboxd_store::outbox::lease::{self, Epoch};
+use outboxd_store::outbox::lost_events::{self, AckRange, Loss, add_histories};
+use outboxd_store::outbox::{audit, lost_locations, pause, reconcile, stream_gaps};
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// What the database says at the start of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -16,12 +16,12 @@ use std::time::Duration;
 use super::holes::{AckBelowEnd, LostEnds};
 use super::jobs::{OutboxState, ReadJob, StreamChange, WriteJob};
 use super::stream::{MessageIds, StreamHead};
-use crate::outbox::checked_stream::CheckedStream;
-use crate::outbox::lease::Epoch;
-use crate::outbox::lost_events::{Ack, AckHistory, AckRange, Loss, LostAck, Remedy, Requeued};
-use crate::sqlite::error::{StoreError, chain};
 use outboxd_event::jetstream::message::is_msg_id_of;
 use outboxd_event::{Millis, SearchLimit, time};
+use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::lease::Epoch;
+use outboxd_store::outbox::lost_events::{Ack, AckHistory, AckRange, Loss, LostAck, Remedy, Requeued};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How often and how many times the leases are read. A row whose result cannot be recorded keeps its lease for ever.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 
-use crate::outbox::lost_events::Ack;
 use outboxd_event::jetstream::message::is_msg_id_of;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::lost_events::Ack;
 
 /// nats-server abandons a restore that receives nothing for five seconds.
 const RESTORE_STALL: Millis = 6_000;

@@ -7,14 +7,14 @@ use rusqlite::Connection;
 use crate::capture;
 use crate::inbox::rules::start::Progress;
 use crate::inbox::store::position;
-use crate::outbox::reconcile;
-use crate::outbox::replay::{self, OutboxRecord};
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
-use crate::schema::dependents;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_store::outbox::reconcile;
+use outboxd_store::outbox::replay::{self, OutboxRecord};
+use outboxd_store::schema::dependents;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The diagnostics of one database.
 #[derive(Clone, Debug)]

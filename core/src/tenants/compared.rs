@@ -9,10 +9,10 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::{self, Epoch, Fenced};
-use crate::outbox::reconcile::Reconciliation;
-use crate::sqlite::error::Result;
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::outbox::reconcile::Reconciliation;
+use outboxd_store::sqlite::error::Result;
 
 /// What is known about one file between openings. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -60,8 +60,8 @@ impl ComparedMarker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::outbox::reconcile::mark_as_backup;
-    use crate::schema;
+    use outboxd_store::outbox::reconcile::mark_as_backup;
+    use outboxd_store::schema;
 
     /// Returns a file in `epoch` with these events.
     fn file(epoch: Epoch, events: &[&str]) -> Connection {

@@ -7,10 +7,10 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::maintenance::lock::SharedLock;
-use crate::sqlite::claim::{FileClaim, WalState, has_frames};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
-use crate::sqlite::error::Result;
-use crate::sqlite::stamp::FileStamp;
+use outboxd_store::sqlite::claim::{FileClaim, WalState, has_frames};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::stamp::FileStamp;
 
 /// A connection and what must outlive it, in the order in which they are dropped.
 #[derive(Debug)]

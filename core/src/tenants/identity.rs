@@ -7,14 +7,14 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-use crate::outbox::audit;
-use crate::outbox::destinations;
-use crate::outbox::origin::may_have_published;
-pub use crate::outbox::origin::source;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file;
 use crate::tenants::types::{FileState, Ownership};
+use outboxd_store::outbox::audit;
+use outboxd_store::outbox::destinations;
+use outboxd_store::outbox::origin::may_have_published;
+pub use outboxd_store::outbox::origin::source;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::lock_file;
 
 /// Returns the name of the tenant that the file was last assigned to.
 pub fn tenant(conn: &Connection) -> Result<Option<String>> {

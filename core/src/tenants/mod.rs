@@ -17,8 +17,8 @@ pub mod types;
 use std::path::Path;
 
 use crate::maintenance::lock;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
 
 /// Checks that no maintenance covers all tenants of a configured path. A path that is no pattern has none.
 ///

@@ -9,9 +9,9 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, fs, io};
 
-use crate::sqlite::connection::parent_dir;
-use crate::sqlite::orphaned_wal;
 use crate::tenants::types::TenantName;
+use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::orphaned_wal;
 
 /// The text in a path that stands for a tenant's name.
 pub const PLACEHOLDER: &str = "{tenant}";

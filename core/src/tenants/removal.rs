@@ -7,16 +7,16 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::maintenance::session;
-use crate::schema::{self, ddl, webhooks};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::locks::LockInspector;
-use crate::sqlite::separate_wal;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::{lock_file, orphaned_wal};
 use crate::tenants::pattern::TenantPattern;
 use crate::webhook::{removal, store};
 use outboxd_event::Millis;
+use outboxd_store::schema::{self, ddl, webhooks};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::{lock_file, orphaned_wal};
 
 /// How long a removal waits for another process to close the file.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,11 +9,11 @@ use super::inspect::{COPY_PAUSE, last_write};
 use crate::capture;
 use crate::capture::declared::{Declarations, Survey};
 use crate::capture::inline::{declared, sidecar};
-use crate::schema::{self, SchemaLayout};
-use crate::sqlite::claim::{FileClaim, has_frames};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
 use outboxd_event::Millis;
+use outboxd_store::schema::{self, SchemaLayout};
+use outboxd_store::sqlite::claim::{FileClaim, has_frames};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
 
 /// How many milliseconds the initialization waits for a file that is written all the time.
 const MAX_WAIT: Millis = 10_000;

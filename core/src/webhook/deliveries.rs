@@ -12,10 +12,10 @@
 use foldhash::HashSet;
 use rusqlite::{Connection, Transaction};
 
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "update the deliveries of a webhook";
 

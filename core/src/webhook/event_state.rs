@@ -7,13 +7,13 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 /// An unfinished row of `outboxd_webhook_deliveries`.
 #[derive(Clone, Debug, PartialEq, Eq)]

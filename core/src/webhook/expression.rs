@@ -14,12 +14,12 @@ use rusqlite::types::ValueRef;
 use rusqlite::{CachedStatement, Connection, ErrorCode, ToSql};
 use serde::de::IgnoredAny;
 
-use crate::sqlite::event_parameters::{parameter_problem, parameter_value};
-use crate::sqlite::math;
-use crate::sqlite::sql_text::tokens;
 use crate::webhook::route::{Method, NOT_AN_ARRAY, PathSuffix};
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::wire::body::JSON;
+use outboxd_store::sqlite::event_parameters::{parameter_problem, parameter_value};
+use outboxd_store::sqlite::math;
+use outboxd_store::sqlite::sql_text::tokens;
 
 /// How long one evaluation may take.
 pub const TIME_LIMIT: Duration = Duration::from_secs(1);

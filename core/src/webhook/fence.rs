@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use rusqlite::Connection;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::{self, Epoch, Fenced};
-use crate::outbox::pause;
-use crate::schema::webhooks::resumes;
-use crate::sqlite::error::Result;
 use crate::webhook::store;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Epoch, Fenced};
+use outboxd_store::outbox::pause;
+use outboxd_store::schema::webhooks::resumes;
+use outboxd_store::sqlite::error::Result;
 
 /// Identifies a webhook, the leader that delivers to it, and the outbox that the leader has read from.
 #[derive(Clone, Debug)]

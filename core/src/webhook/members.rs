@@ -1,6 +1,6 @@
 //! Finds the members of an event's data that an SQL expression reads by name. Pure.
 
-use crate::sqlite::sql_text::tokens;
+use outboxd_store::sqlite::sql_text::tokens;
 
 /// Returns a column that `sql` expects at the top level of the data, unless `sql` also reads `before` or `after`. With
 /// `image = "both"`, the data has only those two members.

@@ -3,16 +3,16 @@
 use foldhash::HashSet;
 use rusqlite::Connection;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::Fenced;
-use crate::outbox::rows::{self, HasEvents};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::sweep::{self, SweepCursor};
 use crate::webhook::types::{Lane, Prepared};
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::rows::{self, HasEvents};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read events for a webhook";
 

@@ -7,16 +7,16 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::outbox::audit;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
-use crate::suggest;
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::{deliveries, summary};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::audit;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
+use outboxd_store::suggest;
 
 /// The number of deliveries or events that one transaction changes.
 const ROWS_PER_STEP: u32 = 500;

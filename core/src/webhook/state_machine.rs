@@ -10,9 +10,6 @@ use std::sync::Arc;
 
 use foldhash::HashSet;
 
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::{Epoch, Fenced};
-use crate::sqlite::error::{Result, StoreError};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::health::EndpointHealth;
 use crate::webhook::read::{DueTimes, ReadJob, ReadOutput};
@@ -21,6 +18,9 @@ use crate::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use crate::webhook::window::Window;
 use crate::webhook::write::{WriteJob, WriteOutput};
 use outboxd_event::{AggregateKey, Millis, Seq, limits};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{Epoch, Fenced};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 mod batch_limits;
 mod handover;

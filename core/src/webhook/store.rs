@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::outbox::generation::highest_seq;
-use crate::outbox::status;
-use crate::schema::{meta, webhooks};
-use crate::sqlite::error::{Result, Step, UnreadableRecord};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
-use crate::suggest;
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::settings::matches_event_type;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::outbox::status;
+use outboxd_store::schema::{meta, webhooks};
+use outboxd_store::sqlite::error::{Result, Step, UnreadableRecord};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
+use outboxd_store::suggest;
 
 /// A row of `outboxd_webhooks`.
 #[derive(Clone, Debug, PartialEq, Eq)]

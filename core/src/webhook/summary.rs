@@ -1,15 +1,15 @@
 //! Keeps `outbox_events.status` in step with the webhooks when there is no stream.
 //!
 //! An event is `pending` while a webhook is owed it, `failed` if it failed at one, and otherwise `published`. Rows that
-//! are not pending get a [marker](crate::schema::webhooks::SUMMARY_MARKER) as their stream. A pending row with the
+//! are not pending get a [marker](outboxd_store::schema::webhooks::SUMMARY_MARKER) as their stream. A pending row with the
 //! marker was therefore reset by another program, which asks for a retry or a replay.
 
 use rusqlite::Transaction;
 
-use crate::outbox::status::{self, OpenDeliveries};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::status::{self, OpenDeliveries};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "update the status of delivered events";
 

@@ -6,13 +6,13 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::outbox::rows;
-use crate::schema::webhooks::{self, SUMMARY_MARKER};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::store;
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_store::outbox::rows;
+use outboxd_store::schema::webhooks::{self, SUMMARY_MARKER};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "check the deliveries of a webhook";
 

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use foldhash::HashSet;
 use rusqlite::Transaction;
 
-use crate::outbox::lease::Fenced;
-use crate::outbox::{audit, status};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::read::DueTimes;
 use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary, sweep};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::{audit, status};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "record the deliveries of a webhook";
 

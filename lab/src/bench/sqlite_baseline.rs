@@ -4,13 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::{LabError, ensure};
-use outboxd_core::outbox::lease::RowUpdate;
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
-use outboxd_core::outbox::rows::{self, ReadScope};
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
-use outboxd_core::sqlite::error::{Result, Step};
-use outboxd_core::sqlite::wal;
 use outboxd_event::Seq;
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
+use outboxd_store::outbox::rows::{self, ReadScope};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, Synchronous};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::wal;
 
 /// The rows and bytes that the relay leases at a time by default, which is two batches for its single publisher.
 const BATCH: ReadScope = ReadScope { publisher: 0, publishers: 1, rows: 1_024, bytes: 8 << 20 };

@@ -21,10 +21,10 @@ use outboxd_core::capture::backfill::{BackfillKind, BackfillProgress};
 use outboxd_core::capture::inline::backfill::{self, missed};
 use outboxd_core::capture::{self, Captures};
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::writes::pacer::Pacer;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_core::webhook::store;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::writes::pacer::Pacer;
 
 /// Backfills one table.
 pub(super) fn backfill_table(

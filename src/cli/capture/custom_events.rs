@@ -5,8 +5,8 @@ use crate::cli::context::{self, Context};
 use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::report;
 use outboxd_core::maintenance::direct;
-use outboxd_core::schema::emit_table;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::schema::emit_table;
+use outboxd_store::sqlite::error::StoreError;
 
 pub(super) fn is_emit_table(context: &Context, table: &str) -> Result<bool, StoreError> {
     let captures = direct::read(context.database(), Captures::read)?;

@@ -20,8 +20,8 @@ use outboxd_core::capture::external::admin::report;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings, WriteKind};
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::lock_file;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::lock_file;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -3,7 +3,7 @@
 use crate::config::Config;
 use outboxd_core::capture::external::admin::query_check::{self, QueryCheck};
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 
 /// Plans the queries as the daemon would. No file is opened unless a query is declared.
 pub(in crate::cli) fn check(config: &Config) -> Result<QueryCheck, StoreError> {

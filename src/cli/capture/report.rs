@@ -10,7 +10,7 @@ use crate::control::operate::Tally;
 use crate::telemetry::humanize::count;
 use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::{CaptureInfo, CaptureResult, CaptureState};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The most unchanged tables that get a line of their own. More than these are only counted.
 const UNCHANGED_SHOWN: usize = 5;

@@ -9,7 +9,7 @@ use crate::cli::context::Context;
 use crate::cli::{CliError, render};
 use outboxd_core::capture::Captures;
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggestion::{Target, Tenants};
+use outboxd_store::suggestion::{Target, Tenants};
 
 /// Prints each warning once, however many tenants have it.
 #[derive(Default)]

@@ -18,7 +18,7 @@ use outboxd_core::copy::{
     CopyBacklog, CopyOptions, CopyPlan, DifferenceKind, Omission, RowDifference, TableComparison, TableDifference,
     ValueDifference,
 };
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 pub(super) fn compare(
     sources: &Sources<'_>,

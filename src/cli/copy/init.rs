@@ -15,8 +15,8 @@ use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
 use outboxd_core::copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
 use outboxd_core::maintenance::{self, direct, upgrade};
-use outboxd_core::outbox::audit;
-use outboxd_core::sqlite::{connection, separate_wal};
+use outboxd_store::outbox::audit;
+use outboxd_store::sqlite::{connection, separate_wal};
 
 /// The tables of the sources.
 struct SourceTables {

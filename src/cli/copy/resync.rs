@@ -22,10 +22,10 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::Captures;
 use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::lock_file;
-use outboxd_core::sqlite::writes::pacer::Pacer;
-use outboxd_core::suggest;
 use outboxd_event::backoff::doubled;
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::writes::pacer::Pacer;
+use outboxd_store::suggest;
 
 /// The pause between two looks at the daemon's progress doubles up to the second of these.
 const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(200)];

@@ -9,20 +9,21 @@ use rusqlite::Connection;
 
 use crate::cli::CliError;
 use crate::cli::render::{self, escape_control};
+use outboxd_core::capture;
 use outboxd_core::capture::external::admin::report as external;
 use outboxd_core::capture::external::application;
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
-use outboxd_core::outbox::reconcile;
-use outboxd_core::sqlite::claim::FileClaim;
-use outboxd_core::sqlite::connection::FileIdentity;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::{GuestReader, Locking, Snapshot};
-use outboxd_core::sqlite::lock_file;
-use outboxd_core::suggestion::Target;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::{capture, schema, suggest};
+use outboxd_store::outbox::reconcile;
+use outboxd_store::sqlite::claim::FileClaim;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::guest::{GuestReader, Locking, Snapshot};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::suggestion::Target;
+use outboxd_store::{schema, suggest};
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {

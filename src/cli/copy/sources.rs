@@ -9,10 +9,10 @@ use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_core::copy::handler::sources::{self, SourceRows};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::audit;
-use outboxd_core::schema::captures;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::captures;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 #[derive(Serialize)]
 #[serde(transparent)]

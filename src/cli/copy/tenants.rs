@@ -13,7 +13,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
 use outboxd_core::copy::{Omission, TableCopy};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The most tenants whose differences are printed.
 const TENANTS_SHOWN: usize = 5;

@@ -9,10 +9,10 @@ use crate::cli::args::JsonFlag;
 use crate::cli::context::Context;
 use crate::cli::report::Output;
 use crate::cli::{CliError, Exit, render};
-use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE};
-use outboxd_core::schema::migration_tools;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::suggest;
+use outboxd_store::schema::frameworks::{self, COMPATIBILITY_PAGE};
+use outboxd_store::schema::migration_tools;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::suggest;
 
 pub(super) fn open(path: &Path) -> Result<Connection, CliError> {
     Ok(connection::open(path, Access::Read, &ConnectionSettings::default())?.conn)

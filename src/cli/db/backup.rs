@@ -19,8 +19,8 @@ use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::backup::{self, BackupReport};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::sqlite::separate_wal;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
 
 #[derive(Serialize)]
 pub(super) struct BackedUp {

@@ -8,9 +8,10 @@ use crate::cli::args::JsonFlag;
 use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::cli::tenants::selection;
-use outboxd_core::schema::ddl;
-use outboxd_core::sqlite::separate_wal;
-use outboxd_core::{maintenance, suggest};
+use outboxd_core::maintenance;
+use outboxd_store::schema::ddl;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
 
 #[derive(Serialize)]
 pub(super) struct Initialized {

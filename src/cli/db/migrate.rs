@@ -13,8 +13,8 @@ use crate::cli::{CliError, render};
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::maintenance::classic::ConversionPlan;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
-use outboxd_core::schema::{self, SchemaLayout, ddl};
-use outboxd_core::sqlite::connection;
+use outboxd_store::schema::{self, SchemaLayout, ddl};
+use outboxd_store::sqlite::connection;
 
 pub(super) struct Migrated {
     migration: MigrationReport,

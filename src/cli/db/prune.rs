@@ -10,8 +10,8 @@ use crate::daemon;
 use outboxd_core::capture::external;
 use outboxd_core::capture::external::admin::prune;
 use outboxd_core::maintenance::{direct, retention};
-use outboxd_core::schema::emit_table;
 use outboxd_event::Millis;
+use outboxd_store::schema::emit_table;
 
 #[derive(Default, Serialize)]
 pub(in crate::cli) struct PruneReport(Vec<PrunedTable>);

@@ -9,9 +9,9 @@ use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
-use outboxd_core::schema::ddl;
-use outboxd_core::suggest;
 use outboxd_event::text::count_with;
+use outboxd_store::schema::ddl;
+use outboxd_store::suggest;
 
 /// An [`UninstallPlan`] with named fields.
 #[derive(Serialize)]

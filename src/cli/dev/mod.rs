@@ -25,8 +25,8 @@ use outboxd_core::dev::DevDirectory;
 use outboxd_core::dev::feed::Feed;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Tenants;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Tenants;
 use screen::Screen;
 
 /// The time limit for the daemon's graceful shutdown, as for `run`.

@@ -12,7 +12,7 @@ use outboxd_core::dev::feed::{Feed, FeedItem};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::reports::browse::{self, EventDetails, EventSummary};
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -14,10 +14,10 @@ use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::external;
 use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::sqlite::guest::Locking;
-use outboxd_core::sqlite::lock_file;
-use outboxd_core::sqlite::separate_wal;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
 
 /// Makes every check that can refuse the database, without changing anything.
 pub(super) fn check(context: &Context, directory: &DevDirectory, tables: &[String]) -> Result<Survey, CliError> {

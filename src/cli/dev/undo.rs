@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use outboxd_core::dev::Additions;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::shell;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::shell;
 
 pub(super) fn instructions(database: &Path, directory: &Path, additions: &Additions) -> String {
     let file = relative(database);

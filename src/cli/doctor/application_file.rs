@@ -9,9 +9,9 @@ use outboxd_core::capture::external::admin::inspection::{self, Integrity};
 use outboxd_core::capture::external::admin::report;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::reports::statistics::{ApplicationFile, Disk};
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::{GuestReader, Locking};
-use outboxd_core::sqlite::journal::Journal;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::guest::{GuestReader, Locking};
+use outboxd_store::sqlite::journal::Journal;
 
 const INTEGRITY: &str = "application integrity";
 

@@ -14,9 +14,9 @@ use outboxd_core::capture::external::emit;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::CaptureStats;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::suggest;
 use outboxd_event::AggregateKey;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::suggest;
 
 /// Returns nothing if the database or the captures cannot be read, which other checks report.
 pub(super) fn check(database: &Path) -> Vec<Finding> {

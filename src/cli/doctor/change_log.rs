@@ -10,11 +10,11 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::external::admin::report::{self, Report};
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
-use outboxd_core::schema::migration_tools;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::Snapshot;
-use outboxd_core::sqlite::journal::Journal;
-use outboxd_core::sqlite::lock_file;
+use outboxd_store::schema::migration_tools;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::guest::Snapshot;
+use outboxd_store::sqlite::journal::Journal;
+use outboxd_store::sqlite::lock_file;
 
 /// The log as `doctor` has found it.
 pub(super) struct LogReading {

@@ -13,8 +13,8 @@ use outboxd_core::capture::Captures;
 use outboxd_core::capture::connection_cost::ConnectionCost;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
-use outboxd_core::schema::frameworks::{self, Framework};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::schema::frameworks::{self, Framework};
+use outboxd_store::sqlite::error::StoreError;
 
 /// A higher cost matters to a program that connects for each request.
 const NOTICEABLE: Duration = Duration::from_millis(2);

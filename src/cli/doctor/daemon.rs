@@ -15,7 +15,7 @@ use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.
 pub(super) type StatusResult = Result<Option<Status>, CliError>;

@@ -12,19 +12,20 @@ use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
+use outboxd_core::capture;
 use outboxd_core::inbox::handlers::sql;
 use outboxd_core::inbox::store::dedupe_table;
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_core::reports::statistics::Disk;
-use outboxd_core::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
-use outboxd_core::sqlite::connection;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::separate_wal;
-use outboxd_core::suggestion::spelling::advise_similar_file;
-use outboxd_core::{capture, suggest};
 use outboxd_event::time;
+use outboxd_store::schema::frameworks::{self, COMPATIBILITY_PAGE, Framework};
+use outboxd_store::sqlite::connection;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::spelling::advise_similar_file;
 
 /// The name of the check of the free space.
 pub(super) const DISK: &str = "disk";
@@ -277,9 +278,9 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::outbox::replay::OutboxRecord;
     use outboxd_core::reports::diagnostics::WalUsage;
     use outboxd_core::reports::statistics::{Counts, FileSizes};
+    use outboxd_store::outbox::replay::OutboxRecord;
 
     fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {
         let sizes =

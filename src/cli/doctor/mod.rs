@@ -40,9 +40,9 @@ use outboxd_core::capture::external::admin::read_only;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::DatabaseStats;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::guest::Locking;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::suggest;
 use service::Service;
 
 /// Runs `doctor`. Exits with 0 if all checks pass, 3 if there are warnings, and 1 if a check fails.

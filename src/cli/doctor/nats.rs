@@ -19,9 +19,9 @@ use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
-use outboxd_core::sqlite::error::chain;
-use outboxd_core::suggest;
 use outboxd_event::jetstream::subject::SubjectFields;
+use outboxd_store::sqlite::error::chain;
+use outboxd_store::suggest;
 
 /// The fraction of its limit at which a stream that rejects further messages counts as nearly full.
 const NEARLY_FULL: f64 = 0.8;

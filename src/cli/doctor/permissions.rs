@@ -14,10 +14,10 @@ use super::service::Service;
 use crate::config::{EndpointFiles, LoadedConfig};
 use crate::platform::{self, Credentials};
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::shell;
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::shell;
 use remedy::{Situation, quoted};
 
 const NAME: &str = "owner and mode";

@@ -18,8 +18,8 @@ use memchr::memmem;
 
 use crate::platform;
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::sqlite::connection::FileIdentity;
-use outboxd_core::sqlite::journal::Journal;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::journal::Journal;
 
 /// The name of the check of the SQLite versions.
 const OTHER_PROGRAMS: &str = "other programs";
@@ -89,7 +89,7 @@ pub(in crate::cli) fn list(database: &Path, daemon: Option<u32>) -> Vec<OtherPro
 }
 
 fn with_name(pid: u32) -> OtherProcess {
-    let name = outboxd_core::platform::process_name(pid).unwrap_or_default();
+    let name = outboxd_store::platform::process_name(pid).unwrap_or_default();
     OtherProcess { pid, name, sqlite: None, other_databases: Vec::new() }
 }
 

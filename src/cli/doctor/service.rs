@@ -9,8 +9,8 @@ use std::process::{Command, Stdio};
 
 use crate::config::{self, LoadOptions, LoadedConfig};
 use crate::platform::Credentials;
-use outboxd_core::sqlite::accounts::Accounts;
-use outboxd_core::suggestion::shell;
+use outboxd_store::sqlite::accounts::Accounts;
+use outboxd_store::suggestion::shell;
 
 const CONFIG_DIRECTORY: &str = "/etc/outboxd";
 const DEFAULT_CONFIG: &str = "/etc/outboxd/config.toml";

@@ -11,8 +11,8 @@ use outboxd_core::inbox::store::waiting::state::WaitCause;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::DatabaseDiagnostics;
-use outboxd_core::sqlite::error::chain;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::chain;
+use outboxd_store::suggest;
 
 const NAME: &str = "waiting inbound events";
 

@@ -11,7 +11,7 @@ use crate::control::problems::Diagnosis;
 use crate::control::status::{Status, WebhookStatus};
 use crate::http_client::{ClientOptions, HttpClient};
 use outboxd_core::maintenance::check::Finding;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 const NAME: &str = "webhook";
 

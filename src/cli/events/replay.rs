@@ -14,12 +14,12 @@ use crate::cli::{CliError, Exit, render, verify};
 use crate::config::Webhook;
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
-use outboxd_core::outbox::replay::{self, OutboxRecord, PageRequest};
 use outboxd_core::reports::browse::EventFilter;
-use outboxd_core::suggest;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_core::webhook::{operations, store};
 use outboxd_event::Millis;
+use outboxd_store::outbox::replay::{self, OutboxRecord, PageRequest};
+use outboxd_store::suggest;
 
 /// The timeout for querying the stream's duplicate window.
 const STREAM_INFO_TIMEOUT: Duration = Duration::from_secs(5);

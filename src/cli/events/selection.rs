@@ -8,13 +8,13 @@ use super::args::{EventMatch, EventSelector};
 use crate::cli::context::{self, Context};
 use crate::cli::{CliError, args, time_arg, verify};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::generation::highest_seq;
-use outboxd_core::outbox::replay::OutboxRecord;
 use outboxd_core::reports::browse::{self, EventDetails, EventFilter, EventSummary};
-use outboxd_core::suggestion::spelling::did_you_mean;
 use outboxd_core::webhook::settings::matches_event_type;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::subject::{self, SubjectTemplate};
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::outbox::replay::OutboxRecord;
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// The number of events that are read at once. No snapshot is held in between, so that the WAL can be reset.
 const PAGE: u32 = 10_000;

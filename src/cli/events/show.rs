@@ -11,8 +11,8 @@ use crate::telemetry::humanize::count;
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventDetails, EventRef, EventStatus, WebhookDelivery};
-use outboxd_core::sqlite::error::chain;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::chain;
+use outboxd_store::suggest;
 
 #[derive(Serialize)]
 pub(super) struct ShownEvent {

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Subcommand};
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
 use outboxd_core::inbox::commands::browse::{WaitingFilter, WaitingId};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum InboxCommand {

@@ -20,8 +20,8 @@ use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, list as list_replays};
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Command, Suggestion};
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Command, Suggestion};
 use report::{CancelReport, ReplayReport};
 
 pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, CliError> {

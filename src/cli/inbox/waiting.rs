@@ -17,7 +17,7 @@ use outboxd_core::inbox::commands::browse::{
 };
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 fn open(context: &Context) -> Result<(Connection, Inboxes), CliError> {
     let conn = direct::open(context.database())?;

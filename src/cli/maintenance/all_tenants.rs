@@ -11,7 +11,7 @@ use crate::control::status::Status;
 use crate::telemetry::shared_status::DaemonState;
 use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::Observer;
-use outboxd_core::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How long a daemon may take to notice the lock, and how often it is asked.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use super::refusal::Refusal;
 use super::unit::{self, Unit, is_plain_name};
 use crate::config::Config;
 use crate::daemon;
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 
 /// The user of the unit file, and the group that may read `/etc/outboxd`.
 pub(super) const DEFAULT_ACCOUNT: &str = "outboxd";

@@ -107,7 +107,7 @@ pub(super) fn options_of(unit: &Unit) -> LoadOptions {
 fn minimal_text(unit: &Unit, database: &str) -> String {
     let name = unit.short_name();
     let database = toml::Value::from(database);
-    let defaults = outboxd_core::suggest!(ConfigDefault);
+    let defaults = outboxd_store::suggest!(ConfigDefault);
     let mut text = format!(
         "# The configuration of {unit}. `{defaults}` describes every key.
 # After a change, run `systemctl reload {name}`.

@@ -20,7 +20,7 @@ use crate::cli::context::Context;
 use crate::config::{self, LoadOptions};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
-use outboxd_core::suggestion::Target;
+use outboxd_store::suggestion::Target;
 
 /// How long a started daemon may take for its first connection to NATS before the command says that it has none.
 const CONNECT_TIME: Duration = Duration::from_secs(3);

@@ -23,11 +23,11 @@ use crate::control::status::Status;
 use crate::platform;
 use outboxd_core::capture::external::reader;
 use outboxd_core::maintenance::configured::{ConfiguredWork, configured_work};
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
-use outboxd_core::sqlite::connection::parent_dir;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::{lock_file, permissions};
-use outboxd_core::suggestion::Target;
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::{lock_file, permissions};
+use outboxd_store::suggestion::Target;
 
 /// Replaces the user and the group `outboxd` in the checks before they exist. Like them, it owns nothing.
 const NOBODY: u32 = 65_534;

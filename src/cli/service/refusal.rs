@@ -8,8 +8,8 @@ use super::shared_files::EXECUTABLE;
 use super::unit::{CONFIG_DIRECTORY, Unit};
 use crate::cli::{CliError, Exit};
 use outboxd_core::maintenance::configured::ConfiguredWork;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, shell};
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Target, shell};
 
 const BY_HAND: &str = "set the service up by hand (see docs/install/by-hand.md)";
 

@@ -14,7 +14,7 @@ use crate::cli::report::{Output, Report};
 use crate::config::Problems;
 use crate::control::status::Status;
 use crate::telemetry::humanize::count;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The result of `service install`.
 pub(super) struct Installation {

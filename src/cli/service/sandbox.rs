@@ -8,8 +8,8 @@ use super::unit::Unit;
 use crate::config::Config;
 use crate::daemon::{self, ResolvedPath};
 use crate::http;
-use outboxd_core::sqlite::accounts::{Accounts, SystemAccounts};
-use outboxd_core::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
+use outboxd_store::sqlite::connection::parent_dir;
 
 /// The directory for sockets, which every service may write.
 pub(super) const RUNTIME_DIRECTORY: &str = "/run/outboxd";

@@ -11,7 +11,7 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::{ComparisonProgress, ExternalCaptures};
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The most tables that are described one by one, among those that are skipped or have withheld columns.
 const TABLES_SHOWN: usize = 5;

@@ -12,9 +12,9 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::to_json;
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::TenantName;
+use outboxd_store::suggestion::{Target, Tenants};
 
 impl TenantSet {
     /// Runs `command` on each file. Text that several files have in common is printed once. With `json`, the result is
@@ -132,7 +132,7 @@ fn text<R>(render: fn(&R, &mut Output), report: &R, tenants: Tenants) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::suggest;
+    use outboxd_store::suggest;
 
     #[test]
     fn placeholder_is_not_mistaken_for_the_option_of_a_tenant() {

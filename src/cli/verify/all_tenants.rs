@@ -9,7 +9,7 @@ use crate::cli::context::{self, Context};
 use crate::cli::tenants::{FileUse, TenantSet};
 use crate::cli::{CliError, Exit, report, time_arg};
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::replay;
+use outboxd_store::outbox::replay;
 
 /// Exits with 3 if an event is missing, moved or different, or if some files cannot be verified.
 pub(in crate::cli) fn verify(

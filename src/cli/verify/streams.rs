@@ -9,7 +9,7 @@ use crate::cli::CliError;
 use crate::config::Config;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::verify::{PublishedEvent, StreamVerifier, VerifyResult};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// After this many failed reads in a row, the remaining files fail at once instead of each waiting for a timeout.
 const MAX_FAILURES: u32 = 3;

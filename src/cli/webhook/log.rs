@@ -9,7 +9,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct LogArgs {

@@ -10,8 +10,8 @@ use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use outboxd_core::maintenance::direct;
-use outboxd_core::suggest;
 use outboxd_core::webhook::removal::{self, RemovalStep};
+use outboxd_store::suggest;
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {
     let context = &Context::load_lenient(load).and_then(maintenance::reject_during_maintenance)?;

@@ -21,8 +21,8 @@ use crate::control::webhook_test::{
 use crate::http_client::{ClientOptions, HttpClient};
 use crate::telemetry::request_log::RequestResult;
 use outboxd_core::maintenance::direct;
-use outboxd_core::outbox::rows;
-use outboxd_core::suggest;
+use outboxd_store::outbox::rows;
+use outboxd_store::suggest;
 
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct TestArgs {

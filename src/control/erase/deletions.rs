@@ -7,8 +7,8 @@ use super::{AGGREGATES_PER_REQUEST, ATTEMPTS, EraseFrontEnd, RETRY_DELAY, ROWS_P
 use crate::ports::FoundMessages;
 use outboxd_core::erase::deletions::{self, LastMessage};
 use outboxd_core::erase::{EraseStep, Inventory};
-use outboxd_core::sqlite::lock_file;
 use outboxd_event::Seq;
+use outboxd_store::sqlite::lock_file;
 
 impl<F: EraseFrontEnd> Run<'_, F> {
     /// Adds the rows to the inventory whose deletion only the current stream has. Returns the envelopes to send again.

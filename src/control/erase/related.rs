@@ -12,8 +12,8 @@ use outboxd_core::erase::custom::CustomAggregates;
 use outboxd_core::erase::reassigned::{self, ReassignedRow};
 use outboxd_core::erase::related::{Parents, References, RelatedRow, RelatedRows};
 use outboxd_core::erase::{Aggregates, Publications};
-use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_event::AggregateKey;
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// What an erasure covers.
 pub(super) struct Scope {

@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use crate::telemetry::humanize::{count, count_with};
 use outboxd_core::erase::{AggregateName, Aggregates, PLACES, Undelivered};
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
 use outboxd_event::AggregateKey;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// The keys of [`Erasure::removed`] besides the names of the [`PLACES`].
 pub(crate) const CHANGE_LOG: &str = "change_log";

@@ -11,10 +11,10 @@ use outboxd_core::capture::inline::backfill::{self, missed};
 use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_core::copy::resync;
 use outboxd_core::erase::columns;
-use outboxd_core::sqlite::error::Result;
-use outboxd_core::sqlite::locks;
-use outboxd_core::sqlite::writes::pacer::{TIME_BUDGET, TIME_BUDGET_ALONE};
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::locks;
+use outboxd_store::sqlite::writes::pacer::{TIME_BUDGET, TIME_BUDGET_ALONE};
 
 pub(super) fn add(
     tx: &Transaction<'_>,

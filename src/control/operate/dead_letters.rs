@@ -10,10 +10,10 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::commands::dead_letters;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::store::messages;
-use outboxd_core::outbox::{audit, operations};
-use outboxd_core::schema::captures;
-use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_event::Millis;
+use outboxd_store::outbox::{audit, operations};
+use outboxd_store::schema::captures;
+use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 pub(super) fn retry(
     tx: &Transaction<'_>,

@@ -16,9 +16,9 @@ use outboxd_core::erase::EraseProgress;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting::RetryState;
 use outboxd_core::inbox::store::replay::ReplayStatus;
-use outboxd_core::outbox::operations::OperationResult;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::webhook::removal::UnfinishedCounts;
+use outboxd_store::outbox::operations::OperationResult;
+use outboxd_store::sqlite::error::StoreError;
 
 /// The content of one variant of [`Outcome`]. The JSON has no tag, so a caller names the kind that it expects.
 pub(crate) trait OutcomeKind: DeserializeOwned + Send {

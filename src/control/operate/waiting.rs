@@ -10,10 +10,10 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::schema::captures;
-use outboxd_core::sqlite::error::{Result, StoreError, chain};
 use outboxd_event::Millis;
 use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
+use outboxd_store::schema::captures;
+use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Leaves an event that does not exist, so that the others proceed.
 fn or_left(id: WaitingId, result: Result<RowOutcome>) -> Result<RowOutcome> {

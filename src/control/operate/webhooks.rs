@@ -7,10 +7,10 @@ use super::outcome::RemovalProgress;
 use super::{Outcome, Resumed, RowOutcome, RowState, millis, paused};
 use crate::control::protocol::WebhookAction;
 use outboxd_core::erase::excluded;
-use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::{operations, removal};
 use outboxd_event::Millis;
+use outboxd_store::outbox::pause;
+use outboxd_store::sqlite::error::Result;
 
 pub(super) fn execute(
     tx: &Transaction<'_>,

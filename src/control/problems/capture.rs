@@ -7,9 +7,9 @@ use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::read_only;
 use outboxd_core::capture::external::admin::report::{TableVerification, count_captures};
 use outboxd_core::capture::external::emit::report::{EmitTableStatus, RejectedRow};
-use outboxd_core::schema::emit_table;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_store::schema::emit_table;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 const CORRECT_TABLE: &str = "correct the table, or its declaration in the configuration";
 

@@ -4,8 +4,8 @@ use super::description::Description;
 use crate::control::status::Status;
 use crate::telemetry::humanize::{count_with, duration};
 use crate::telemetry::shared_status::ConfigStatus;
-use outboxd_core::sqlite::orphaned_wal;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::orphaned_wal;
+use outboxd_store::suggest;
 
 pub(super) fn stuck(task: &str) -> Description {
     let fix = "see `journalctl -u outboxd`; the systemd watchdog restarts the daemon, otherwise restart it manually";

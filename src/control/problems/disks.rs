@@ -5,8 +5,8 @@ use std::path::Path;
 use super::description::Description;
 use crate::telemetry::humanize::{bytes, duration, file_sizes};
 use outboxd_core::reports::statistics::Disk;
-use outboxd_core::sqlite::connection::parent_dir;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_store::suggest;
 
 pub(super) fn low(disk: Disk<'_>, free: u64) -> Description {
     let free = bytes(free);

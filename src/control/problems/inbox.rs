@@ -5,8 +5,8 @@ use crate::telemetry::humanize::{count, count_with, shortlist};
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::reports::statistics::InboxCounts;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 pub(super) fn disconnected(reason: &str) -> Description {
     let fix = "fix the cause; the daemon retries automatically";

@@ -8,8 +8,8 @@ use crate::telemetry::humanize::{count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::{OutboxCounts, Retries};
-use outboxd_core::suggest;
 use outboxd_event::Millis;
+use outboxd_store::suggest;
 
 pub(super) fn nats_unavailable(nats: &NatsStatus) -> Description {
     let (headline, fix) = if nats.connected {

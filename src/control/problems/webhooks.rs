@@ -5,8 +5,8 @@ use super::outbox::{blocked, since, waiting_for_retry};
 use crate::control::status::{PauseEnd, WebhookStatus};
 use crate::telemetry::humanize::{count, count_with, duration};
 use outboxd_core::reports::statistics::{Retries, WebhookBacklog};
-use outboxd_core::suggest;
 use outboxd_event::Millis;
+use outboxd_store::suggest;
 
 pub(super) fn removed(name: &str, WebhookBacklog { pending, failed, .. }: WebhookBacklog) -> Description {
     let detail = format!(

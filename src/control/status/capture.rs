@@ -7,7 +7,7 @@ use crate::telemetry::shared_status::CaptureLog;
 use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::reports::statistics::{CaptureStats, WithheldTable};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

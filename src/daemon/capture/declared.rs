@@ -11,8 +11,8 @@ use crate::telemetry::routine;
 use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
 use outboxd_core::capture::inline::declared::{self, Differences};
 use outboxd_core::capture::inline::sidecar;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 
 /// The name in the audit log.
 const ACTOR: &str = "outboxd";

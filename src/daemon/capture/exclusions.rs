@@ -11,8 +11,8 @@ use outboxd_core::capture::declared::Declarations;
 use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::erase::columns;
 use outboxd_core::maintenance::direct;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::writes::pacer::Pacer;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::writes::pacer::Pacer;
 
 /// Applies the exclusions of new declarations, and finishes interrupted ones. It runs before the relay starts, and so
 /// without the writer.

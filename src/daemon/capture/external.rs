@@ -34,10 +34,10 @@ use outboxd_core::capture::external::reader::{
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::SharedLock;
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::lock_file;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// How long the daemon's start waits for the election, and then for the triggers or a read-only baseline, so that the
 /// first changes after the start have events.

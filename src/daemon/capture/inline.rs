@@ -28,10 +28,10 @@ use outboxd_core::capture::inline::health::{self, CaptureHealth, CaptureProblem,
 use outboxd_core::capture::inline::sidecar;
 use outboxd_core::capture::{self, CaptureResult};
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_core::tenants::inspect::SettledSchema;
-use outboxd_core::{schema, suggest};
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::{schema, suggest};
 
 /// Interval between reads of the schema version.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

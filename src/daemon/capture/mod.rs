@@ -23,7 +23,7 @@ use crate::database::{DatabaseContext, LeaderStatus};
 use crate::ports::ConnectionState;
 use external::LogCapture;
 use monitors::Monitors;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 
 /// A handle to the background work of the captures, which stops when the handle is dropped.
 pub(super) struct CaptureTasks {

@@ -13,9 +13,9 @@ use crate::limits;
 use crate::ports::ConnectionState;
 use outboxd_core::capture;
 use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
-use outboxd_core::sqlite::error::{StoreError, chain};
-use outboxd_core::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
+use outboxd_store::suggest;
 
 /// Resyncs the tables that have a gap, once this daemon can publish.
 pub(super) async fn run(

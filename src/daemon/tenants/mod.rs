@@ -44,8 +44,8 @@ use crate::telemetry::shared_status::{DatabasePhase, RelayRole};
 use active::Shutdown;
 use destinations::SharedDestinations;
 use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_store::sqlite::error::StoreError;
 use runner::{Runner, RunnerArgs, RunnerMsg};
 use settings::TenantSettings;
 

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use tempfile::TempDir;
 
 use super::*;
-use outboxd_core::sqlite::stamp::FileStamp;
+use outboxd_store::sqlite::stamp::FileStamp;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const FLAT: &str = "root/{tenant}.db";

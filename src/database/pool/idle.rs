@@ -6,8 +6,8 @@ use std::time::SystemTime;
 use rusqlite::Connection;
 
 use super::Store;
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::sqlite::wal;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::wal;
 
 /// The state of a database whose WAL is empty. SQLite does not write to its file before the next commit.
 #[derive(Clone, Copy, Debug)]

@@ -1,9 +1,9 @@
 //! Stops a store once another program uses its database with a separate WAL.
 
 use super::Store;
-use outboxd_core::sqlite::connection::FileIdentity;
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::sqlite::separate_wal::{self, ExpendableCommits};
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::separate_wal::{self, ExpendableCommits};
 
 impl Store {
     /// Usually takes one or two system calls, but blocks for seconds before it fails. The error is fatal.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
 use crate::limits::WAL_TRUNCATE_BYTES;
-use outboxd_core::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::locks::LockInspector;
 
 /// Growth in bytes after which a WAL that could not be restarted is tried again.
 pub(super) const STEP_BYTES: u64 = WAL_TRUNCATE_BYTES / 4;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::telemetry::metrics::WriteLockHolder;
 use outboxd_core::publisher::jobs::NextWrite;
-use outboxd_core::sqlite::connection::Synchronous;
-use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
+use outboxd_store::sqlite::connection::Synchronous;
+use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
 
 /// The kind of a write job, which determines its urgency, its durability and its label in the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use crate::database::pool::Store;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::sqlite::error::{StoreError, chain};
 use outboxd_event::Millis;
 use outboxd_event::backoff::doubled;
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// The initial interval between log lines about one stall. It doubles after each line.
 const MIN_LOG_INTERVAL: Duration = Duration::from_secs(30);

@@ -14,13 +14,13 @@ use crate::database::wal_watcher::{MuteGuard, WalWatcher};
 use crate::limits;
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::metrics::WriteLockHolder;
-use outboxd_core::outbox::generation::highest_seq;
-use outboxd_core::sqlite::error::{Result, Step, StoreError};
-use outboxd_core::sqlite::statements::CachedStatements;
-use outboxd_core::sqlite::wal::{self, WalCommit};
-use outboxd_core::sqlite::writes::WriteGuard;
-use outboxd_core::sqlite::writes::inbox_gaps::InboxLoad;
 use outboxd_event::Seq;
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::wal::{self, WalCommit};
+use outboxd_store::sqlite::writes::WriteGuard;
+use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
 
 /// The result of one transaction.
 #[derive(Default)]

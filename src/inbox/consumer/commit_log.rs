@@ -11,9 +11,9 @@ use outboxd_core::inbox::apply::traced::{LOG_TARGET, TracedMessage};
 use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
 use outboxd_core::inbox::consumer::version_tracker::VersionTracker;
 use outboxd_core::inbox::types::Disposition;
-use outboxd_core::suggest;
 use outboxd_event::inbound::identity::DeadLetterCause;
 use outboxd_event::{limits, text};
+use outboxd_store::suggest;
 
 /// What earlier transactions have shown.
 #[derive(Debug, Default)]

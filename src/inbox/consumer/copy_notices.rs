@@ -1,8 +1,8 @@
 //! Writes what the table handlers have noticed to the daemon's log.
 
 use outboxd_core::inbox::handlers::copier::CopyNotice;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::Target;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 pub(super) fn log(durable: &str, notice: &CopyNotice) {
     match notice {

@@ -21,9 +21,9 @@ use outboxd_core::inbox::consumer::ConsumerInput;
 use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, EndpointState};
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::inbox::rules::fingerprint::Fingerprint;
-use outboxd_core::sqlite::error::{Result, chain};
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::{Result, chain};
 
 /// How many results may wait for the writer before new deliveries are suspended.
 const MAX_UNRECORDED: usize = 64;

@@ -8,8 +8,8 @@ use super::{ConsumerMsg, ConsumerState};
 use crate::database::writer::JobKind;
 use crate::ports::SinkError;
 use outboxd_core::inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
-use outboxd_core::sqlite::error::Result;
-use outboxd_core::suggest;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::suggest;
 
 type Reply = RpcReplyPort<Result<Option<Replay>, SinkError>>;
 

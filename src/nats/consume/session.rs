@@ -34,8 +34,8 @@ use outboxd_core::inbox::consumer::deliveries::DeliveryTracker;
 use outboxd_core::inbox::rules::start::StreamReads;
 use outboxd_core::inbox::store::replay::{Interruption, Replay};
 use outboxd_core::inbox::types::{Backlog, MessageMarker};
-use outboxd_core::sqlite::error::chain;
 use outboxd_event::link;
+use outboxd_store::sqlite::error::chain;
 
 /// How long to wait for the results of open batches after the connection was lost.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,8 +14,8 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
 use outboxd_core::capture::external::reader::FileUse;
-use outboxd_core::sqlite::connection::{parent_dir, sidecar};
-use outboxd_core::sqlite::guest::lock_directory;
+use outboxd_store::sqlite::connection::{parent_dir, sidecar};
+use outboxd_store::sqlite::guest::lock_directory;
 
 /// An inotify watch on the WAL, plus an eventfd for explicit wake-ups.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::Signal;
 
 use crate::platform::Credentials;
-use outboxd_core::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::connection::FileIdentity;
 
 /// Whether [`descriptors`], [`executable`] and [`libraries`] can find anything.
 pub(crate) const CAN_INSPECT_PROCESSES: bool = true;

@@ -12,8 +12,8 @@ use crate::database::{ActorResult, DatabaseContext};
 use crate::relay::{RelayArgs, RelayMsg};
 use crate::telemetry::routine;
 use outboxd_core::leader::election::WebhookCommand;
-use outboxd_core::schema::migration_tools;
 use outboxd_core::webhook::state_machine::{WebhookInput, WebhookStateMachine};
+use outboxd_store::schema::migration_tools;
 
 /// The webhook actors of one relay.
 #[derive(Default)]

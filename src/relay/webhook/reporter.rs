@@ -6,12 +6,12 @@ use tracing::Level;
 
 use crate::database::DatabaseContext;
 use crate::telemetry::shared_status::LiveWebhookStatus;
-use outboxd_core::sqlite::error::chain;
-use outboxd_core::suggest;
 use outboxd_core::webhook::state_machine::WebhookReport;
 use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
 use outboxd_event::Millis;
 use outboxd_event::text::sanitize_reason;
+use outboxd_store::sqlite::error::chain;
+use outboxd_store::suggest;
 
 pub(super) fn report(context: &DatabaseContext, webhook: &str, report: WebhookReport, now: Millis) {
     let metrics = &context.metrics;

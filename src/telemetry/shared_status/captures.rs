@@ -4,8 +4,8 @@ use super::DatabaseProblems;
 use crate::telemetry::humanize::{abridged, format_time, shortlist};
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::{CaptureHealth, CaptureProblem};
-use outboxd_core::suggest;
 use outboxd_event::time;
+use outboxd_store::suggest;
 
 impl DatabaseProblems {
     /// Describes the captures that are broken, have recently missed changes, or are out of date, if there are any.

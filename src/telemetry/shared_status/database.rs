@@ -18,12 +18,12 @@ use outboxd_core::capture::inline::health::CaptureHealth;
 use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::Retries;
-use outboxd_core::suggest;
-use outboxd_core::suggestion::{Target, Tenants};
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::types::ConnectionState;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::{Target, Tenants};
 
 /// The lifecycle phase of a database in the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use outboxd::relay::RelayMsg;
 use outboxd::telemetry::shared_status::RelayRole;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
-use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::jetstream::types::PublishResult;
+use outboxd_store::outbox::pause;
+use outboxd_store::sqlite::lock_file::LeaderLock;
 use rusqlite::Connection;
 
 use super::fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};

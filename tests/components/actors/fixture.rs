@@ -23,13 +23,13 @@ use outboxd_core::maintenance;
 use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_store::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 
 /// Overrides the result of publishing a message. The message is stored normally if this returns `None`.

@@ -333,5 +333,5 @@ async fn replaced_database_is_no_longer_written() {
     let error = tokio::time::timeout(Duration::from_secs(20), fixture.store.fatal_error())
         .await
         .expect("the store should fail");
-    assert!(matches!(error, outboxd_core::sqlite::error::StoreError::Replaced { .. }), "{error:?}");
+    assert!(matches!(error, outboxd_store::sqlite::error::StoreError::Replaced { .. }), "{error:?}");
 }

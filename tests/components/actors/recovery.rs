@@ -7,10 +7,10 @@ use std::time::Duration;
 use outboxd::daemon::supervisor::SettingsUpdate;
 use outboxd::database::writer::JobKind;
 use outboxd::telemetry::shared_status::{RelayRole, SharedStatus};
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_store::sqlite::error::StoreError;
 
 use super::fixture::{FakeServer, Fixture, Options, down, relay_settings, up, up_with_last_seq, up_with_window};
 use super::{assert_in_order, await_published, insert_many};

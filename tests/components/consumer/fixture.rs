@@ -31,8 +31,8 @@ use outboxd_core::copy::TableCopier;
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::maintenance;
-use outboxd_core::sqlite::connection::Synchronous;
 use outboxd_lab::server::NatsServer;
+use outboxd_store::sqlite::connection::Synchronous;
 
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 

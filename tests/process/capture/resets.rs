@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::schema::portable::migration_script;
 use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_store::schema::portable::migration_script;
 use serde_json::{Value, json};
 
 use super::{World, application, eventually, s};

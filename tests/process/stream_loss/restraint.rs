@@ -92,7 +92,7 @@ fn idle_tenant_is_opened_only_if_the_stream_has_lost_its_events() {
     await_idle(&world, &node);
     let takeovers = || {
         let conn = application::open(&tenants.path("acme")).expect("open database");
-        outboxd_core::outbox::lease::current_epoch(&conn).expect("read the epoch")
+        outboxd_store::outbox::lease::current_epoch(&conn).expect("read the epoch")
     };
     let before = takeovers();
     world.nats.stop().expect("stop server");

@@ -9,15 +9,15 @@ mod troubles;
 
 use std::path::Path;
 
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::locks::LockInspector;
-use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_lab::application;
 use outboxd_lab::nats_client::StoredMessage;
 use outboxd_lab::node::Node;
 use outboxd_lab::process::Process;
 use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::stamp::FileStamp;
 use rusqlite::Connection;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -147,7 +147,7 @@ fn file_is_untouched_until_it_has_our_tables() {
     assert_eq!(files.filter(|name| name.to_string_lossy().starts_with("late")).count(), 1);
     assert_eq!(FileStamp::read(&path), before);
 
-    saas.execute("late", &outboxd_core::schema::script());
+    saas.execute("late", &outboxd_store::schema::script());
     saas.emit("late");
 }
 

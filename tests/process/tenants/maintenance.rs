@@ -3,10 +3,10 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
-use outboxd_core::sqlite::connection::sidecar;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::tenants::{FLAT, Tenants};
+use outboxd_store::sqlite::connection::sidecar;
 
 use super::commands::node_with;
 use super::commands_with_daemon::await_published;

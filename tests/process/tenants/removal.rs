@@ -60,7 +60,7 @@ fn nothing_is_removed_without_confirmation_or_with_undelivered_events() {
 fn own_directory_goes_too_unless_it_has_other_files() {
     let world = World::new();
     let (node, tenants) = node_with(&world, NESTED, &["a", "backed-up", "damaged"]);
-    let backup = outboxd_core::sqlite::connection::sidecar(&tenants.path("backed-up"), ".schema-5.bak");
+    let backup = outboxd_store::sqlite::connection::sidecar(&tenants.path("backed-up"), ".schema-5.bak");
     std::fs::write(&backup, "").expect("written");
     std::fs::write(tenants.path("damaged"), [b'x'; 8_192]).expect("written");
     run_expecting(&node, "tenants remove a --yes", 0);

@@ -52,7 +52,7 @@ fn delivered_custom_events_are_deleted_from_a_full_disk() {
         let conn = Connection::open(&file).expect("open database");
         conn.busy_timeout(TIMEOUT).expect("set busy timeout");
         conn.pragma_update(None, "journal_mode", journal_mode).expect("set journal mode");
-        conn.execute_batch(&outboxd_core::schema::emit_table::script()).expect("create table");
+        conn.execute_batch(&outboxd_store::schema::emit_table::script()).expect("create table");
         node.start().expect("start daemon");
         await_status(&node, "the table", TIMEOUT, |status| status["capture"]["external"]["emit_table"].is_object());
         node.stop(TIMEOUT).expect("stop");

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use crate::capture::inline::triggers::PREFIX;
-use crate::schema::captures::LOG_TRIGGER_PREFIX;
-use crate::schema::emit_table;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema::captures::LOG_TRIGGER_PREFIX;
+use outboxd_store::schema::emit_table;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "measure the cost of the capture triggers";
 

@@ -5,7 +5,7 @@ use rusqlite::{Connection, Transaction};
 use super::hidden_columns::recorded_specs;
 use crate::capture::common::declared::Declarations;
 use crate::capture::common::exclusion::{about_to_be_hidden, begin_for};
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 /// The columns that declarations will hide once they are applied, by aggregate type.
 ///

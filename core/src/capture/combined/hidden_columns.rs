@@ -6,8 +6,8 @@ use crate::capture::common::exclusion::{self, Exclusion};
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::external::store::State;
 use crate::capture::inline::record;
-use crate::sqlite::error::Result;
 use outboxd_event::Seq;
+use outboxd_store::sqlite::error::Result;
 
 /// Columns that must be removed from the events of an aggregate type, up to the event `until`.
 pub struct HiddenColumns {

@@ -14,8 +14,8 @@ use crate::capture::common::warnings::ColumnWarning;
 use crate::capture::external::admin::report::Report;
 use crate::capture::external::store::CapturedFile;
 use crate::capture::inline;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::suggest;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::suggest;
 
 /// The captures of an outbox. In all methods, `outbox` must be the database that was passed to [`Captures::read`].
 pub enum Captures {

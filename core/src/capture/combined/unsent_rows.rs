@@ -5,12 +5,12 @@ use rusqlite::Connection;
 use super::kind::Captures;
 use crate::capture::common::cursor;
 use crate::capture::common::published::PublishedTable;
-use crate::outbox::versions;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::outbox::versions;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The number of rows that are looked up one by one among the aggregates that have had an event.
 const SAMPLED_ROWS: usize = 1_000;

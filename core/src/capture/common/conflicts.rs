@@ -3,7 +3,7 @@
 use super::plan::{TriggerPlan, column};
 use super::row_json::with_placeholders;
 use super::sqlite_limits::chain;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_text::quote;
 
 /// A unique constraint of the table.
 #[derive(Clone, Debug, PartialEq, Eq)]

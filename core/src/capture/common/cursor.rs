@@ -4,10 +4,10 @@ use rusqlite::{Connection, params_from_iter};
 
 use super::conflicts::UniqueConstraint;
 use super::plan::{TriggerPlan, column};
-use crate::sqlite::key_order::{KeyOrder, RowSelection};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::message_of;
+use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::message_of;
 
 /// Returns the columns of the cursor, qualified with the table alias `x`.
 ///

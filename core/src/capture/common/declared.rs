@@ -12,10 +12,10 @@ use super::secrets::{self, SecretRules, sample};
 use super::spec::{CaptureOptions, CaptureSpec, contains};
 pub use super::survey::{SURVEY, SkippedTable, Survey};
 use super::{fallback_key, table};
-use crate::schema;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::suggestion::spelling::did_you_mean;
 use outboxd_event::text::matches_pattern;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// The reason for skipping a declared name that belongs to a view.
 pub(crate) const IS_VIEW: &str = "it is a view, which has no rows of its own; declare its tables instead, or select \

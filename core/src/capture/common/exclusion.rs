@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::declared::Declarations;
 use super::spec::{CaptureOptions, CaptureSpec, contains};
-use crate::outbox::{generation, versions};
-use crate::schema::meta::{self, Family, Json};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::Seq;
+use outboxd_store::outbox::{generation, versions};
+use outboxd_store::schema::meta::{self, Family, Json};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 pub const EXCLUSIONS: Family<Json<Exclusion>> = meta::EXCLUSION.typed();
 

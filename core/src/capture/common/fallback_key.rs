@@ -6,10 +6,10 @@ use super::conflicts::UniqueConstraint;
 use super::key;
 use super::spec::{CaptureSpec, contains};
 use super::table::{STEP, columns, has_primary_key, has_rows, unique_constraints};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info;
 
 /// Returns the key of an external capture whose table has no [default key](super::table::default_key). The key is the shortest unique
 /// constraint whose columns hold no NULL, or else the rowid. The result is empty if the rowid is needed, but columns

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::suggest;
+use outboxd_store::suggest;
 
 /// Why a capture does not match its table.
 #[derive(Clone, Debug, PartialEq, Eq)]

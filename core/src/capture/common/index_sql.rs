@@ -2,7 +2,7 @@
 
 use super::conflicts::UniqueConstraint;
 use super::spec::lookup;
-use crate::sqlite::sql_text::{Token, literal, tokens, unquoted};
+use outboxd_store::sqlite::sql_text::{Token, literal, tokens, unquoted};
 
 /// Parses `CREATE UNIQUE INDEX name ON table (terms) WHERE filter` for a table with these columns.
 pub(crate) fn parse(sql: &str, columns: &[String]) -> Option<UniqueConstraint> {

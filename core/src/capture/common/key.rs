@@ -4,10 +4,10 @@ use super::conflicts::UniqueConstraint;
 use super::plan::KeyColumn;
 use super::spec::contains;
 use super::table::refused;
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::error::Result;
-use crate::sqlite::table_info::{ColumnInfo, TableInfo};
-use crate::suggestion::spelling::did_you_mean;
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::table_info::{ColumnInfo, TableInfo};
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// The number of key columns in `outboxd_capture_rows`, which limits the key of an inline capture.
 const KEY_MAX: usize = 8;

@@ -5,13 +5,13 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-pub use crate::schema::captures::STARTED;
-pub(crate) use crate::schema::captures::{FINISHED, MARKER_TYPE};
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
 use outboxd_event::headers::RESYNC;
+pub use outboxd_store::schema::captures::STARTED;
+pub(crate) use outboxd_store::schema::captures::{FINISHED, MARKER_TYPE};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "write the events of a resync";
 

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::plan::{Image, TriggerPlan};
 use super::row_json::{DROPPED, OBJECT_END};
-use crate::sqlite::sql_text::literal;
+use outboxd_store::sqlite::sql_text::literal;
 
 /// Returns a condition that is true for a blob, and for a number that is too large to be exact in every JSON parser.
 fn needs_type(value: &str) -> String {

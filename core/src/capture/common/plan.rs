@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::conflicts::UniqueConstraint;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_text::quote;
 
 /// A column of the key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use super::cursor;
 use super::markers::Start;
 use super::plan::{KeyColumn, TriggerPlan};
 use super::spec::CaptureSpec;
-use crate::sqlite::key_order::KeyOrder;
+use outboxd_store::sqlite::key_order::KeyOrder;
 
 /// The captured tables that a command has asked for.
 pub struct PublishedTables {

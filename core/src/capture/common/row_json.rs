@@ -15,7 +15,7 @@
 //! replaced.
 
 use super::plan::{Image, TriggerPlan, column};
-use crate::sqlite::sql_text::{literal, quote};
+use outboxd_store::sqlite::sql_text::{literal, quote};
 
 /// The value of a placeholder. A member with this value is omitted.
 pub(crate) const DROPPED: &str = "x'ff6f7574626f78642064726f70706564'";

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::plan::Image;
 use super::secrets::rows::Evidence;
 use super::secrets::settings::SettingColumns;
-use crate::sqlite::error::{Result, StoreError};
-use crate::suggestion::spelling::did_you_mean;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// The options of `capture add`. An option that is left out keeps its value from the existing capture, or has its
 /// default.

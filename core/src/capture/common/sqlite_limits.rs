@@ -10,8 +10,8 @@ use rusqlite::limits::Limit;
 
 use super::conflicts::UniqueConstraint;
 use super::plan::{TriggerGenerator, TriggerPlan};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
 
 const STEP: &str = "check the triggers against the limits of older SQLite versions";
 

@@ -12,9 +12,9 @@ use super::identity::Hold;
 use super::secrets::SecretRules;
 use super::spec::contains;
 use super::table;
-use crate::schema::meta::{self, Json, Key};
-use crate::sqlite::error::Result;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::schema::meta::{self, Json, Key};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::sql_text::quote;
 
 pub const SURVEY: Key<Json<Survey>> = meta::SURVEY.typed();
 

@@ -7,15 +7,15 @@ use super::key::{self, KeyFinder};
 use super::plan::{TriggerGenerator, TriggerPlan};
 use super::spec::{CaptureSpec, contains};
 use super::{fallback_key, index_sql, sqlite_limits};
-use crate::schema::captures::is_outboxd_table;
-use crate::schema::{self, ddl, dependents, meta};
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::definition::TableDefinition;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{mentions, quote};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, ColumnInfo, IndexInfo, TableInfo};
-use crate::suggestion::spelling::did_you_mean;
+use outboxd_store::schema::captures::is_outboxd_table;
+use outboxd_store::schema::{self, ddl, dependents, meta};
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::definition::TableDefinition;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::{mentions, quote};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info::{self, ColumnInfo, IndexInfo, TableInfo};
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 pub(super) const STEP: &str = "read the table to capture";
 

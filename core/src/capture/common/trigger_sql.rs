@@ -3,10 +3,10 @@
 use rusqlite::Transaction;
 
 use super::{cursor, table};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{tokens, unquoted};
-use crate::sqlite::statements::message_of;
-use crate::suggest;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::{tokens, unquoted};
+use outboxd_store::sqlite::statements::message_of;
+use outboxd_store::suggest;
 
 const STEP: &str = "change what is captured";
 

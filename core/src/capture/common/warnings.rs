@@ -8,9 +8,9 @@ use super::plan::{Image, TriggerPlan};
 use super::secrets::settings::{self, SecretSettings};
 use super::secrets::{self, SecretRules, rows, sample, values};
 use super::spec::{CaptureSpec, contains};
-use crate::sqlite::sql_text::quote;
-use crate::suggest;
-use crate::suggestion::Suggestion;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Suggestion;
 
 /// A value is large if it takes this many bytes in an event. NATS refuses messages above 1 MiB by default.
 const LARGE_VALUE: i64 = 128 * 1024;

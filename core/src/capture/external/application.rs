@@ -6,14 +6,14 @@ use std::path::Path;
 use rusqlite::{Connection, Transaction};
 
 use super::store::CapturedFile;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::gate::{self, Refusal, Request};
-use crate::sqlite::guest::writer::{GuestWriter, Urgency};
-use crate::sqlite::guest::{GuestReader, Locking, Snapshot};
-use crate::sqlite::journal;
-use crate::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
-use crate::suggestion::shell;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::gate::{self, Refusal, Request};
+use outboxd_store::sqlite::guest::writer::{GuestWriter, Urgency};
+use outboxd_store::sqlite::guest::{GuestReader, Locking, Snapshot};
+use outboxd_store::sqlite::journal;
+use outboxd_store::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
+use outboxd_store::suggestion::shell;
 
 pub(crate) fn is_missing_or_empty(path: &Path) -> bool {
     path.metadata().map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |file| file.len() == 0)

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, Transaction};
 
+use crate::capture;
 use crate::capture::common::backfill::BackfillKind;
 use crate::capture::common::declared::{CaptureSetup, Declarations, SkippedTable, Survey};
 use crate::capture::common::plan::TriggerPlan;
@@ -19,10 +20,10 @@ use crate::capture::common::{exclusion, identity};
 use crate::capture::inline::drift::Drift;
 use crate::capture::inline::installed::InstalledTriggers;
 use crate::capture::inline::{backfill, capture_of, install, record};
-use crate::outbox::audit;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::{capture, schema};
+use outboxd_store::outbox::audit;
+use outboxd_store::schema;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
 
 const STEP: &str = "apply the declared captures";
 

@@ -11,9 +11,9 @@ use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::secrets::{SecretRules, harmless, related};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table;
-use crate::schema;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::{Token, tokens};
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::{Token, tokens};
 
 /// Who updates a capture. If a capture has `follow` switched off, only the operator changes which columns its events
 /// have.

@@ -6,8 +6,8 @@
 
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::row_json::OBJECT_END;
-use crate::sqlite::sql_text::literal;
 use outboxd_event::limits::{MAX_FOLLOWED_VERSION, MAX_VERSION};
+use outboxd_store::sqlite::sql_text::literal;
 
 /// A query that yields one event per row. No two rows may belong to the same aggregate.
 pub(crate) struct EventQuery {

@@ -6,9 +6,9 @@ use super::drift::{Drift, Initiator};
 use super::installed::InstalledTriggers;
 use super::{record, sidecar};
 pub use crate::capture::common::fault::CaptureFault;
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A capture that does not match its table.
 #[derive(Clone, Debug, PartialEq, Eq)]

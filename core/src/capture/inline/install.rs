@@ -8,9 +8,9 @@ use super::{backfill, record, redefined};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::trigger_sql::create_triggers;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::quote;
-use crate::{schema, suggest};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::{schema, suggest};
 
 const STEP: &str = "change what is captured";
 

@@ -7,10 +7,10 @@ use super::triggers::{self, KINDS, PREFIX, TRACKER};
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::trigger_sql::tracked_columns;
-use crate::schema::{self, meta};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{Token, normalize, tokens, unquoted};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema::{self, meta};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::{Token, normalize, tokens, unquoted};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read what is captured";
 

@@ -9,12 +9,12 @@ use super::installed::InstalledTriggers;
 use super::triggers;
 use crate::capture::common::fault::CaptureFault;
 use crate::capture::common::spec::CaptureSpec;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::literal;
-use crate::sqlite::statements::CachedStatements;
-use crate::suggestion::spelling::did_you_mean;
-use crate::{schema, suggest};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::literal;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggestion::spelling::did_you_mean;
+use outboxd_store::{schema, suggest};
 
 const READ: &str = "read what is captured";
 const WRITE: &str = "change what is captured";

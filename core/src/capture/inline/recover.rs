@@ -8,9 +8,9 @@ use super::drift::{Drift, Initiator};
 use super::record::{self, Record};
 use super::triggers::PREFIX;
 use super::{install, sidecar};
-use crate::outbox::audit;
-use crate::sqlite::error::{Result, StoreError};
-use crate::suggest;
+use outboxd_store::outbox::audit;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::suggest;
 
 /// Returns whether [`register`] has work to do.
 pub fn has_unregistered(conn: &Connection) -> Result<bool> {

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::meta::{self, Cache, Family};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema::meta::{self, Cache, Family};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The type and default of each column, by the column's name in lower case. The value is `None` for a column that the
 /// table no longer has.

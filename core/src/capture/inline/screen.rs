@@ -20,12 +20,12 @@ use crate::capture::common::secrets::SecretRules;
 use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::secrets::rows::{self, Omitted, RowRules, UnsentName};
 use crate::capture::common::spec::CaptureSpec;
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::SqlValue;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::PendingEvent;
 use outboxd_event::text::from_hex;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::SqlValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "look for secrets in captured events";
 

@@ -16,11 +16,11 @@ use rusqlite::Connection;
 
 use super::record::{self, Record};
 use crate::capture::common::spec::CaptureSpec;
-use crate::schema;
-use crate::sqlite::connection;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::lock_file::open_lock_file;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema;
+use outboxd_store::sqlite::connection;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::lock_file::open_lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 type Entries = BTreeMap<String, CaptureSpec>;
 

@@ -21,9 +21,9 @@ use crate::capture::common::metadata::row_types;
 use crate::capture::common::plan::{Image, TriggerPlan, column};
 use crate::capture::common::row_json::OBJECT_END;
 use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
-pub(crate) use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX as PREFIX, TRACKER};
-use crate::schema::meta;
-use crate::sqlite::sql_text::{literal, quote};
+pub(crate) use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX as PREFIX, TRACKER};
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::sql_text::{literal, quote};
 
 /// The kinds of triggers that write events. No kind starts with another kind followed by an underscore, so trigger
 /// names cannot collide between tables.

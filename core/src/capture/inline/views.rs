@@ -13,7 +13,7 @@ use crate::capture::common::overview::{self, CaptureDrift, CaptureOverview};
 use crate::capture::common::published::{PublishedTable, PublishedTables};
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::table::split_rejection;
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 pub(crate) fn overview(conn: &Connection, time_limit: Duration) -> Result<Vec<CaptureOverview>> {
     let started = Instant::now();

@@ -2,9 +2,9 @@
 
 use rusqlite::Connection;
 
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_value::{OwnedValue, SqlValue};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Returns what a column stores in place of `value`, or `None` if it stores the value itself.
 pub(super) fn convert(

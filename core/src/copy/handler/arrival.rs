@@ -11,10 +11,10 @@ use super::session::CopySession;
 use super::state::{CopiedTable, Origin};
 use crate::inbox::handlers::HandlerContext;
 use crate::inbox::types::TableTarget;
-use crate::sqlite::error::Result;
 use outboxd_event::envelope::cloudevent::decode_header;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_store::sqlite::error::Result;
 
 pub(super) struct Arrival<'a> {
     pub(super) tx: &'a Transaction<'a>,

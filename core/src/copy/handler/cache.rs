@@ -9,8 +9,8 @@ use rusqlite::Connection;
 use super::change::Row;
 use super::plan::WritePlan;
 use crate::inbox::handlers::HandlerError;
-use crate::schema;
 use outboxd_event::limits;
+use outboxd_store::schema;
 
 /// The plans of one handler.
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use super::target::TargetTable;
 use crate::capture::spec::contains;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::handlers::copier::CopyNotice;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_text::quote;
 
 /// Returns the names of a row's columns in its event, which has no source column.
 fn names<'a>(arrival: &Arrival<'_>, row: &'a Row<'_>) -> impl Iterator<Item = &'a str> + Clone {

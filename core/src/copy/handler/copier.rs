@@ -15,10 +15,10 @@ use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, InboxSettings, TableTarget};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::Result;
 
 /// The implementation of `apply = "table"`.
 #[derive(Debug)]

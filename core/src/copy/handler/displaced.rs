@@ -19,11 +19,11 @@ use super::session::CopySession;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::store::waiting::{self, DISPLACED_LANE, Entry};
 use crate::inbox::types::{Disposition, Wait};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Returns the lane in which this row waits while it is displaced.
 pub(super) fn lane(plan: &WritePlan, row: &Row<'_>) -> String {

@@ -8,12 +8,12 @@ use super::affinity::convert;
 use super::change::Row;
 use super::target::{TargetTable, UniqueColumns};
 use crate::inbox::handlers::HandlerError;
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::{OwnedValue, SqlValue};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
-use crate::suggestion::Target;
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 use rusqlite::types::ValueRef;
 
 /// The result of writing a row.

@@ -8,11 +8,11 @@ use super::state::{self, CopiedTable, OWN_CHANGES, Origin, READ, Shape, WRITE, t
 use crate::capture::markers::Start;
 use crate::capture::spec::contains;
 use crate::inbox::handlers::HandlerError;
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{literal, quote};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::{literal, quote};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Which of the source's tables a copy is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,14 +14,14 @@ use super::target::TargetTable;
 use crate::capture::external::log;
 use crate::inbox::handlers::{HandlerContext, HandlerError};
 use crate::inbox::types::TableTarget;
-use crate::outbox::generation::highest_seq;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::triggers;
 use outboxd_event::headers::VIA;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Seq, limits};
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::triggers;
 
 /// The events after one `seq` and up to another, which an inline capture has written, and the headers that they need.
 #[derive(Debug)]

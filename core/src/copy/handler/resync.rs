@@ -14,11 +14,11 @@ use super::{routing, sweep};
 use crate::capture::markers::{End, STARTED, Start};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::types::{Disposition, TableTarget};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
 use outboxd_event::headers::RESYNC;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Applies the markers for the handler of their rows. A marker does not wait for its table, because rows could then be
 /// applied before it.

@@ -9,9 +9,9 @@ use super::arrival::Arrival;
 use super::state::{self, CopiedTable, Origin, READ};
 use super::target::TargetTable;
 use crate::inbox::handlers::HandlerError;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// What the copy knows about the events of a table that it does not have.
 #[derive(Debug)]

@@ -8,9 +8,9 @@ use super::plan::WritePlan;
 use super::target::TargetTable;
 use super::versions::RowKey;
 use crate::inbox::handlers::HandlerError;
-use crate::sqlite::key_order::{KeyOrder, RowSelection};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::{OwnedValue, SqlValue};
+use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};
 
 const PAGE_ROWS: usize = 512;
 

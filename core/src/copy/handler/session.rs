@@ -16,10 +16,10 @@ use super::target::TargetTable;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::handlers::copier::CopyNotice;
 use crate::inbox::types::TableTarget;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Every change to the state is written at once, and empties the cache.
 #[derive(Debug, Default)]

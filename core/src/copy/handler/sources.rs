@@ -12,10 +12,10 @@ use super::target::TargetTable;
 use super::versions::RowKey;
 use crate::inbox::handlers::HandlerError;
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
-use crate::suggestion::spelling::did_you_mean;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// What became of a source's rows in one table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

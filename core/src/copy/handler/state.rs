@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use super::divergence::Divergence;
 use crate::capture::markers::End;
 use crate::capture::spec::contains;
-use crate::schema::meta::{self, Json, Key};
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::schema::meta::{self, Json, Key};
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(super) const READ: &str = "read the state of a copy";
 pub(super) const WRITE: &str = "record the state of a copy";

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use super::displaced;
 use super::divergence::Divergence;
 use super::state::{self, CopiedTable, OWN_CHANGES, READ, Resync, parse};
-use crate::sqlite::error::{Result, Step};
-use crate::suggest;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::suggest;
 
 /// A resync that makes no progress for this long is reported.
 const STALL_MILLIS: Millis = 300_000;

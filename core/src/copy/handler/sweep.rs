@@ -21,12 +21,12 @@ use crate::inbox::handlers::copier::CopyNotice;
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::types::TableTarget;
-use crate::schema::meta::{self, Cache, Family};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::writes::pacer::TIME_BUDGET;
 use outboxd_event::{Millis, text};
+use outboxd_store::schema::meta::{self, Cache, Family};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;
 
 pub const SWEEPS: Family<Cache<Progress>> = meta::COPY_SWEEP.typed();
 

@@ -4,11 +4,11 @@ use rusqlite::Connection;
 
 use crate::capture::table::unknown_owner;
 use crate::inbox::handlers::HandlerError;
-use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_text::{count_keyword, quote};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, ColumnInfo, TableInfo};
+use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::sql_text::{count_keyword, quote};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info::{self, ColumnInfo, TableInfo};
 
 /// A column of the receiver's table.
 #[derive(Debug)]

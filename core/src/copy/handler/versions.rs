@@ -9,10 +9,10 @@ use super::affinity::{convert, exact_integer};
 use super::change::Row;
 use super::plan::WritePlan;
 use super::state::{READ, WRITE};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::SqlValue;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::SqlValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The key of a row without the source column, encoded so that it is the same in an event and in the table.
 #[derive(Debug)]

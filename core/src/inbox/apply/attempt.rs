@@ -8,12 +8,12 @@ use super::ApplyJob;
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
 use crate::inbox::store::dedupe_table;
 use crate::inbox::types::Disposition;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::limits;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 /// Removes the progress handler when dropped, so that it cannot affect the next job even if the handler panics.
 struct TimeoutGuard<'a>(&'a Connection);

@@ -15,8 +15,8 @@ use std::ops::Range;
 use super::InboundBatch;
 use crate::inbox::store::replay::Replay;
 use crate::inbox::types::{InboxPosition, MessageMarker};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// Returns [`StoreError::Conflict`] unless the messages in `range` can be applied at the `recorded` position.
 pub(super) fn check(durable: &str, recorded: &InboxPosition, batch: &InboundBatch, range: Range<usize>) -> Result<()> {

@@ -8,10 +8,10 @@ use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::quota::RetainedContent;
 use crate::inbox::store::{given_up, messages};
 use crate::inbox::types::{Disposition, MAX_RETRY_DELAY, Wait};
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::text;
+use outboxd_store::sqlite::error::Result;
 
 impl ApplyJob<'_> {
     /// Stores a dead letter that holds its aggregate.

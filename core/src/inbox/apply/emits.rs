@@ -1,5 +1,5 @@
 //! Decides whether a handler may have emitted its events before. The stream would refuse the same ids with other times
-//! or versions, so such events get [message ids of their own](crate::outbox::repeats).
+//! or versions, so such events get [message ids of their own](outboxd_store::outbox::repeats).
 //!
 //! | the event comes from | its handler may have run before if |
 //! |---|---|
@@ -13,9 +13,9 @@ use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::rules::selection::own_time;
 use crate::inbox::store::position;
 use crate::inbox::store::replay::deferral_key;
-use crate::outbox::{generation, repeats};
-use crate::sqlite::error::Result;
 use outboxd_event::Seq;
+use outboxd_store::outbox::{generation, repeats};
+use outboxd_store::sqlite::error::Result;
 
 /// The end of the outbox before a handler has run, unless that run is known to be the first.
 #[derive(Clone, Copy)]

@@ -14,10 +14,10 @@ use crate::inbox::store::given_up_index::GivenUpIndex;
 use crate::inbox::store::replay::deferral_key;
 use crate::inbox::store::waiting::index::{RowPosition, WaitingIndex};
 use crate::inbox::store::waiting::unreached::Unreached;
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::Result;
 
 /// What is known about one event.
 #[derive(Debug)]

@@ -17,9 +17,9 @@ use crate::inbox::rules::fingerprint::aggregate_key;
 use crate::inbox::store::waiting::unreached::Unreached;
 use crate::inbox::store::waiting::{self, Entry};
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL, Wait};
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::Result;
 
 /// Where an event comes from.
 #[derive(Clone, Copy, Debug)]

@@ -7,10 +7,10 @@ use super::InboundBatch;
 use crate::inbox::rules::passed::{self, Passed, PassedStatus};
 use crate::inbox::store::position;
 use crate::inbox::types::MessageMarker;
-use crate::sqlite::error::Result;
 use outboxd_event::jetstream::first_stored;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::Result;
 
 pub(super) struct BatchProgress<'a> {
     tx: &'a Transaction<'a>,

@@ -13,10 +13,10 @@ use crate::inbox::store::messages;
 use crate::inbox::store::replay::{Interruption, REPLAYS, Replay, deferral_key};
 use crate::inbox::store::waiting::index::{self, RowPosition};
 use crate::inbox::types::Disposition;
-use crate::schema::meta;
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::{InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::Result;
 
 impl ApplyJob<'_> {
     /// Applies the messages in `range` up to the end of the replay. The caller submits any later ones again. An empty

@@ -15,10 +15,10 @@ use crate::inbox::store::messages::StoredMessage;
 use crate::inbox::store::waiting::{self, Entry, WaitingEvent};
 use crate::inbox::store::{position, replay};
 use crate::inbox::types::{Disposition, Wait};
-use crate::sqlite::error::{Result, Step};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{DeadLetterCause, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// The result of a waiting event's HTTP delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -10,11 +10,11 @@ use crate::inbox::handlers::{self, Handler};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::given_up;
 use crate::inbox::types::{Disposition, HandlerAction, TableTarget, UnmatchedPolicy};
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::first_stored;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::limits;
+use outboxd_store::sqlite::error::Result;
 
 /// What becomes of an event.
 pub(super) enum Route {

@@ -7,7 +7,7 @@ use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::rules::start::Progress;
 use crate::inbox::store::position;
 use crate::inbox::types::{InboxPosition, InboxSettings};
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 /// Overwrites the position of the inbox's durable consumer, and what that consumer has passed.
 pub fn write_progress(tx: &Transaction<'_>, inbox: &Inbox, progress: &Progress) -> Result<()> {

@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::store::columns;
 use crate::inbox::store::waiting::state::{BLOCKED, WaitCause, events};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 const STEP: &str = "read the waiting inbound events";
 

@@ -11,9 +11,9 @@ use crate::inbox::store::given_up;
 use crate::inbox::store::messages::{self, MessageDetails, OVERTAKEN, StoredMessage};
 use crate::inbox::store::replay::{self, Replay};
 use crate::inbox::types::Disposition;
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, text};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// The result of retrying a dead letter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -14,11 +14,11 @@ use crate::inbox::store::replay::{
 use crate::inbox::store::waiting::unreached::EarlierRows;
 use crate::inbox::store::{position, waiting};
 use crate::inbox::types::InboxPosition;
-use crate::outbox::audit;
-use crate::schema::meta::{self, Json, Key};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::identify;
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::meta::{self, Json, Key};
+use outboxd_store::sqlite::error::Result;
 use preview::Refusal;
 
 /// A replay whose [preview] has found no reason to refuse it.

@@ -11,9 +11,9 @@ use crate::inbox::handlers::inboxes::Inboxes;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{given_up, waiting};
 use crate::inbox::types::{Disposition, Wait};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change a waiting inbound event";
 

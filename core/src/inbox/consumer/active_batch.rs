@@ -4,8 +4,8 @@ use super::search::{Next, Search};
 use super::{ConsumerWork, Pace};
 use crate::inbox::apply::InboundBatch;
 use crate::inbox::types::{AckAction, Disposition};
-use crate::sqlite::error::StoreError;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::StoreError;
 
 /// How many writer crashes are tolerated before the batch is assumed to cause them. A crashed writer is restarted, but
 /// a job that panics would crash it every time.

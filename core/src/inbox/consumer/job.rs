@@ -10,9 +10,9 @@ use crate::inbox::apply::{self, ApplyResult, InboundBatch, Obstacles};
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::store::waiting::summary::{self, PreviousSummary};
 use crate::inbox::store::{replay, waiting};
-use crate::schema::{self, captures};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::schema::{self, captures};
+use outboxd_store::sqlite::error::Result;
 
 /// The work of one write transaction.
 #[derive(Debug)]

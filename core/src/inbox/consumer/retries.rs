@@ -9,9 +9,9 @@ use crate::inbox::apply::ApplyResult;
 use crate::inbox::apply::retries::{CompletedDelivery, RetryRequest};
 use crate::inbox::store::waiting::summary::PreviousSummary;
 use crate::inbox::types::{Disposition, RECHECK_INTERVAL};
-use crate::sqlite::error::StoreError;
-use crate::sqlite::writes::pacer::Pacer;
 use outboxd_event::{Millis, limits};
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::writes::pacer::Pacer;
 
 /// The minimum time between two retries of waiting events, which lets a new batch in between.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);

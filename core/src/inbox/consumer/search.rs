@@ -8,7 +8,7 @@
 //!
 //! Any other error, such as a lock or a full disk, repeats the same write after a delay.
 
-use crate::sqlite::error::{StoreError, chain};
+use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How the next transaction is written.
 #[derive(Debug, Default)]

@@ -13,11 +13,11 @@ use crate::inbox::handlers::Handler;
 use crate::inbox::handlers::enforcement::EnforcementGuard;
 use crate::inbox::handlers::inboxes::Inbox;
 use crate::inbox::types::{InboxSettings, TableTarget};
-use crate::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::schema::captures::{FINISHED, MARKER_TYPE, STARTED};
+use outboxd_store::sqlite::error::Result;
 
 /// Creates the handlers of copies.
 pub trait Copier: Debug + Send + Sync {

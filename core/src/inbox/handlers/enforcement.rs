@@ -12,10 +12,10 @@ use std::cell::{Cell, OnceCell};
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 
-use crate::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{Token, tokens, unquoted};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::{Token, tokens, unquoted};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "switch foreign keys and triggers for a handler";
 

@@ -13,8 +13,8 @@ use crate::inbox::store::given_up_index::GivenUpCache;
 use crate::inbox::store::quota::DeadLetterQuota;
 use crate::inbox::store::waiting::index::WaitingIndexCache;
 use crate::inbox::types::{HandlerAction, HttpTarget, InboxSettings, OwnEventsPolicy, TableTarget, UnmatchedPolicy};
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_store::sqlite::error::Result;
 
 /// The settings and handlers of one inbox, shared with the writer's jobs.
 pub struct Inbox {

@@ -1,7 +1,7 @@
 //! The SQL handler, which runs statements from the configuration in the transaction of the dedupe record.
 //!
 //! The statements are checked against the schema at startup. They may use the [named
-//! parameters](crate::sqlite::event_parameters), read any table, and modify the application's tables. They may also insert
+//! parameters](outboxd_store::sqlite::event_parameters), read any table, and modify the application's tables. They may also insert
 //! into `outbox_events` or `outboxd_emit`, to publish a reply in the same transaction. Transaction control, DDL,
 //! `ATTACH`, `PRAGMA` and writes to any other outboxd table are rejected.
 
@@ -13,12 +13,12 @@ use rusqlite::{Connection, Transaction};
 use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
 use crate::inbox::handlers::{Handler, HandlerContext, HandlerError, with_advice};
 use crate::inbox::types::{Disposition, HandlerAction, InboxSettings};
-use crate::schema;
-use crate::sqlite::error::{Step, StoreError, chain};
-use crate::sqlite::event_parameters::{parameter_problem, parameter_value};
-use crate::sqlite::sql_text::tokens;
 pub use mismatch::SqlProblemKind;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Step, StoreError, chain};
+use outboxd_store::sqlite::event_parameters::{parameter_problem, parameter_value};
+use outboxd_store::sqlite::sql_text::tokens;
 
 /// An error in the SQL of a handler.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::inbox::rules::passed;
 use crate::inbox::types::MessageMarker;
-use crate::suggestion::shell;
 use outboxd_event::envelope::json;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, text, time};
+use outboxd_store::suggestion::shell;
 
 /// An event is selected if it meets every condition that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

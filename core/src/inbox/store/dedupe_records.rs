@@ -8,9 +8,9 @@ use crate::inbox::rules::admission::Record;
 use crate::inbox::rules::dedupe::{needs_escaping, unescaped_dedupe_key};
 use crate::inbox::store::dedupe_table;
 use crate::inbox::types::InboxSettings;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The pattern for the time of an inbox's own record, which ends in `Z` but has no `T`.
 macro_rules! own_time {

@@ -3,9 +3,9 @@
 use rusqlite::Connection;
 
 use crate::inbox::rules::dedupe::dedupe_key;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::time;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Writes the record with the key `?1` and the time `?2`, unless it exists.
 pub(crate) const INSERT: &str = "INSERT INTO processed_events (event_id, processed_at) VALUES (?1, ?2 || 'Z')

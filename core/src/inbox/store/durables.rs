@@ -7,10 +7,10 @@ use rusqlite::{Connection, Row};
 
 use crate::inbox::store::position;
 use crate::inbox::types::{InboxPosition, InboxSettings, unprefixed_index};
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::sql_seq;
 
 const STEP: &str = "read the durable consumers of the inbox";
 

@@ -20,12 +20,12 @@ use crate::inbox::rules::expiry::ExpiryHorizon;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{durables, messages, position, waiting};
 use crate::inbox::types::{InboxPosition, InboxSettings};
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::sql_seq;
 
 const STEP: &str = "read what the earlier durable consumers of the inbox have done";
 

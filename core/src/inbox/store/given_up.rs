@@ -13,8 +13,8 @@ use rusqlite::{Connection, Transaction};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::durables;
 use crate::inbox::types::InboxSettings;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const READ: &str = "look up an inbound event that was given up";
 

@@ -8,11 +8,11 @@ use rusqlite::{Connection, Row};
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::{durables, messages};
 use crate::inbox::types::InboxSettings;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read the dead letters and the discarded events";
 

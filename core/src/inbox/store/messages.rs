@@ -12,13 +12,13 @@ use serde::Serialize;
 
 use crate::inbox::store::columns::{headers_json, read_bytes, read_message};
 use crate::inbox::store::waiting;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
-use crate::suggest;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::sql_seq;
+use outboxd_store::suggest;
 
 /// The `headers_json` that marks an emptied dead letter, whose content was dropped because of the quota. A message that
 /// never had headers has NULL instead.

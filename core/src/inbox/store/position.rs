@@ -8,12 +8,12 @@ use rusqlite::{Connection, Transaction};
 use crate::inbox::rules::passed::Passed;
 use crate::inbox::rules::start::Progress;
 use crate::inbox::types::{Disposition, InboxPosition, InboxSettings, MessageMarker};
-use crate::schema;
-use crate::schema::meta::{self, Cache, Family};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::schema;
+use outboxd_store::schema::meta::{self, Cache, Family};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::sql_seq;
 
 pub const PASSED: Family<Cache<Passed>> = meta::INBOX_PASSED.typed();
 

@@ -3,10 +3,10 @@
 use parking_lot::Mutex;
 use rusqlite::Connection;
 
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// How much of a dead letter is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,11 +4,11 @@ use rusqlite::{Connection, Row, Transaction};
 
 use crate::inbox::store::dedupe_records::own_time;
 use crate::inbox::types::InboxSettings;
-use crate::outbox::rows::timestamp;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(crate) struct RecordSummary {
     /// The number of events for which the inbox has a record.

@@ -21,10 +21,10 @@ use crate::inbox::rules::selection::Selection;
 use crate::inbox::store::position;
 use crate::inbox::store::waiting::unreached::{EarlierRows, Unreached};
 use crate::inbox::types::{HandlerAction, InboxPosition, InboxSettings, MessageMarker};
-use crate::schema::meta::{self, Family, Json};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::jetstream::subject;
 use outboxd_event::{Millis, text, time};
+use outboxd_store::schema::meta::{self, Family, Json};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 pub const REPLAYS: Family<Json<Replay>> = meta::INBOX_REPLAY.typed();
 pub const INTERRUPTED: Family<Json<Replay>> = meta::INBOX_INTERRUPTED_REPLAY.typed();

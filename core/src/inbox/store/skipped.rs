@@ -4,9 +4,9 @@ use rusqlite::{Connection, Transaction};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::schema::meta::{self, Family, Integer};
-use crate::sqlite::error::Result;
-use crate::sqlite::values::sql_seq;
+use outboxd_store::schema::meta::{self, Family, Integer};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::values::sql_seq;
 
 /// Events that were acknowledged without running a handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -20,12 +20,12 @@ use rusqlite::{Connection, Transaction, params};
 
 use crate::inbox::store::columns;
 use crate::inbox::types::{MAX_RETRY_DELAY, Wait};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::sql_seq;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::sql_seq;
 use state::{AWAITING_DELIVERY, BLOCKED, WaitColumns};
 use summary::RemovedRow;
 use unreached::Unreached;

@@ -9,10 +9,10 @@ use super::salvage::{self, SalvagedEvent};
 use crate::capture::external::emit;
 use crate::capture::external::restore::restored;
 use crate::capture::external::restore::succession::{self, BackupRelation};
-use crate::outbox::{generation, status, versions};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::outbox::{generation, status, versions};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "carry over the undelivered events of the previous file";
 

@@ -9,12 +9,12 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::maintenance::direct;
-use crate::outbox::generation;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::store;
 use outboxd_event::Seq;
+use outboxd_store::outbox::generation;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "find what was published after the backup";
 

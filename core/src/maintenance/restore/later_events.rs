@@ -9,10 +9,10 @@ use super::{append, salvage};
 use crate::capture;
 use crate::capture::external::restore::succession::BackupRelation;
 use crate::maintenance::direct;
-use crate::outbox::generation;
-use crate::schema::{ddl, meta};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::text::{count, count_with};
+use outboxd_store::outbox::generation;
+use outboxd_store::schema::{ddl, meta};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 const ROWS_ARE_MERGED: &str = "rows that have changed since the backup are sent with their current state, so \
     receivers miss any earlier state that was still undelivered; a new row may arrive as `updated` instead of \

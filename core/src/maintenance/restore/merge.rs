@@ -18,17 +18,17 @@ use rusqlite::{Connection, Transaction, params_from_iter};
 use super::salvage::{self, COLUMNS, IS_OWED, SalvagedEvent, WIDTH};
 use crate::capture::external::emit;
 use crate::capture::external::restore::{restored, succession};
-use crate::outbox::insert::with_savepoint;
-use crate::outbox::{generation, reconcile, rows, versions};
-use crate::schema::{meta, webhooks};
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::transfer;
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::{store, summary};
 use outboxd_event::{AggregateKey, Seq, limits};
+use outboxd_store::outbox::insert::with_savepoint;
+use outboxd_store::outbox::{generation, reconcile, rows, versions};
+use outboxd_store::schema::{meta, webhooks};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::transfer;
 
 const STEP: &str = "carry over the events of the previous file";
 

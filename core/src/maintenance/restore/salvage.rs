@@ -4,12 +4,12 @@ use std::ops::RangeInclusive;
 
 use rusqlite::{Connection, Row};
 
-use crate::outbox::rows;
-use crate::schema::webhooks;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{AggregateKey, Seq};
+use outboxd_store::outbox::rows;
+use outboxd_store::schema::webhooks;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The columns of [`SalvagedEvent::values`].
 pub(super) const COLUMNS: &str = "seq, event_id, aggregate_type, aggregate_id, aggregate_version, event_type,

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
+use crate::capture;
 use crate::capture::external::restore::restored::{self, Restored};
 use crate::maintenance::direct;
-use crate::outbox::{generation, reconcile, versions};
-use crate::sqlite::error::{Result, Step, chain};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook::removal::{self, UnfinishedCounts};
 use crate::webhook::settings::WebhookSettings;
 use crate::webhook::store::{self, StoredWebhook};
-use crate::{capture, suggest};
 use outboxd_event::text::{count, count_with};
 use outboxd_event::{Millis, limits};
+use outboxd_store::outbox::{generation, reconcile, versions};
+use outboxd_store::sqlite::error::{Result, Step, chain};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.

@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::{RetentionClass, own_records};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "skip the rows that retention keeps";
 

@@ -9,11 +9,11 @@ use std::sync::LazyLock;
 
 use rusqlite::Connection;
 
-use crate::outbox::rows::timestamp;
-use crate::schema::{self, meta};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::schema::{self, meta};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read processed_events";
 

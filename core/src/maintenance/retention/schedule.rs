@@ -10,10 +10,10 @@ use rusqlite::{Connection, Transaction};
 use super::clock::ProcessTime;
 use super::kept_prefix::KeptPrefix;
 use super::{DAY, RetentionClass, add_start, read_starts, record_start};
-use crate::outbox::rows::timestamp;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
 use outboxd_event::Millis;
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// An expired row waits for a quarter of its retention period, but no longer than this.
 const MAX_DELAY: Millis = 3_600_000;

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use super::*;
 use crate::capture::{CaptureOptions, Image};
 use crate::maintenance;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Keeps the messages, and runs a hook at each check.
 struct Recorder<'a> {

@@ -3,10 +3,10 @@
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::{schema, suggest};
 use outboxd_event::text::count_with;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::{schema, suggest};
 
 /// The inbound events that have not taken effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]

@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use foldhash::HashMap;
 
-use crate::outbox::lease::LeaseToken;
 use outboxd_event::jetstream::in_flight::InFlightMap;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
+use outboxd_store::outbox::lease::LeaseToken;
 
 /// An event that is held in memory under a lease.
 #[derive(Clone, Debug)]

@@ -13,8 +13,8 @@ use serde::Serialize;
 
 use super::search::search;
 use super::{EventFilter, EventSummary, StatusFilter};
-use crate::sqlite::connection::with_time_limit;
-use crate::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::connection::with_time_limit;
+use outboxd_store::sqlite::error::{Result, Step};
 
 /// The most rows that are read for one state.
 const MAX_ROWS: u32 = 10_000;

@@ -7,12 +7,12 @@ use rusqlite::{Connection, Row};
 use serde::Serialize;
 
 use super::summary::{COLUMNS, EventSummary};
-use crate::outbox::lease;
-use crate::outbox::rows::{StoredText, integer};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use outboxd_event::{Millis, Seq, time};
+use outboxd_store::outbox::lease;
+use outboxd_store::outbox::rows::{StoredText, integer};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 /// Identifies an event. It is displayed as what follows the word "event".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@ use rusqlite::types::ValueRef;
 use serde::Deserialize;
 
 use super::summary::{AGGREGATE_ID, CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
-use crate::outbox::rows::timestamp;
-use crate::sqlite::values::text;
 use crate::webhook::event_state::{EventState, EventStatus};
 use crate::webhook::settings::matches_event_type;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::sqlite::values::text;
 
 /// The states by which events can be selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]

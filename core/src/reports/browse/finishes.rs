@@ -2,12 +2,12 @@
 
 use rusqlite::Connection;
 
-use crate::sqlite::error::Result;
 use crate::webhook::event_state::EventState;
 use crate::webhook::operations::RecentDiscards;
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::{DeliveryOutcome, Finish, Outcomes};
 use outboxd_event::Seq;
+use outboxd_store::sqlite::error::Result;
 
 /// The state of an event at a webhook, with its outcome if it is finished.
 pub(super) struct ResolvedState {

@@ -4,10 +4,10 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::optional_text;
 use outboxd_event::Seq;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::optional_text;
 
 /// The most characters in a preview.
 const MAX_CHARS: usize = 200;

@@ -11,11 +11,11 @@ use serde::Serialize;
 use super::filter::{EventFilter, StatusFilter};
 use super::summary::{COLUMNS, CREATED_AT, EventSummary, SEQ};
 use super::webhook_search::{self, WebhookView};
-use crate::outbox::rows::StoredText;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::Seq;
+use outboxd_store::outbox::rows::StoredText;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "list the events";
 

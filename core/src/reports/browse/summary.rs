@@ -5,11 +5,11 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::finishes::ResolvedState;
-use crate::outbox::rows::integer;
-use crate::sqlite::values::{optional_text, text};
 use crate::webhook::event_state::EventStatus;
 use crate::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_event::Seq;
+use outboxd_store::outbox::rows::integer;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 /// Columns of `outbox_events`. Times are UTC.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::maintenance;
-use crate::outbox::operations;
 use crate::webhook::operations::discard_everywhere;
+use outboxd_store::outbox::operations;
 
 const NOW: Millis = 1_800_000_000_000;
 const LONG_LIMIT: Duration = Duration::from_secs(10);

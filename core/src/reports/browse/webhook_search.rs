@@ -7,14 +7,14 @@ use rusqlite::{Connection, Row};
 use super::filter::{EventFilter, StatusFilter};
 use super::finishes::Finishes;
 use super::summary::{EVENT_ID, EVENT_TYPE, EventSummary, SEQ};
-use crate::schema::webhooks::SUMMARY_MARKER;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::find_webhook;
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::Seq;
+use outboxd_store::schema::webhooks::SUMMARY_MARKER;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "list the events of a webhook";
 
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
     use crate::maintenance;
     use crate::reports::browse::summary::COLUMNS;
-    use crate::schema::webhooks;
+    use outboxd_store::schema::webhooks;
 
     #[test]
     fn pages_are_read_without_sorting_or_a_full_scan() {

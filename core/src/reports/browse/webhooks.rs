@@ -6,15 +6,15 @@ use serde::Serialize;
 
 use super::finishes::{Finishes, ResolvedState};
 use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
-use crate::outbox::rows::StoredText;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::event_state::{self, EventState, EventStatus};
 use crate::webhook::operations::is_paused;
 use crate::webhook::store::StoredWebhook;
 use crate::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::rows::StoredText;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The state of an event at one webhook. Times are UTC.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, JsonSchema)]

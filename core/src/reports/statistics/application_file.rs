@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FileSizes, sizes};
-use crate::sqlite::connection::{self, FileIdentity};
+use outboxd_store::sqlite::connection::{self, FileIdentity};
 
 /// The application's file of an external capture, and its file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -10,9 +10,9 @@ use crate::capture::external::admin::report::ExternalCaptures;
 use crate::capture::inline::backfill::missed;
 use crate::capture::{CaptureOptions, Captures, Evidence, Image};
 use crate::copy::resync;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::webhook;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The captured tables that need an operator's attention.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,11 +8,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::unsigned;
-use crate::outbox::rows::timestamp;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::{optional_text, text};
 use crate::webhook::store::StoredWebhook;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::{optional_text, text};
 
 /// The most rows that are examined for a destination.
 const SCAN_LIMIT: i64 = 10_000;

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use rusqlite::Connection;
 
 use crate::capture;
-use crate::schema::{dependents, meta};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, time};
+use outboxd_store::schema::{dependents, meta};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The application's tables, in lower case and sorted. One whose capture an operator has removed is in neither list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,9 +7,9 @@ use crate::capture::exclusion::EXCLUSIONS;
 use crate::capture::external::restore::returned::{self, tombstone::TOMBSTONES};
 use crate::capture::external::store::{CapturedFile, Cursor};
 use crate::inbox::store::replay::{INTERRUPTED, REPLAYS};
-use crate::outbox::destinations;
-use crate::sqlite::error::{Result, StoreError, UnreadableRecord};
 use crate::webhook;
+use outboxd_store::outbox::destinations;
+use outboxd_store::sqlite::error::{Result, StoreError, UnreadableRecord};
 
 /// There can be millions of tombstones, so only those are read for which a change was withheld.
 pub(super) fn find(conn: &Connection) -> Result<Vec<UnreadableRecord>> {

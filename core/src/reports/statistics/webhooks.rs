@@ -8,14 +8,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Retries, unsigned};
-use crate::outbox::commit_times::age_columns;
-use crate::outbox::rows::timestamp;
-use crate::schema::webhooks::resumes;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::commit_times::age_columns;
+use outboxd_store::outbox::rows::timestamp;
+use outboxd_store::schema::webhooks::resumes;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The most consecutive rows that a query reads from a table.
 const SCAN_LIMIT: i64 = 10_000;

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 
 use super::{Findings, InspectCache, InspectSettings, Inspector};
 use crate::maintenance::lock;
-use crate::sqlite::claim::{FileClaim, WalState, has_frames};
-use crate::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
-use crate::sqlite::error::Result;
-use crate::sqlite::locks::LockInspector;
-use crate::sqlite::orphaned_wal;
-use crate::sqlite::separate_wal;
-use crate::sqlite::stamp::FileStamp;
 use crate::tenants::held::{ClaimedConnection, HeldFile};
 use crate::tenants::types::{Inspection, WithStats};
+use outboxd_store::sqlite::claim::{FileClaim, WalState, has_frames};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::orphaned_wal;
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::sqlite::stamp::FileStamp;
 
 /// How long to wait for a commit in progress, and then for a lock that keeps readers out.
 const COMMIT_WAIT: Duration = Duration::from_millis(10);

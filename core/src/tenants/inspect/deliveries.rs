@@ -5,14 +5,14 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use rusqlite::Connection;
 
 use super::{DueWork, InspectSettings, Inspector, add_task, insert_count};
-use crate::outbox::generation;
-use crate::schema::webhooks;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::tenants::types::{FileState, Task};
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::sweep::{self, SweepCursor};
 use outboxd_event::{Millis, limits};
+use outboxd_store::outbox::generation;
+use outboxd_store::schema::webhooks;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "look for due deliveries";
 

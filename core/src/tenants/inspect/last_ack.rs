@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Row};
 
-use crate::outbox::checked_stream::CheckedStream;
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::Millis;
+use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "read the last ack";
 

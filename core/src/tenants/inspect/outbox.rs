@@ -9,12 +9,12 @@ use foldhash::HashSet;
 use rusqlite::{Connection, Row};
 
 use super::{DueWork, InspectSettings, insert_count};
-use crate::outbox::generation::OutboxGeneration;
-use crate::outbox::lease::Fenced;
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::values::text;
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::values::text;
 
 const STEP: &str = "look for due events";
 

@@ -7,15 +7,16 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::{InspectCache, Inspector, SettledSchema, last_write};
+use crate::capture;
 use crate::capture::declared::Declarations;
 use crate::capture::inline::health::{self, CaptureProblem, SchemaStamp};
 use crate::capture::inline::{declared, sidecar};
 use crate::maintenance::dropped_tables;
-use crate::schema::repair;
-use crate::sqlite::error::{Result, chain};
 use crate::tenants::types::WithStats;
-use crate::{capture, suggest};
 use outboxd_event::Millis;
+use outboxd_store::schema::repair;
+use outboxd_store::sqlite::error::{Result, chain};
+use outboxd_store::suggest;
 
 /// How long a schema must be unchanged before the file is opened to repair it. Opening is a write, which could make the
 /// next step of a migration fail.

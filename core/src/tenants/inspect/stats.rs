@@ -6,9 +6,9 @@ use rusqlite::Connection;
 
 use super::Inspector;
 use crate::reports::statistics::DatabaseStats;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use crate::tenants::types::{FileState, WithStats};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Counting a backlog takes time in proportion to its length. If it takes longer than this, it is not repeated for
 /// [`COST_FACTOR`] times as long.

@@ -7,14 +7,14 @@ use serde_json::json;
 
 use super::selection::Selection;
 use super::{audit_verb, dequeue_everywhere, find_webhook, give_up, select_discard, would_discard_everywhere};
-use crate::outbox::operations::{self as stream, OperationResult};
-use crate::outbox::{audit, rows, status};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::operations::{self as stream, OperationResult};
+use outboxd_store::outbox::{audit, rows, status};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The command under which the audit log records such a discard.
 pub(super) const COMMAND: &str = "discard --pending";

@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use rusqlite::Connection;
 
 use super::{audit_verb, backlog};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Seq;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// How many of the newest audit entries are read.
 const MAX_AUDIT_ROWS: u32 = 5_000;

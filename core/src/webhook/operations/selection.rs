@@ -4,17 +4,17 @@ use std::collections::HashSet;
 
 use rusqlite::{Connection, Row};
 
-use crate::outbox::operations::OperationResult;
-use crate::outbox::replay::is_erased;
-use crate::outbox::rows::{self, StoredText};
-use crate::schema::webhooks::SUMMARY_MARKER;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
-use crate::suggestion::spelling::did_you_mean;
 use crate::webhook::event_state::{self, EventState};
 use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::operations::OperationResult;
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::outbox::rows::{self, StoredText};
+use outboxd_store::schema::webhooks::SUMMARY_MARKER;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// Looks up a webhook by name.
 ///

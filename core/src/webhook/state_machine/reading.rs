@@ -12,14 +12,14 @@ use foldhash::HashSet;
 
 use super::handover::Fingerprint;
 use super::{CONFIRMATION, Phase, RETRY_DELAY, Step, WebhookEffect, WebhookReport, WebhookStateMachine};
-use crate::outbox::lease::Fenced;
-use crate::sqlite::error::Result;
 use crate::webhook::read::{DueRead, DueTimes, Eligibility, ReadEvent, ReadJob, ReadOutput};
 use crate::webhook::sweep::SweepCursor;
 use crate::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{DeliveryUpdate, Unfinished};
 use outboxd_event::{AggregateKey, Millis, limits};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::sqlite::error::Result;
 
 /// More events are read when fewer than this are ready, or fewer than the concurrency or a batch if that is higher.
 const LOW_WATER: usize = 128;

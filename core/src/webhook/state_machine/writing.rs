@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{CONFIRMATION, Phase, RETRY_DELAY, Step, WebhookEffect, WebhookReport, WebhookStateMachine};
-use crate::outbox::lease::Fenced;
-use crate::sqlite::error::Result;
 use crate::webhook::fence::Control;
 use crate::webhook::read::DueTimes;
 use crate::webhook::window::Origin;
 use crate::webhook::write::{DeliveryResult, DeliveryUpdate, WriteJob, WriteOutput};
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::sqlite::error::Result;
 
 /// How long results are collected.
 const RESULT_DELAY: Millis = 10;

@@ -14,11 +14,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::pages::Pages;
-use crate::schema::meta::{self, Cache, Key};
-use crate::schema::webhooks;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::schema::meta::{self, Cache, Key};
+use outboxd_store::schema::webhooks;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A page with a run for each event still needs no overflow page.
 const PAGE_EVENTS: usize = 128;

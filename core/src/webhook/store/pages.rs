@@ -2,10 +2,10 @@
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::meta::{Blob, Family, Key};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Seq;
+use outboxd_store::schema::meta::{Blob, Family, Key};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const WRITE: &str = "record what has become of events at a webhook";
 

@@ -8,15 +8,15 @@
 use rusqlite::{Row, Transaction};
 
 use super::{StoredWebhook, outcomes};
-use crate::outbox::generation::highest_seq;
-use crate::outbox::rows;
-use crate::schema::meta;
-use crate::schema::webhooks::start_position;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use crate::webhook::deliveries::{self, Queue};
 use outboxd_event::Seq;
+use outboxd_store::outbox::generation::highest_seq;
+use outboxd_store::outbox::rows;
+use outboxd_store::schema::meta;
+use outboxd_store::schema::webhooks::start_position;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The number of pending events that one transaction reads for a webhook.
 const EVENTS_PER_STEP: u32 = 500;

@@ -7,9 +7,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use crate::support::sized;
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::sqlite::guest::{Attempt, GuestReader, Obstacle};
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::{Attempt, GuestReader, Obstacle};
 use rusqlite::Connection;
 
 const WRITER: &str = include_str!("guest_reader/bank.py");

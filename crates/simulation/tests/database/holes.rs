@@ -2,13 +2,13 @@
 
 use std::ops::RangeInclusive;
 
-use outboxd_core::outbox::checked_stream::CheckedStream;
-use outboxd_core::outbox::lease::{self, Epoch};
 use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind};
 use outboxd_core::refill::stream::{MessageIds, StreamHead};
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_event::jetstream::message::msg_id;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::lease::{self, Epoch};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::Connection;
 
 use crate::support::{in_transaction, new_outbox, texts};

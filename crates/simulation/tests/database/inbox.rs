@@ -36,12 +36,12 @@ use outboxd_core::inbox::types::{
 };
 use outboxd_core::maintenance;
 use outboxd_core::reports::statistics;
-use outboxd_core::sqlite::error::StoreError;
-use outboxd_core::sqlite::error::{Result, Step};
-use outboxd_core::sqlite::values::sql_seq;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits, time};
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::values::sql_seq;
 
 const BUDGET: Duration = limits::INBOX_TRANSACTION_TIME;
 const NOW: Millis = 1_790_000_000_000;

@@ -1,12 +1,12 @@
 //! Leases and row updates on a real database. Covers I1 to I4, I7 and I8 of ARCHITECTURE.md.
 
 use outboxd_core::leader::store;
-use outboxd_core::outbox::lease::RowUpdate;
-use outboxd_core::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
-use outboxd_core::outbox::{reconcile, rows};
-use outboxd_core::sqlite::connection::{self, Access};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
+use outboxd_store::outbox::{reconcile, rows};
+use outboxd_store::sqlite::connection::{self, Access};
+use outboxd_store::sqlite::error::Result;
 use rusqlite::{Connection, Transaction};
 
 use crate::support::{in_transaction, new_outbox};

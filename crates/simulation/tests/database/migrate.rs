@@ -8,8 +8,8 @@ use outboxd_core::maintenance;
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_core::maintenance::uninstall;
-use outboxd_core::schema::{self, SchemaLayout};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::schema::{self, SchemaLayout};
+use outboxd_store::sqlite::error::StoreError;
 use proptest::prelude::*;
 use rusqlite::{Connection, params};
 
@@ -153,7 +153,7 @@ fn migration_is_idempotent() {
     let (new, _) = old.migrate();
     let again = migrate::migrate(&new.path, &MigrateOptions::default()).unwrap();
     assert_eq!(again.changes, Vec::<String>::new());
-    assert_eq!(again.from, SchemaLayout::Ours { version: outboxd_core::schema::ddl::VERSION });
+    assert_eq!(again.from, SchemaLayout::Ours { version: outboxd_store::schema::ddl::VERSION });
     assert_eq!(number(&new.conn, "SELECT count(*) FROM outbox_events"), 1);
 }
 

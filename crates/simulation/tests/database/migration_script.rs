@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use outboxd_core::maintenance::{self, upgrade};
-use outboxd_core::schema::portable::{STATEMENT_SEPARATOR, migration_script};
-use outboxd_core::schema::{self, ddl};
+use outboxd_store::schema::portable::{STATEMENT_SEPARATOR, migration_script};
+use outboxd_store::schema::{self, ddl};
 use rusqlite::Connection;
 
 const EMIT: &str =

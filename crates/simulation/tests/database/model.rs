@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::outbox::lease::RowUpdate;
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
-use outboxd_core::outbox::operations;
-use outboxd_core::sqlite::connection::{self, Access};
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
+use outboxd_store::outbox::operations;
+use outboxd_store::sqlite::connection::{self, Access};
+use outboxd_store::sqlite::error::Result;
 use proptest::prelude::*;
 use rusqlite::{Connection, Transaction};
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::maintenance::{backup, migrate, uninstall};
-use outboxd_core::outbox::{lease, operations, pause};
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
 use outboxd_core::reports::statistics;
-use outboxd_core::schema;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::time;
+use outboxd_store::outbox::{lease, operations, pause};
+use outboxd_store::schema;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::{Connection, Transaction, params};
 
 use crate::own_records::INBOX_HAS_RUN;
@@ -439,7 +439,7 @@ fn discard_saves_the_payload_and_skips_events_that_may_be_stored() {
     let why = |changed: &operations::OperationResult| -> Vec<(String, bool)> {
         changed.left.iter().map(|(id, why)| (id.clone(), why.contains("the relay is publishing it"))).collect()
     };
-    let relay = outboxd_core::sqlite::lock_file::LeaderLock::try_acquire(&db.path).unwrap();
+    let relay = outboxd_store::sqlite::lock_file::LeaderLock::try_acquire(&db.path).unwrap();
     let left = operations::would_discard(&db.conn, &all, true).unwrap();
     let named =
         |ids: &[(&str, bool)]| ids.iter().map(|(id, in_flight)| ((*id).to_owned(), *in_flight)).collect::<Vec<_>>();
@@ -652,7 +652,7 @@ fn check_reports_problems() {
 fn a_migrated_file_passes_the_check() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("app.db");
-    let columns = outboxd_core::schema::ddl::CLASSIC_COLUMNS
+    let columns = outboxd_store::schema::ddl::CLASSIC_COLUMNS
         .map(|c| if c == "event_id" { "event_id TEXT PRIMARY KEY NOT NULL".into() } else { format!("{c} TEXT") });
     Connection::open(&path)
         .unwrap()

@@ -5,15 +5,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::lease::{self, Epoch};
-use outboxd_core::outbox::rows;
 use outboxd_core::publisher::jobs::NextWrite;
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::sqlite::connection::{self, Access};
-use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
@@ -23,6 +18,11 @@ use outboxd_event::jetstream::types::{
 };
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Epoch};
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::connection::{self, Access};
+use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::{Connection, Transaction};
 
 use crate::support::{in_transaction, new_outbox};

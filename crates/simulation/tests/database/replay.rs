@@ -1,17 +1,17 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
 use bytes::Bytes;
-use outboxd_core::outbox::checked_stream::CheckedStream;
-use outboxd_core::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
-use outboxd_core::outbox::lost_events::{self, Loss, LostAck, Remedy};
-use outboxd_core::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
-use outboxd_core::outbox::rows::{self, RowLookup};
 use outboxd_core::refill::jobs::{StreamChange, WriteJob};
 use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle};
 use outboxd_core::refill::stream::StreamHead;
 use outboxd_core::reports::browse;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_event::{SearchLimit, Seq, time};
+use outboxd_store::outbox::checked_stream::CheckedStream;
+use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};
+use outboxd_store::outbox::lost_events::{self, Loss, LostAck, Remedy};
+use outboxd_store::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
+use outboxd_store::outbox::rows::{self, RowLookup};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use rusqlite::{Connection, Transaction, params};
 
 use crate::support::{ids, in_transaction, new_outbox};
@@ -64,7 +64,7 @@ impl TestDb {
         in_transaction(&self.conn, |tx| Ok(job(tx))).unwrap()
     }
 
-    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_core::outbox::operations::OperationResult {
+    fn replay(&mut self, names: &[&str], new_id: bool) -> outboxd_store::outbox::operations::OperationResult {
         let names = ids(names);
         let manner = ReplaySettings { new_id, window: WINDOW, now: NOW };
         self.write(|tx| replay::replay(tx, "ann", &names, manner).unwrap())

@@ -13,11 +13,12 @@ use outboxd_core::capture::external::write::job::STAMP;
 use outboxd_core::capture::inline::backfill::{cursor_key, missed};
 use outboxd_core::capture::inline::redefined::DEFINITIONS;
 use outboxd_core::copy::handler::{divergence::Divergence, sweep::SWEEPS};
-use outboxd_core::outbox::destinations::{self, DESTINATIONS, Destination};
-use outboxd_core::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
-use outboxd_core::schema::meta::{self, ALL, Key};
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::{copy, dev, inbox, schema, webhook};
+use outboxd_core::{copy, dev, inbox, webhook};
+use outboxd_store::outbox::destinations::{self, DESTINATIONS, Destination};
+use outboxd_store::outbox::{checked_stream::CHECKED_STREAM, lost_locations::LOST_LOCATIONS, stored_ids::STORED_IDS};
+use outboxd_store::schema;
+use outboxd_store::schema::meta::{self, ALL, Key};
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// Records as releases have stored them. Add a line when a record gets a field, and never edit one.
 const SAMPLES: &str = r#"

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use outboxd_core::maintenance;
-use outboxd_core::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 use tempfile::TempDir;
 

@@ -4,8 +4,8 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use outboxd_core::schema::{self, ddl};
 use outboxd_event::limits;
+use outboxd_store::schema::{self, ddl};
 use rusqlite::types::Value;
 use rusqlite::{Connection, params};
 

@@ -7,16 +7,16 @@ use outboxd_core::maintenance::check::{self, Level};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_core::maintenance::{self, backup, direct, dropped_tables, uninstall};
-use outboxd_core::outbox::reconcile::Reconciliation;
-use outboxd_core::outbox::{operations, replay};
 use outboxd_core::reports::diagnostics;
-use outboxd_core::schema::{self, repair, webhooks};
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::{store, summary};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_store::outbox::reconcile::Reconciliation;
+use outboxd_store::outbox::{operations, replay};
+use outboxd_store::schema::{self, repair, webhooks};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::Result;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
@@ -105,7 +105,7 @@ impl TestDb {
             assert!(store::advance(tx, webhook, store::get(tx, webhook)?.unwrap().position, to)?);
             if store::is_summarizing(tx)? {
                 // Later than the creation of the tables, as `db check` ignores older rows.
-                outboxd_core::outbox::status::publish_delivered(tx, 0, to, 2 * NOW)?;
+                outboxd_store::outbox::status::publish_delivered(tx, 0, to, 2 * NOW)?;
             }
             Ok(())
         });

@@ -4,18 +4,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::outbox::operations::OperationResult;
-use outboxd_core::outbox::{audit, reconcile};
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::error::{Result, StoreError};
-use outboxd_core::sqlite::lock_file::LeaderLock;
 use outboxd_core::webhook::deliveries::{self, Queue};
 use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::store::outcomes::{Changes, Entry};
 use outboxd_core::webhook::{operations, store, summary};
 use outboxd_event::{AggregateKey, Millis, Seq, time};
+use outboxd_store::outbox::operations::OperationResult;
+use outboxd_store::outbox::{audit, reconcile};
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::lock_file::LeaderLock;
 use rusqlite::{Connection, Transaction};
 
 use crate::support::{ids, in_transaction, new_outbox};
@@ -78,7 +78,7 @@ impl TestDb {
             queued.iter().try_for_each(|seq| deliveries::insert(tx, queue, *seq, None))?;
             deliveries::promote(tx, queue)?;
             if store::is_summarizing(tx)? {
-                outboxd_core::outbox::status::publish_delivered(tx, from, to, NOW)?;
+                outboxd_store::outbox::status::publish_delivered(tx, from, to, NOW)?;
             }
             Ok(())
         });

@@ -9,9 +9,6 @@ use std::time::Duration;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::{self, LeadershipClaim};
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::lease::{Epoch, Fenced};
-use outboxd_core::outbox::{pause, rows};
 use outboxd_core::publisher::jobs::{
     LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob, ReleaseJob,
     RenewJob,
@@ -19,11 +16,14 @@ use outboxd_core::publisher::jobs::{
 use outboxd_core::publisher::next_action::RetryPolicy;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::sqlite::error::{Result, Step, StoreError};
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{Epoch, Fenced};
+use outboxd_store::outbox::{pause, rows};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
 
 use super::connection::SimConnection;
 use super::database::SOURCE;

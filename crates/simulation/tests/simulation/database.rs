@@ -8,11 +8,11 @@ use std::os::raw::c_int;
 use std::path::Path;
 use std::sync::Once;
 
-use outboxd_core::outbox::reconcile;
-use outboxd_core::schema;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::outbox::reconcile;
+use outboxd_store::schema;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::Result;
 use rusqlite::backup::Backup;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};

@@ -1,9 +1,9 @@
 //! Fault injection: failures of the process, network, server, clock and disk, and actions of applications and
 //! operators.
 
-use outboxd_core::outbox::{pause, replay};
 use outboxd_event::Millis;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_store::outbox::{pause, replay};
 use rusqlite::Connection;
 
 use super::injected_bugs::{self, InjectedBug};

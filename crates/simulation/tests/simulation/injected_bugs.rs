@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::LeadershipClaim;
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::lease::{Fenced, RecordRequest};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, LookupResult};
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{Fenced, RecordRequest};
+use outboxd_store::sqlite::error::Result;
 use rusqlite::Transaction;
 use rusqlite::config::DbConfig;
 

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use bytes::Bytes;
-use outboxd_core::outbox::lease::{self, Epoch, LeaseGrant, LeaseToken, RecordRequest};
-use outboxd_core::outbox::pause;
 use outboxd_event::wire::body::contains_payload;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::outbox::lease::{self, Epoch, LeaseGrant, LeaseToken, RecordRequest};
+use outboxd_store::outbox::pause;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::runner::Violation;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use outboxd_core::outbox::lease;
+use outboxd_store::outbox::lease;
 
 /// A violated invariant and a description of the violation.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::outbox::{operations, pause, versions};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
-use outboxd_core::sqlite::error::{Step, StoreError};
 use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::types::{LookupRequest, RequestId};
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::{operations, pause, versions};
+use outboxd_store::sqlite::error::{Step, StoreError};
 
 use super::daemon::{Configuration, Daemon, ReaderJob, WriterJob};
 use super::database::Database;
@@ -640,7 +640,7 @@ fn write_event(
     id: &str,
     payload_bytes: usize,
     now: Millis,
-) -> outboxd_core::sqlite::error::Result<WrittenEvent> {
+) -> outboxd_store::sqlite::error::Result<WrittenEvent> {
     const SQL: &str =
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_version, event_type,
         schema_version, payload_json, available_at) VALUES (?1, 'order', ?2, ?3, 'order.changed', 1, ?4,

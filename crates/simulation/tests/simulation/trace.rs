@@ -1,12 +1,12 @@
 //! Formats the publisher's inputs and effects compactly for the trace.
 
-use outboxd_core::outbox::lease::RowUpdate;
-use outboxd_core::outbox::lease::{Fenced, LeaseGrant, RecordRequest, format_ranges};
-use outboxd_core::outbox::rows::{PendingRow, RowLookup};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::Seq;
 use outboxd_event::jetstream::types::{LookupRequest, PublishCompletion, PublishRequest};
+use outboxd_store::outbox::lease::RowUpdate;
+use outboxd_store::outbox::lease::{Fenced, LeaseGrant, RecordRequest, format_ranges};
+use outboxd_store::outbox::rows::{PendingRow, RowLookup};
+use outboxd_store::sqlite::error::Result;
 
 fn format_seqs<'a>(found: impl IntoIterator<Item = &'a PendingRow>) -> String {
     format_ranges(&found.into_iter().map(|found| found.event.seq).collect::<Vec<Seq>>())
@@ -94,7 +94,7 @@ pub(crate) fn format_effect(effect: &PublisherEffect) -> String {
             format!("read rows of open lease {} after {}", job.token, job.after)
         }
         PublisherEffect::Lease(job) => {
-            let format_one = |request: &outboxd_core::outbox::lease::LeaseRequest| {
+            let format_one = |request: &outboxd_store::outbox::lease::LeaseRequest| {
                 format!("{} above {}", format_ranges(&request.seqs), request.lower_bound)
             };
             format!("lease {}", job.requests.iter().map(format_one).collect::<Vec<_>>().join(", "))

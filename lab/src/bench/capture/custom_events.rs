@@ -25,7 +25,7 @@ enum Preparation {
 
 pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.heading("capture: the application's CPU time for a custom event, as a multiple of an INSERT into a bare table");
-    let setup = format!("{} {}", create_table("orders"), outboxd_core::schema::emit_table::script());
+    let setup = format!("{} {}", create_table("orders"), outboxd_store::schema::emit_table::script());
     let captured = CapturedApplication::new(ctx, CaptureKind::External, &setup, &["orders"])?;
     let table = application::open(&captured.database)?;
     let create = |name: &str, schema: &str| {
@@ -34,7 +34,7 @@ pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
         application::open(&path)
     };
     let bare = create("bare.db", BARE_TABLE)?;
-    let view = create("view.db", &outboxd_core::schema::portable::migration_script())?;
+    let view = create("view.db", &outboxd_store::schema::portable::migration_script())?;
     let mut results = Map::new();
     let variants =
         [(Preparation::Once, "cached", "prepared once"), (Preparation::EachTime, "prepared", "prepared each time")];

@@ -32,7 +32,7 @@ const RUNS_PER_SAMPLE: usize = 50;
 
 pub(super) fn measure(ctx: &BenchContext<'_>) -> Result<Value, LabError> {
     ctx.heading("capture: the application's CPU time to prepare an INSERT into outbox_events");
-    let ours = in_memory(&outboxd_core::schema::script())?;
+    let ours = in_memory(&outboxd_store::schema::script())?;
     let classic = in_memory(CLASSIC_TABLE)?;
     let prepare = |conn: &Connection| cpu_micros(RUNS_PER_SAMPLE, || conn.prepare(INSERT_EVENT).map(drop));
     let mut samples = Vec::new();

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use super::{FileStat, shell_quote};
 use crate::platform::Credentials;
-use outboxd_core::sqlite::accounts::Accounts;
+use outboxd_store::sqlite::accounts::Accounts;
 
 /// Groups whose members can do much more than write a database.
 const PRIVILEGED_GROUPS: [&str; 8] = ["adm", "admin", "disk", "docker", "shadow", "staff", "sudo", "wheel"];

@@ -11,9 +11,9 @@ use outboxd_core::inbox::commands::replay::preview::{
 };
 use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
-use outboxd_core::suggest;
-use outboxd_core::suggestion::shell;
 use outboxd_event::{Millis, time};
+use outboxd_store::suggest;
+use outboxd_store::suggestion::shell;
 
 #[derive(Serialize)]
 pub(super) struct ReplayReport {

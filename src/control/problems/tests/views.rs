@@ -21,11 +21,11 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{
     CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
 };
-use outboxd_core::sqlite::error::UnreadableRecord;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::UnreadableRecord;
 
 const NOW: Millis = 100_000;
 

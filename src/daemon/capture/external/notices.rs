@@ -6,7 +6,7 @@ use std::path::Path;
 use outboxd_core::capture::external::admin::read_only::{self, Unattended};
 use outboxd_core::capture::external::admin::report::ExternalCaptures;
 use outboxd_core::capture::external::{Findings, Notice};
-use outboxd_core::suggest;
+use outboxd_store::suggest;
 
 /// Logs the notices of one step. Tables share a line, because repeated messages are suppressed.
 pub(super) fn log(notices: Vec<Notice>, application: &Path) {

@@ -2,9 +2,9 @@
 
 use std::process::{Command, Stdio};
 
-use outboxd_core::sqlite::connection::sidecar;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
+use outboxd_store::sqlite::connection::sidecar;
 use rusqlite::Connection;
 
 use super::{NOTES, Shop, TIMEOUT};

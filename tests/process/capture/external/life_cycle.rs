@@ -4,9 +4,9 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outboxd_core::sqlite::orphaned_wal;
 use outboxd_lab::isolation::isolated_command;
 use outboxd_lab::process::Process;
+use outboxd_store::sqlite::orphaned_wal;
 use serde_json::json;
 
 use super::{NOTES, Shop, TIMEOUT, await_status};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outboxd_core::schema::emit_table;
+use outboxd_store::schema::emit_table;
 
 use super::{Shop, TIMEOUT, await_status};
 

@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::process::{Command, Stdio};
 
-use outboxd_core::sqlite::connection::sidecar;
 use outboxd_lab::process::Process;
+use outboxd_store::sqlite::connection::sidecar;
 use rusqlite::Connection;
 use rustix::process::Signal;
 

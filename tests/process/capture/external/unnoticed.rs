@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::locks::LockInspector;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::locks::LockInspector;
 use rusqlite::{Connection, OpenFlags};
 use rustix::process::Signal;
 
@@ -117,7 +117,7 @@ fn application_that_has_lost_its_locks_is_read_but_not_written() {
 fn driver_with_a_lock_directory_is_read_but_written_only_after_a_maintenance() {
     use outboxd_core::capture::Captures;
     use outboxd_core::maintenance::direct;
-    use outboxd_core::sqlite::guest::Locking;
+    use outboxd_store::sqlite::guest::Locking;
 
     let mut shop = Shop::start();
     shop.run("db prune");

@@ -1,11 +1,11 @@
 //! Work for which an idle file is opened although it has no new event.
 
 use outboxd_core::maintenance::session::{self, Maintenance, Observer};
-use outboxd_core::outbox::pause;
-use outboxd_core::sqlite::connection::ConnectionSettings;
-use outboxd_core::sqlite::error::StoreError;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
+use outboxd_store::outbox::pause;
+use outboxd_store::sqlite::connection::ConnectionSettings;
+use outboxd_store::sqlite::error::StoreError;
 
 use super::{EMIT, Saas};
 use crate::support::{await_status, eventually, execute, run, s};

@@ -9,7 +9,7 @@ const IS_INTACT: &str = "SELECT integrity_check = 'ok' FROM pragma_integrity_che
 
 /// Returns whether another process has the file open. This process must not.
 fn is_open(saas: &Saas, name: &str) -> bool {
-    outboxd_core::sqlite::locks::is_open_elsewhere(&saas.tenants.path(name))
+    outboxd_store::sqlite::locks::is_open_elsewhere(&saas.tenants.path(name))
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt, chown};
 
-use outboxd_core::schema::ddl;
+use outboxd_store::schema::ddl;
 
 use super::{EMIT, Saas};
 use crate::support::{await_status, s};

@@ -7,8 +7,8 @@ use rusqlite::Connection;
 use super::names::{VALUE_WORDS, may_be_secret, words};
 use super::{SecretRules, related};
 use crate::capture::common::spec::CaptureSpec;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::table_info::{self, ColumnInfo};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::table_info::{self, ColumnInfo};
 
 /// Outside a table of settings, a row with one of these names is more likely an attribute of a product.
 const ORDINARY_WORDS: &[&str] = &["cookie", "pass", "pin", "salt"];

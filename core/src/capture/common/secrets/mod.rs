@@ -24,8 +24,8 @@ use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
 use super::spec::CaptureSpec;
-use crate::sqlite::error::Result;
 pub(crate) use names::{extends, may_be_secret, suggests_secret, words};
+use outboxd_store::sqlite::error::Result;
 
 /// Which version of the rules applies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

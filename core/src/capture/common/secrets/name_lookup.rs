@@ -11,8 +11,8 @@ use super::rows::{UnsentName, is_judged};
 use super::settings::{NameRules, SettingColumns};
 use crate::capture::common::plan::column;
 use crate::capture::common::spec::{CaptureSpec, contains};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 #[derive(Debug)]
 pub(crate) struct NameLookup {

@@ -8,9 +8,9 @@ use rusqlite::Connection;
 use super::names::{may_be_secret, words};
 use super::{SecretRules, harmless};
 use crate::capture::common::spec::CaptureSpec;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, ColumnInfo};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info::{self, ColumnInfo};
 
 const STEP: &str = "look for columns that refer to secrets";
 

@@ -11,7 +11,7 @@ use super::rows::{Evidence, RowRules, UnsentName, has_judged_rows, is_judged};
 use super::settings::{NameRules, SecretSettings};
 use super::values::{self, MAX_KEY_BYTES, SAMPLE_ROWS};
 use crate::capture::common::spec::{CaptureSpec, contains};
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_text::quote;
 
 /// Withholds columns of a record that was built from new options, and may not have its key yet. The columns that
 /// `previous` already publishes in the same way are left alone.

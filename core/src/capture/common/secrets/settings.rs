@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::names::{may_be_secret, words};
 use super::{SecretRules, harmless};
 use crate::capture::common::spec::{CaptureSpec, contains};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::values::text;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::values::text;
 
 /// How many rows are examined.
 const SAMPLE_ROWS: u32 = 10_000;

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use memchr::memmem::Finder;
 use rusqlite::Connection;
 
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_text::quote;
 
 /// How many rows at the start of a table are examined.
 pub(super) const SAMPLE_ROWS: u32 = 100;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 
-use crate::sqlite::connection::with_time_limit;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::{Attempt, GuestReader};
-use crate::sqlite::integrity::{self, CheckDepth};
+use outboxd_store::sqlite::connection::with_time_limit;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::{Attempt, GuestReader};
+use outboxd_store::sqlite::integrity::{self, CheckDepth};
 
 /// How long a check may take.
 pub const TIME_LIMIT: Duration = Duration::from_secs(5);

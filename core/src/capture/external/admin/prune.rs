@@ -10,9 +10,9 @@ use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::log::{self, Continuity, Position};
 use crate::capture::external::store::{CapturedFile, State};
 use crate::capture::external::{application, emit};
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::writer::GuestWriter;
-use crate::sqlite::{secure_delete, wal};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::writer::GuestWriter;
+use outboxd_store::sqlite::{secure_delete, wal};
 
 /// The most rows that one transaction prunes.
 const PRUNE_ROWS: usize = 500;

@@ -13,9 +13,9 @@ use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::query::record::QueryRecord;
 use crate::capture::external::query::{STEP, cost, text};
 use crate::capture::external::store::{self, CapturedFile, State};
-use crate::schema::ddl;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::guest::Locking;
+use outboxd_store::schema::ddl;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::guest::Locking;
 
 /// Runs the checks of a query that need no database.
 ///

@@ -10,9 +10,9 @@ use crate::capture::external::application;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::store::{CapturedFile, Cursor};
-use crate::sqlite::connection::FileIdentity;
-use crate::sqlite::error::Result;
-use crate::suggest;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::suggest;
 
 /// What the application's file contains that a read-only capture neither reads nor prunes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use crate::capture::external::emit::report::RejectedRow;
 use crate::capture::external::emit::store::{self, IntakeOutcome, READ};
 use crate::capture::external::log::emit_table::{EmitRow, EmitTable, STEP};
 use crate::capture::external::store::CapturedFile;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
-use crate::suggest;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
 
 /// A row of the emit table that has no event yet.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,11 +25,11 @@ use crate::capture::external::log::triggers::sample_triggers;
 use crate::capture::external::store::comparison::{Comparison, Pass};
 use crate::capture::external::store::read_sets::Evaluations;
 use crate::capture::external::store::{Record, State};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::key_order::KeyOrder;
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::key_order::KeyOrder;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(super) const STEP: &str = "compare a captured table";
 

@@ -19,9 +19,9 @@ use crate::capture::external::store::comparison::{Comparison, Pass, Priority};
 use crate::capture::external::store::read_sets::{self, Stale};
 use crate::capture::external::store::segments::Reader;
 use crate::capture::external::store::{READ, State};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// In each step, the backlog may use a chunk's row limit divided by this number. A new change therefore waits for at
 /// most that many rows of the backlog.

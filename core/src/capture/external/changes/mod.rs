@@ -30,10 +30,10 @@ use super::log::row::{self, Row};
 use super::log::{self, BATCH_BYTES, FIRST_VALUE, Position, STEP};
 use super::store::{HiddenColumns, State};
 use crate::capture::common::plan::Image;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
 use compare::Chunk;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 use stale::StaleDocuments;
 
 const UNIX_EPOCH_DAY: f64 = 2_440_587.5;

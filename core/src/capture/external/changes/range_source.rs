@@ -13,10 +13,10 @@ use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::query::evaluate::Evaluator;
 use crate::capture::external::store::comparison::{Comparison, Purpose};
 use crate::capture::external::store::{READ, Record, State, read_sets};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::range_order::{Bounds, Place, RangeOrder};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::range_order::{Bounds, Place, RangeOrder};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Ids in one buffer. Each follows its length, which takes one byte, or [`IdList::LONG`] and four bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

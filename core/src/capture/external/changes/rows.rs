@@ -10,8 +10,8 @@ use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::log::{BATCH_BYTES, BATCH_ROWS};
 use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::stored_hashes::StoredHashes;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Whether a row can have events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

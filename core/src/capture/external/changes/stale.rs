@@ -17,9 +17,9 @@ use crate::capture::external::query::record::{Input, QueryRecord};
 use crate::capture::external::store::comparison::Purpose;
 use crate::capture::external::store::read_sets::{self, Stale};
 use crate::capture::external::store::{READ, State, begin_comparison};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A change that affects more than this many documents waits in the backlog, so that it does not delay smaller changes.
 const WIDE: usize = 100;

@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 
 use crate::capture::external::log::emit_table::EmitRow;
 use crate::capture::external::log::row;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::values::as_text;
 use outboxd_event::envelope::{self, Envelope, NewEvent, json};
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::values::as_text;
 
 /// Whole numbers below 2^53 are exact as reals.
 const EXACT_REALS: f64 = 9_007_199_254_740_992.0;

@@ -10,14 +10,14 @@ use super::report::RejectedRow;
 use super::scan::{self, Emitted, PlacedRow};
 use super::store::{self, IntakeOutcome, READ, Remembered, WRITE};
 use crate::capture::external::log::emit_table::EmitRow;
-use crate::outbox::commit_times;
-use crate::outbox::insert::{self, InsertResult};
-use crate::outbox::repeats::Repeats;
-use crate::outbox::replay::is_erased;
-use crate::outbox::versions::Allocator;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::outbox::commit_times;
+use outboxd_store::outbox::insert::{self, InsertResult};
+use outboxd_store::outbox::repeats::Repeats;
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::outbox::versions::Allocator;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const REUSED_ID: &str = "a different event has had this event_id, or the row was changed after it had been read";
 

@@ -1,4 +1,4 @@
-//! Custom events from the application's [emit table](crate::schema::emit_table).
+//! Custom events from the application's [emit table](outboxd_store::schema::emit_table).
 //!
 //! A lost change of a captured table can be found by comparison, but a lost custom event cannot. The reader therefore
 //! reads the emit table itself, in the order of its rowids, and a row stays in the table until its event is finished.

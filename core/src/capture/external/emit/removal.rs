@@ -5,9 +5,9 @@ use rusqlite::{Connection, Transaction};
 use super::store::{self, READ};
 use crate::capture::external::log::PRUNE_BYTES;
 use crate::capture::external::log::emit_table::{self, EmitTable, Mark};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::guest::writer::GuestWriter;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::guest::writer::GuestWriter;
 
 /// The most rows that one transaction deletes.
 const MAX_ROWS: usize = 2_000;

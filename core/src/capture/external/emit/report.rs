@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::store::{self, READ};
 use crate::capture::external::log::emit_table::{EmitTable, STEP};
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The most rejected rows that are described.
 const LISTED: i64 = 5;

@@ -7,8 +7,8 @@ use rusqlite::types::ValueRef;
 
 use crate::capture::external::log::BATCH_BYTES;
 use crate::capture::external::log::emit_table::{EmitRow, EmitTable, Mark};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::Result;
 
 /// Returns the lowest rowid that a row after `mark` can have, or `None` if there can be no such row.
 pub(super) fn first_after(mark: Option<Mark>) -> Option<i64> {

@@ -5,10 +5,10 @@ use std::ops::RangeInclusive;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::log::emit_table::{EmitRow, Mark};
-use crate::schema::{self, ddl, meta, webhooks};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::schema::{self, ddl, meta, webhooks};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub(crate) const READ: &str = "read what is known about outboxd_emit";
 pub(super) const WRITE: &str = "record what is known about outboxd_emit";

@@ -9,12 +9,12 @@ use crate::capture::external::query::read_set::Read;
 use crate::capture::external::query::record::{QueryRecord, Search};
 use crate::capture::external::restore::returned::tombstone::stored_hash;
 use crate::capture::external::store::{READ, State, read_sets};
-use crate::outbox::versions;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::lossy;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::versions;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::lossy;
 
 /// The documents whose events may contain data from the rows that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,12 +10,12 @@ use crate::capture::external::emit::removal::delete_rows;
 use crate::capture::external::emit::store::{self, IntakeOutcome, READ};
 use crate::capture::external::log::emit_table::{EmitTable, Mark, STEP};
 use crate::capture::external::store::CapturedFile;
-use crate::outbox::replay::is_erased;
-use crate::outbox::rows;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::secure_delete;
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::outbox::rows;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::secure_delete;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The rows that one transaction deletes.
 const ROWS_PER_TRANSACTION: usize = 250;

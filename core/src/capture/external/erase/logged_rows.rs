@@ -16,16 +16,16 @@ use crate::capture::external::log::row::Row;
 use crate::capture::external::log::{self, Continuity, FIRST_VALUE, STEP, layout};
 use crate::capture::external::restore::returned::tombstone::stored_hash;
 use crate::capture::external::store::{READ, State};
-use crate::outbox::replay::is_erased;
-use crate::schema::{self, SchemaLayout};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::guest::gate::{self, Occasion, Request};
-use crate::sqlite::guest::{GuestReader, Locking};
-use crate::sqlite::separate_wal;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::lossy;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::replay::is_erased;
+use outboxd_store::schema::{self, SchemaLayout};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::guest::gate::{self, Occasion, Request};
+use outboxd_store::sqlite::guest::{GuestReader, Locking};
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::lossy;
 
 /// What an external capture holds about the aggregates that are being erased.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

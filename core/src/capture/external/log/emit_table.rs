@@ -9,14 +9,14 @@ use super::row;
 use super::triggers::PREFIX;
 use crate::capture::common::spec::contains;
 use crate::capture::external::log::TABLE as LOG;
-use crate::schema::{self, emit_table::NAME};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::TableInfo;
-use crate::sqlite::values::as_text;
-use crate::suggest;
 use outboxd_event::AggregateKey;
+use outboxd_store::schema::{self, emit_table::NAME};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info::TableInfo;
+use outboxd_store::sqlite::values::as_text;
+use outboxd_store::suggest;
 
 pub(crate) const STEP: &str = "read the table outboxd_emit";
 

@@ -11,10 +11,10 @@ use super::triggers::{self, ESSENTIAL, PREFIX};
 use crate::capture::common::table::split_rejection;
 use crate::capture::common::trigger_sql;
 use crate::capture::external::log;
-use crate::schema::{self, captures::CAPTURE_TRIGGER_PREFIX};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema::{self, captures::CAPTURE_TRIGGER_PREFIX};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "change the triggers of the captured tables";
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::row::{self, digest};
 use crate::capture::common::markers::Start;
 use crate::capture::common::plan::{Image, TriggerPlan};
-use crate::sqlite::sql_text::{mentions, normalize};
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::sql_text::{mentions, normalize};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// Why a row was logged. The entry is stored in the low bits of `op`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

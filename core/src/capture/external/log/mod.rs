@@ -25,9 +25,9 @@ use std::path::PathBuf;
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub const TABLE: &str = "outboxd_changes";
 

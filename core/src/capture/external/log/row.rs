@@ -10,8 +10,8 @@ use super::layout::Layout;
 use crate::capture::common::plan::{EMPTY_KEY, split_id};
 use crate::capture::common::secrets::name_lookup::NameLookup;
 use crate::capture::common::secrets::rows::UnsentName;
-use crate::sqlite::sql_value::OwnedValue;
 use outboxd_event::text::from_hex;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// The bytes of [`DROPPED`](crate::capture::common::row_json::DROPPED).
 const PLACEHOLDER: &[u8] = b"\xffoutboxd dropped";

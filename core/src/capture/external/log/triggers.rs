@@ -30,10 +30,10 @@ use crate::capture::common::conflicts::UniqueConstraint;
 use crate::capture::common::plan::{Image, TriggerPlan, column};
 use crate::capture::common::row_json::DROPPED;
 use crate::capture::common::sqlite_limits::COMPOUND_TERMS;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::sql_text::{literal, quote, tokens, unquoted};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::sql_text::{literal, quote, tokens, unquoted};
 
-pub(crate) const PREFIX: &str = crate::schema::captures::LOG_TRIGGER_PREFIX;
+pub(crate) const PREFIX: &str = outboxd_store::schema::captures::LOG_TRIGGER_PREFIX;
 
 /// The kind of the no-op trigger that tracks renamed columns. The trigger lists all columns twice: as identifiers,
 /// which RENAME COLUMN rewrites, and in a string literal, which keeps the original names.

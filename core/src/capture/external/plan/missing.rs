@@ -9,8 +9,8 @@ use crate::capture::common::{identity, table};
 use crate::capture::external::log::emit_table::EmitTable;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{self, Record};
-use crate::schema::emit_table::NAME as EMIT_TABLE;
-use crate::sqlite::error::Result;
+use outboxd_store::schema::emit_table::NAME as EMIT_TABLE;
+use outboxd_store::sqlite::error::Result;
 
 impl Planner<'_> {
     /// Reports each table that is declared by name but does not exist. If the table was renamed, the report gives its

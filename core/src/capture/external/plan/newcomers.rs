@@ -14,9 +14,9 @@ use crate::capture::common::table::{self, split_rejection};
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::triggers;
 use crate::capture::external::store::{self, Record, State};
-use crate::outbox::versions;
-use crate::schema;
-use crate::sqlite::error::Result;
+use outboxd_store::outbox::versions;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::Result;
 
 /// What is known about the tables that have no record.
 pub(super) struct Newcomers<'a> {

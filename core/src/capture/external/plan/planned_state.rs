@@ -11,7 +11,7 @@ use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, CapturedFile, Record, read_sets};
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 /// The state of all captures that a plan has decided on.
 #[derive(Clone, Debug)]

@@ -18,9 +18,9 @@ use crate::capture::external::query::compile::CompiledQuery;
 use crate::capture::external::query::record::{LoggedTable, QueryRecord};
 use crate::capture::external::store::comparison::{Comparison, Purpose, Repair};
 use crate::capture::external::store::{Record, read_sets};
-use crate::schema;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::sql_text::mentions;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::sql_text::mentions;
 
 /// What the queries add to a plan, besides their records.
 #[derive(Default)]

@@ -13,12 +13,12 @@ use crate::capture::external::log::BATCH_BYTES;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{self, Row};
 use crate::capture::external::store::{READ, Record};
-use crate::schema;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::{OwnedValue, SqlValue};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
+use outboxd_store::schema;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// How many rows of a new table are compared with the rows of a captured table.
 const SAMPLE_ROWS: usize = 100;

@@ -13,9 +13,9 @@ use crate::capture::external::changes::compare::Scanner;
 use crate::capture::external::log::triggers::{self, sample_triggers};
 use crate::capture::external::store::comparison::{Comparison, Purpose};
 use crate::capture::external::store::{self, Record};
-use crate::outbox::versions;
-use crate::sqlite::error::{Result, StoreError};
-use crate::suggest;
+use outboxd_store::outbox::versions;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::suggest;
 
 impl<'a> Planner<'a> {
     /// Finds the existing record of a table. The first choice is the record with the table's name. The second is the

@@ -15,9 +15,9 @@ use crate::capture::common::secrets::{self, SecretRules};
 use crate::capture::common::spec::{CaptureSpec, contains};
 use crate::capture::common::table::refused;
 use crate::capture::common::warnings::ColumnWarning;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::{CachedStatements, message_of};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::{CachedStatements, message_of};
 
 /// A table with more rows than this must be searched by an index.
 const MAX_SCANNED_ROWS: u32 = 1_000;

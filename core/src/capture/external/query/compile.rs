@@ -14,10 +14,10 @@ use crate::capture::common::declared::QueryDeclaration;
 use crate::capture::common::spec::contains;
 use crate::capture::common::table::refused;
 use crate::capture::external::log::layout::Layout;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::sql_text::{literal, quote};
-use crate::sqlite::table_info::is_builtin_collation;
-use crate::suggestion::spelling::did_you_mean;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::sql_text::{literal, quote};
+use outboxd_store::sqlite::table_info::is_builtin_collation;
+use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// A query that can be run for one key.
 #[derive(Debug)]

@@ -14,9 +14,9 @@ use super::table::Index;
 use super::trace::{Cost, Trace};
 use crate::capture::common::cursor;
 use crate::capture::common::warnings::ColumnWarning;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The sample has this many keys from each end of their table, which are usually the oldest and the newest.
 const KEYS_PER_END: usize = 16;

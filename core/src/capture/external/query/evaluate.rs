@@ -17,9 +17,9 @@ use super::trace::Trace;
 use super::{STEP, is_caused_by_values, take_steps, virtual_table};
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::Row;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::message_of;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::message_of;
 
 /// The limit for one document, in millions of instructions of SQLite's virtual machine. The limit ends an endless
 /// recursion.

@@ -19,8 +19,8 @@ use super::virtual_table::{CurrentRow, Handle, RowSource};
 use super::{STEP, is_caused_by_values, take_steps};
 use crate::capture::common::secrets::rows::{RowRules, UnsentName};
 use crate::capture::external::log::row;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// The most rows that one document may read. A lookup counts as a row too.
 const MAX_ROWS: usize = 100_000;

@@ -11,11 +11,11 @@ use super::read_set::{DocumentKey, fingerprint};
 use super::statement::LookupStatement;
 use super::trace::Cost;
 use super::{STEP, take_steps};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::key_order::{KeyOrder, RowSelection};
-use crate::sqlite::range_order::RangeOrder;
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::range_order::RangeOrder;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 #[derive(Debug)]
 pub(crate) struct KeyScanner {

@@ -6,7 +6,7 @@ use super::sandbox::View;
 use super::syntax::{Definition, Origin, Select, Source, Tokens, split_before};
 use super::text::{enclosed, find_outside_parentheses, split_list};
 use crate::capture::common::spec::contains;
-use crate::sqlite::sql_text::{Token, tokens, unquoted};
+use outboxd_store::sqlite::sql_text::{Token, tokens, unquoted};
 
 #[rustfmt::skip]
 const CONSTRUCTORS: [&str; 11] = [

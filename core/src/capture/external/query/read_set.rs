@@ -4,7 +4,7 @@ use rusqlite::ToSql;
 use rusqlite::types::{FromSql, FromSqlError, FromSqlResult, ToSqlOutput, ValueRef};
 
 use crate::capture::external::log::row::{self, digest};
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// One entry of a read set: a search that a document has made, such as `lines` with `order_id = 7`. A row that the
 /// document has read is recorded as a search for the row's key.

@@ -11,12 +11,12 @@ use super::STEP;
 use super::table::Table;
 use super::virtual_table::{self, Catalog};
 use crate::capture::common::table::refused;
-use crate::schema::captures::is_outboxd_table;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::math;
-use crate::sqlite::sql_text::mentions;
-use crate::sqlite::statements::{CachedStatements, message_of};
-use crate::sqlite::table_info::TableInfo;
+use outboxd_store::schema::captures::is_outboxd_table;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::math;
+use outboxd_store::sqlite::sql_text::mentions;
+use outboxd_store::sqlite::statements::{CachedStatements, message_of};
+use outboxd_store::sqlite::table_info::TableInfo;
 
 /// The limit on the bytes that one document may read, and on the size of a single value in a document.
 pub(super) const MAX_BYTES: usize = 16 << 20;

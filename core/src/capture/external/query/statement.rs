@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use super::compile::CompiledQuery;
 use super::lookup::{Lookup, Operand, Term};
 use super::table::{SortKey, Table};
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::sql_text::quote;
 
 pub(super) struct LookupStatement<'a> {
     table: &'a Table,

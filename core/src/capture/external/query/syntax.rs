@@ -1,7 +1,7 @@
 //! Splits a SELECT into the parts that decide what its names refer to. SQLite has compiled the statement already. Pure.
 
 use super::text::{enclosed, find_outside_parentheses, split_list};
-use crate::sqlite::sql_text::{Token, unquoted};
+use outboxd_store::sqlite::sql_text::{Token, unquoted};
 
 pub(super) type Tokens<'a> = &'a [Token<'a>];
 

@@ -5,11 +5,11 @@ use rusqlite::Connection;
 use super::{STEP, text};
 use crate::capture::common::key;
 use crate::capture::common::secrets::rows::RowRules;
-use crate::sqlite::affinity::Affinity;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::table_info::{self, IndexInfo, TableInfo, is_builtin_collation};
+use outboxd_store::sqlite::affinity::Affinity;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::table_info::{self, IndexInfo, TableInfo, is_builtin_collation};
 
 #[derive(Debug)]
 pub(crate) struct Table {

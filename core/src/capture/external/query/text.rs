@@ -1,6 +1,6 @@
 //! Checks the text of a query, a view or an index. Pure.
 
-use crate::sqlite::sql_text::{Token, tokens, unquoted};
+use outboxd_store::sqlite::sql_text::{Token, tokens, unquoted};
 
 const TIME_KEYWORDS: [&str; 3] = ["current_date", "current_time", "current_timestamp"];
 const TIME_FUNCTIONS: [&str; 7] = ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];

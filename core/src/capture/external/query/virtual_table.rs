@@ -21,8 +21,8 @@ use super::lookup::{self, Lookup, Offer, Operand, Term};
 use super::order::Order;
 use super::table::{SortKey, Table};
 use crate::capture::external::log::row;
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// Performs lookups. It reads a row only when SQLite asks for the row.
 pub(super) trait RowSource {

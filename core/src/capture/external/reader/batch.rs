@@ -10,7 +10,7 @@ use crate::capture::external::changes::stale::StaleDocuments;
 use crate::capture::external::emit::scan::Scan;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::write::job::Work;
-use crate::sqlite::error::{Result, StoreError, chain};
+use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// What the reader has read from one snapshot, and commits in one transaction.
 pub(super) struct Batch {

@@ -9,7 +9,7 @@ use crate::capture::external::changes::documents::DocumentReader;
 use crate::capture::external::query::evaluate::Evaluator;
 use crate::capture::external::store::Record;
 use crate::capture::external::store::comparison::Comparison;
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 #[derive(Debug)]
 pub(super) enum ChunkSource {

@@ -23,8 +23,8 @@ use crate::capture::external::log::{self, Continuity};
 use crate::capture::external::store::comparison::{Comparison, Priority};
 use crate::capture::external::store::read_sets;
 use crate::capture::external::write::job::Work;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::{Attempt, Snapshot};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::{Attempt, Snapshot};
 
 /// The work that can run next: a comparison, the evaluation of stale documents, or both.
 #[derive(Clone, Copy, Debug)]

@@ -9,8 +9,8 @@ use crate::capture::external::log::install::Schema;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{Cursor, Record, State};
 use crate::capture::external::write::job::{Job, Work};
-use crate::sqlite::error::{Result, StoreError};
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {

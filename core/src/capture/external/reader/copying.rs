@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sqlite::journal::Journal;
+use outboxd_store::sqlite::journal::Journal;
 
 /// The longest pause that is expected between two reads of a program that is copying the file.
 const READ_INTERVAL: Duration = Duration::from_secs(1);

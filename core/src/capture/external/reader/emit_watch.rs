@@ -11,7 +11,7 @@ use super::schedule::Removable;
 use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::emit::store;
 use crate::capture::external::log::emit_table::{EmitTable, Mark};
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 /// The shortest interval between two searches for finished events, and between two checks for corrections.
 const INTERVAL: Duration = Duration::from_secs(1);

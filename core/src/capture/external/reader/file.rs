@@ -8,13 +8,13 @@ use super::copying::{Copying, FileUse};
 use super::progress::Progress;
 use crate::capture::common::cursor;
 use crate::capture::external::application;
-use crate::sqlite::connection::sidecar;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::guest::gate::{self, Occasion, Request, STABLE};
-use crate::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
-use crate::sqlite::journal::Journal;
-use crate::sqlite::separate_wal::Sidecars;
-use crate::sqlite::stamp::FileStamp;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::guest::gate::{self, Occasion, Request, STABLE};
+use outboxd_store::sqlite::guest::{Attempt, GuestReader, Locking, Obstacle, Snapshot};
+use outboxd_store::sqlite::journal::Journal;
+use outboxd_store::sqlite::separate_wal::Sidecars;
+use outboxd_store::sqlite::stamp::FileStamp;
 
 /// How often the reader looks for a separate WAL. A program that commits to such a WAL causes no notification.
 const SEPARATE_WAL_INTERVAL: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::ReaderSettings;
 use crate::capture::external::store::{CapturedFile, State};
-use crate::sqlite::stamp::FileStamp;
+use outboxd_store::sqlite::stamp::FileStamp;
 
 /// A capture that takes longer to begin is late. The daemon reports that it has started a second later in any case.
 const LATE: Duration = Duration::from_secs(4);

@@ -21,10 +21,10 @@ use crate::capture::external::emit::scan;
 use crate::capture::external::log::install::Schema;
 use crate::capture::external::log::{self, Continuity, Position};
 use crate::capture::external::store::State;
-use crate::sqlite::disk_space::DiskSpace;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::{Attempt, SchemaId, Snapshot};
-use crate::sqlite::journal::Journal;
+use outboxd_store::sqlite::disk_space::DiskSpace;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::{Attempt, SchemaId, Snapshot};
+use outboxd_store::sqlite::journal::Journal;
 
 /// The size of the log's rows after `first` and up to `position`. Each batch adds its own size, so the log has to be
 /// measured only after a start or a prune.

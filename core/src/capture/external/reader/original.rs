@@ -13,11 +13,11 @@ use crate::capture::external::application::{self, is_missing_or_empty};
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::CapturedFile;
-use crate::outbox::origin;
-use crate::schema::meta;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::Locking;
-use crate::sqlite::lock_file;
+use outboxd_store::outbox::origin;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::sqlite::lock_file;
 
 /// The capture from which one or both files were copied.
 #[derive(Clone, Debug)]

@@ -9,10 +9,10 @@ use super::context::Context;
 use crate::capture::external::application;
 use crate::capture::external::log::{self, Marker};
 use crate::capture::external::store::CapturedFile;
-use crate::sqlite::connection::FileIdentity;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::Locking;
-use crate::suggest;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::suggest;
 
 pub(super) fn is_same_file(one: &Path, other: &Path) -> bool {
     one == other || FileIdentity::from_path(one).is_some_and(|file| FileIdentity::from_path(other) == Some(file))

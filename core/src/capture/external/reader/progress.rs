@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sqlite::guest::PATIENCE;
+use outboxd_store::sqlite::guest::PATIENCE;
 
 /// The maximum number of times that the size of a batch is halved.
 const MAX_HALVINGS: u32 = 8;

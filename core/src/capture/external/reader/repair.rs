@@ -13,12 +13,12 @@ use crate::capture::external::log::{self, Continuity, Marker, Position};
 use crate::capture::external::notice::Notice;
 use crate::capture::external::plan::{Circumstances, Plan};
 use crate::capture::external::write::job::Work;
-use crate::outbox::versions::VersionCounters;
-use crate::schema::{self, migration_tools};
-use crate::sqlite::connection::FileIdentity;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::guest::Snapshot;
-use crate::sqlite::guest::writer::GuestWriter;
+use outboxd_store::outbox::versions::VersionCounters;
+use outboxd_store::schema::{self, migration_tools};
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::guest::Snapshot;
+use outboxd_store::sqlite::guest::writer::GuestWriter;
 
 /// A plan, with the file and the schema for which it was made.
 pub(super) struct Repair {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::copying::{CopyEvidence, MAX_COPY_TIME};
 use crate::capture::external::log::PRUNE_BYTES;
 use crate::capture::external::store::comparison::Priority;
-use crate::sqlite::journal::Journal;
+use outboxd_store::sqlite::journal::Journal;
 
 /// How long the reader waits after a schema change, or after finding the log broken, before it repairs the triggers and
 /// the log. The steps of a migration are closer together than this.

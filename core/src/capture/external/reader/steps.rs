@@ -16,9 +16,9 @@ use crate::capture::external::application;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::Cursor;
 use crate::capture::external::write::job::{self, Work};
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::writer::Urgency;
-use crate::sqlite::guest::{Attempt, LONG_LOCK, Obstacle};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::writer::Urgency;
+use outboxd_store::sqlite::guest::{Attempt, LONG_LOCK, Obstacle};
 
 /// How soon the file is read again if its stamp is so recent that another write could leave the stamp unchanged.
 const RECHECK: Duration = Duration::from_millis(50);

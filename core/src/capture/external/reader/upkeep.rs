@@ -18,9 +18,9 @@ use crate::capture::external::emit::removal::FinishedRows;
 use crate::capture::external::log;
 use crate::capture::external::notice::Notice;
 use crate::capture::external::write::job::Work;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::writer::{GuestWriter, Urgency, may_lack_space};
-use crate::sqlite::guest::{Attempt, Refusal, Snapshot, gate};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::writer::{GuestWriter, Urgency, may_lack_space};
+use outboxd_store::sqlite::guest::{Attempt, Refusal, Snapshot, gate};
 
 /// A write is reported once it has been refused for this long.
 const OVERDUE: Duration = Duration::from_secs(10);

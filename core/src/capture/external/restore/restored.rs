@@ -15,12 +15,12 @@ use crate::capture::external::emit;
 use crate::capture::external::log::row;
 use crate::capture::external::store::comparison::{Purpose, Repair};
 use crate::capture::external::store::{self, CapturedFile, READ, Record, State, WRITE};
-use crate::schema::{self, ddl, meta};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values;
 use outboxd_event::AggregateKey;
+use outboxd_store::schema::{self, ddl, meta};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values;
 
 /// The stored hash of a row whose last event is unknown. This value differs from the hash of any real row, so the next
 /// comparison sends the row's state or its deletion.

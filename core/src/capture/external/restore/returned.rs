@@ -14,10 +14,10 @@ use std::collections::HashSet;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::external::store::{self, CapturedFile, READ};
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::AggregateKey;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
 use tombstone::{RowStatus, Tombstone};
 
 /// The most rows that are listed.

@@ -7,12 +7,12 @@ use super::returned::tombstone;
 use crate::capture::common::exclusion;
 use crate::capture::external::store::comparison::{Purpose, Repair};
 use crate::capture::external::store::{self, CapturedFile, Cursor, READ, State, read_sets};
-use crate::outbox::rows;
-use crate::schema::{ddl, meta};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::transfer;
 use outboxd_event::AggregateKey;
+use outboxd_store::outbox::rows;
+use outboxd_store::schema::{ddl, meta};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::transfer;
 
 /// How the replaced database relates to the backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event_kind::EventKind;
 use crate::capture::common::markers::Scan;
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// Why a comparison begins.
 #[derive(Debug)]

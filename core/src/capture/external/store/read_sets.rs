@@ -9,13 +9,13 @@ use crate::capture::external::log::row;
 use crate::capture::external::query::read_set::{DocumentKey, Read};
 use crate::capture::external::store::segments::{Reader, Segments};
 use crate::capture::external::store::{READ, WRITE};
-use crate::schema::{self, ddl};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::transfer;
-use crate::sqlite::values::lossy;
 use outboxd_event::text::count_with;
+use outboxd_store::schema::{self, ddl};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::transfer;
+use outboxd_store::sqlite::values::lossy;
 
 /// A value that sorts before every key. An entry of the backlog has this value as its `document` until the entry's
 /// first document has been evaluated.

@@ -13,8 +13,8 @@ use rusqlite::{Connection, ToSql, Transaction};
 
 use crate::capture::external::log::row;
 use crate::capture::external::query::read_set::DocumentKey;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const SEGMENTS: i64 = 64;
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use rusqlite::{CachedStatement, Connection};
 
 use crate::capture::external::log::row;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const MAX_WINDOW: usize = 512;
 
@@ -74,7 +74,7 @@ pub(crate) fn ids_after(own: &Connection, capture: i64, after: &[u8], limit: usi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::ddl;
+    use outboxd_store::schema::ddl;
 
     #[test]
     fn stored_hashes_are_found_in_any_order() {

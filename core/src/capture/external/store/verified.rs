@@ -3,9 +3,9 @@
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::schema::meta::{self, Cache, Family};
-use crate::sqlite::error::Result;
 use outboxd_event::Millis;
+use outboxd_store::schema::meta::{self, Cache, Family};
+use outboxd_store::sqlite::error::Result;
 
 pub const VERIFIED: Family<Cache<Verified>> = meta::CAPTURE_VERIFIED.typed();
 

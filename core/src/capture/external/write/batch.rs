@@ -20,11 +20,11 @@ use crate::capture::external::store::comparison::{Comparison, Pass, Priority};
 use crate::capture::external::store::event_kind::EventKind;
 use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, Cursor, HiddenColumns, Record, WRITE};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::lossy;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::lossy;
 
 const CHANGE_STEP: &str = "write the event of a change";
 

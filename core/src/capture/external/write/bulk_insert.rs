@@ -120,8 +120,8 @@ impl<'a> BulkInsert<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema;
-    use crate::sqlite::statements::CachedStatements;
+    use outboxd_store::schema;
+    use outboxd_store::sqlite::statements::CachedStatements;
 
     fn push(insert: &mut BulkInsert<'_>, version: usize, payload: &str) -> rusqlite::Result<()> {
         insert.push(&NewEvent {

@@ -15,9 +15,9 @@ use crate::capture::external::restore::returned::tombstone::{RowStatus, TOMBSTON
 use crate::capture::external::restore::returned::{is_reported, report, report_by_id};
 use crate::capture::external::store;
 use crate::capture::external::store::comparison::Comparison;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::values::lossy;
 use outboxd_event::AggregateKey;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::values::lossy;
 
 /// What becomes of a row that a comparison has nominated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,11 +11,11 @@ use crate::capture::common::plan::Image;
 use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row, digest, is_absent, push_hex, text};
 use crate::capture::external::store::event_kind::EventKind;
-use crate::outbox::versions::Allocator;
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::versions::Allocator;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// The largest integer that every JSON parser reads exactly.
 const MAX_EXACT: i64 = (1 << 53) - 1;

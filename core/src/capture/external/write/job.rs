@@ -14,12 +14,12 @@ use crate::capture::external::plan::PlannedState;
 use crate::capture::external::store::comparison::{Comparison, Findings, Purpose, Repair};
 use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, CapturedFile, Cursor, HiddenColumns};
-use crate::outbox::versions::VersionCounters;
-use crate::outbox::{reconcile, stored_ids};
-use crate::schema::meta::{self, Cache, Key};
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::stamp::FileStamp;
 use outboxd_event::Millis;
+use outboxd_store::outbox::versions::VersionCounters;
+use outboxd_store::outbox::{reconcile, stored_ids};
+use outboxd_store::schema::meta::{self, Cache, Key};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::stamp::FileStamp;
 
 /// The stamp that the last [`Work::Verify`] has recorded.
 pub const STAMP: Key<Cache<FileStamp>> = meta::CAPTURE_STAMP.typed();

@@ -13,8 +13,8 @@ use crate::capture::external::notice::Notice;
 use crate::capture::external::store::comparison::{Findings, Pass};
 use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, Cursor};
-use crate::outbox::versions;
-use crate::sqlite::error::Result;
+use outboxd_store::outbox::versions;
+use outboxd_store::sqlite::error::Result;
 
 /// Handles a batch's changes to rows without a key. For each affected table, either requests another key or counts the
 /// rows. Call this before the batch writes its events.

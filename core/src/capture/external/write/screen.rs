@@ -10,7 +10,7 @@ use crate::capture::common::secrets::SecretRules;
 use crate::capture::common::secrets::rows::{self, Omitted, RowRules};
 use crate::capture::external::notice::Notice;
 use crate::capture::external::store::{self, Cursor, Record};
-use crate::sqlite::error::Result;
+use outboxd_store::sqlite::error::Result;
 
 /// Checks the events of one transaction for secrets.
 pub(super) struct Screen<'a> {

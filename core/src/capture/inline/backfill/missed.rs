@@ -6,11 +6,11 @@
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::schema::meta;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::{literal, quote};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::schema::meta;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::{literal, quote};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// A table that missed changes.
 #[derive(Clone, Debug, PartialEq, Eq)]

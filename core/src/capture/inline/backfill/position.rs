@@ -10,10 +10,10 @@ use crate::capture::common::cursor::{count_after, key_order};
 use crate::capture::common::plan::TriggerPlan;
 use crate::capture::common::spec::CaptureSpec;
 use crate::capture::common::table::split_rejection;
-use crate::sqlite::connection::with_time_limit;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::connection::with_time_limit;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 const STEP: &str = "read the progress of a backfill";
 

@@ -7,10 +7,10 @@ use rusqlite::{CachedStatement, Connection, Row, Transaction, params_from_iter};
 use super::STEP;
 use crate::capture::common::cursor::{key_order, missing_definition, rows_with_key};
 use crate::capture::common::plan::TriggerPlan;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::key_order::{KeyOrder, RowSelection};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::writes::pacer::TIME_BUDGET;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;
 
 /// The maximum number of rows per batch, and per [`TIME_BUDGET`] of a transaction's duration.
 const BATCH: i64 = 256;

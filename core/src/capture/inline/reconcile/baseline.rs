@@ -19,14 +19,14 @@ use crate::capture::common::plan::Image;
 use crate::capture::inline::backfill::missed;
 use crate::capture::inline::reconcile::Observer;
 use crate::capture::inline::record::recorded;
-use crate::outbox::{generation, origin};
-use crate::schema;
-use crate::sqlite::connection::{parent_dir, sidecar};
-use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::lock_file;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::Seq;
+use outboxd_store::outbox::{generation, origin};
+use outboxd_store::schema;
+use outboxd_store::sqlite::connection::{parent_dir, sidecar};
+use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
+use outboxd_store::sqlite::lock_file;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 pub(super) const STEP: &str = "use the baseline of the captured tables";
 

@@ -9,9 +9,9 @@ use serde_json::value::RawValue;
 use crate::capture::common::metadata::row_types;
 use crate::capture::common::plan::{Image, TriggerPlan};
 use crate::capture::inline::reconcile::Observer;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::sql_text::quote;
-use crate::sqlite::values::text;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::sql_text::quote;
+use outboxd_store::sqlite::values::text;
 
 /// Rows between two calls of [`Observer::check`].
 pub(super) const CHECK_INTERVAL: u64 = 1_024;

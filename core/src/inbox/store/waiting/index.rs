@@ -10,9 +10,9 @@ use super::DISPLACED_LANE;
 use super::unreached::Unreached;
 use crate::inbox::rules::fingerprint::Fingerprint;
 use crate::inbox::store::columns;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "read the waiting inbound events";
 

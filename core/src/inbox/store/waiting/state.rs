@@ -93,7 +93,7 @@ mod tests {
     use rusqlite::Connection;
 
     use super::*;
-    use crate::test_support::create_outbox;
+    use outboxd_store::test_support::create_outbox;
 
     #[test]
     fn cause_does_not_depend_on_the_wording_of_the_reason() {

@@ -12,9 +12,9 @@ use rusqlite::{Connection, Row};
 
 use super::state::{AWAITING_DELIVERY, BLOCKED};
 use super::unreached::EarlierRows;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{Millis, limits};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 const STEP: &str = "count the waiting inbound events";
 

@@ -1,6 +1,6 @@
 use super::*;
-use crate::schema;
 use outboxd_event::time::format_stored;
+use outboxd_store::schema;
 
 const START: Millis = 1_800_000_000_000;
 const HOUR: Millis = 3_600_000;

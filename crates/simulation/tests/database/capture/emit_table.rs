@@ -8,8 +8,8 @@ use outboxd_core::capture::external::emit::report::{EmitBacklog, EmitTableStatus
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, backup};
 use outboxd_core::reports::{diagnostics, statistics};
-use outboxd_core::schema::emit_table;
 use outboxd_core::{EnqueueError, Event};
+use outboxd_store::schema::emit_table;
 use serde_json::{Value, json};
 
 use super::kinds::{self, JOURNAL_MODES, external_file, replace_file};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use outboxd_core::erase;
-use outboxd_core::sqlite::wal::TruncateResult;
+use outboxd_store::sqlite::wal::TruncateResult;
 use rusqlite::Connection;
 
 use super::kinds::Kind;

@@ -1,8 +1,8 @@
 //! The contents of captured events, for both kinds of capture and every kind of table and value.
 
 use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
-use outboxd_core::schema::ddl;
 use outboxd_event::limits;
+use outboxd_store::schema::ddl;
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use rusqlite::Connection;
 use serde_json::{Value, json};

@@ -9,7 +9,7 @@ use outboxd_core::capture::external::admin::prune;
 use outboxd_core::capture::external::reader::FileUse;
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::maintenance::{direct, uninstall};
-use outboxd_core::sqlite::connection::sidecar;
+use outboxd_store::sqlite::connection::sidecar;
 use serde_json::json;
 
 use super::kinds::{JOURNAL_MODES, Kind, ROLLBACK_MODES, backup, external_file};

@@ -12,10 +12,10 @@ use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSe
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::capture::{CaptureOptions, Captures, DriftState};
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::{self, settings::WebhookSettings};
 use outboxd_event::Millis;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::error::Result;
 use proptest::prelude::*;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;

@@ -3,7 +3,7 @@
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
 use outboxd_core::maintenance::{check, uninstall};
 use outboxd_core::reports::browse;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 use serde_json::json;
 
 use super::{ITEMS, TestDb, file, of};

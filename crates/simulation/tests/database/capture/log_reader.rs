@@ -3,7 +3,7 @@
 use outboxd_core::capture::external::Notice;
 use outboxd_core::capture::external::reader::ReaderSettings;
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 use serde_json::json;
 
 use super::kinds::{Daemon, Kind, backup, replace_file};

@@ -36,7 +36,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Captures};
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 

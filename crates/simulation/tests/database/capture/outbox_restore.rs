@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::reports::statistics::CaptureStats;
-use outboxd_core::schema::emit_table;
 use outboxd_core::webhook::store;
+use outboxd_store::schema::emit_table;
 use serde_json::Value;
 
 use super::kinds::{self, Daemon, Kind, replace_file};
@@ -64,7 +64,7 @@ impl TestDb {
         let from = store::list(&tx).unwrap()[0].position;
         let to = from + events.len() as i64;
         assert!(store::advance(&tx, "all", from, to).unwrap());
-        outboxd_core::outbox::status::publish_delivered(&tx, from, to, kinds::real_time()).unwrap();
+        outboxd_store::outbox::status::publish_delivered(&tx, from, to, kinds::real_time()).unwrap();
         tx.commit().unwrap();
         events
     }

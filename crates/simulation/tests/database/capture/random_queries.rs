@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use outboxd_core::capture::declared::QueryDeclaration;
 use outboxd_core::capture::external::reader::Next;
-use outboxd_core::sqlite::error::StoreError;
+use outboxd_store::sqlite::error::StoreError;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};
 use serde_json::{Map, Value};

@@ -1,7 +1,7 @@
 //! Errors of `capture add`, and of application statements on captured tables.
 
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::schema;
+use outboxd_store::schema;
 
 use super::{TestDb, file, names, of};
 use crate::support::texts;

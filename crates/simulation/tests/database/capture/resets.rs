@@ -5,7 +5,7 @@ use outboxd_core::capture::inline::health::{self, CaptureFault};
 use outboxd_core::capture::inline::{backfill, declared, sidecar};
 use outboxd_core::capture::{self, CaptureOptions, CaptureState, DriftState};
 use outboxd_core::maintenance::{self, InitReport, uninstall};
-use outboxd_core::schema::portable::migration_script;
+use outboxd_store::schema::portable::migration_script;
 use rusqlite::Connection;
 use serde_json::json;
 

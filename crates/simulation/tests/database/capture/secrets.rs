@@ -4,9 +4,9 @@ use outboxd_core::capture::declared::{Declarations, Survey};
 use outboxd_core::capture::inline::declared;
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::erase::secrets::FlaggedEvents;
-use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::outbox::rows::{self, HasEvents, RowLookup};
 use outboxd_event::PendingEvent;
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::rows::{self, HasEvents, RowLookup};
 use serde_json::{Value, json};
 
 use super::kinds::Kind;

@@ -1,8 +1,8 @@
 //! Tests for the message ids of the events that a handler emits after it had to wait.
 
 use super::*;
-use outboxd_core::outbox::reconcile;
-use outboxd_core::schema::meta;
+use outboxd_store::outbox::reconcile;
+use outboxd_store::schema::meta;
 
 const EMIT: &str = "INSERT INTO invoices VALUES (:event_id);
     INSERT INTO outboxd_emit (event_id, aggregate_type, aggregate_id, event_type, data)

@@ -10,8 +10,8 @@ use outboxd_core::inbox::rules::selection::Selection;
 use outboxd_core::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
 use outboxd_core::inbox::store::replay::{Interruption, SkipCounts};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::outbox::audit;
 use outboxd_event::jetstream::first_stored;
+use outboxd_store::outbox::audit;
 
 const RECORD: &str = "INSERT INTO log VALUES (:event_id)";
 const FAIL: &str = "INSERT INTO log VALUES (NULL)";

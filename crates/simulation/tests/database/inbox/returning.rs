@@ -110,7 +110,7 @@ impl Site {
     fn expire_records(&mut self, is_noted: bool) {
         self.db.conn.execute("DELETE FROM processed_events", []).unwrap();
         if is_noted {
-            outboxd_core::schema::meta::INBOX_PRUNED_UNTIL.set(&self.db.conn, self.db.now).unwrap();
+            outboxd_store::schema::meta::INBOX_PRUNED_UNTIL.set(&self.db.conn, self.db.now).unwrap();
         }
     }
 

@@ -6,8 +6,8 @@ use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::resync::{self, ResyncProgress};
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceDatabase, SourceIdentity};
 use outboxd_core::inbox::types::{Disposition, TableTarget};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::sqlite::error::Result;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, Transaction};
 

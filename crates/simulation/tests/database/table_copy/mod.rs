@@ -31,13 +31,13 @@ use outboxd_core::inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
     OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
-use outboxd_core::schema;
-use outboxd_core::schema::captures;
-use outboxd_core::sqlite::connection::{self, Access, ConnectionSettings};
-use outboxd_core::sqlite::error::Result;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::limits::INBOX_TRANSACTION_TIME;
+use outboxd_store::schema;
+use outboxd_store::schema::captures;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::Result;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::kinds::real_time;

@@ -3,8 +3,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::lease::{self, Fenced};
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::{
@@ -13,6 +11,8 @@ use outboxd_core::webhook::state_machine::{
 use outboxd_core::webhook::store;
 use outboxd_core::webhook::types::PostResult;
 use outboxd_event::Millis;
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Fenced};
 use rusqlite::Transaction;
 
 use super::{TenantFile, events};

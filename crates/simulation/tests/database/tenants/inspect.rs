@@ -3,16 +3,16 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use outboxd_core::capture::{self, CaptureOptions};
-use outboxd_core::outbox::{pause, reconcile};
-use outboxd_core::schema::ddl;
-use outboxd_core::sqlite::claim::FileClaim;
-use outboxd_core::sqlite::connection::sidecar;
-use outboxd_core::sqlite::stamp::FileStamp;
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{Inspection, Task};
 use outboxd_core::webhook::store;
 use outboxd_event::limits::TENANT_BACKLOG;
 use outboxd_event::time;
+use outboxd_store::outbox::{pause, reconcile};
+use outboxd_store::schema::ddl;
+use outboxd_store::sqlite::claim::FileClaim;
+use outboxd_store::sqlite::connection::sidecar;
+use outboxd_store::sqlite::stamp::FileStamp;
 use rusqlite::Connection;
 
 use super::{HOUR, TenantFile, events, ready};
@@ -175,7 +175,7 @@ fn migration_is_repaired_when_it_is_over_or_else_reported() {
 
     file.settings.updates_captures = false;
     let findings = file.inspect();
-    let warning = outboxd_core::suggestion::Target::for_tenant("acme").enter(|| findings.warnings[0].to_string());
+    let warning = outboxd_store::suggestion::Target::for_tenant("acme").enter(|| findings.warnings[0].to_string());
     assert!(warning.contains("`outboxd capture refresh --tenant acme`"), "{findings:?}");
     assert_eq!(ready(findings).tasks, []);
     file.execute("DROP INDEX idx_outbox_delivery");

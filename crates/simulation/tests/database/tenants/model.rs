@@ -5,9 +5,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::lease::{self, Fenced};
-use outboxd_core::outbox::rows;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::tenants::inspect::inspect_open;
@@ -16,6 +13,9 @@ use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv
 use outboxd_core::webhook::types::{PostResult, Prepared, WebhookRequest};
 use outboxd_core::webhook::{operations, store};
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::lease::{self, Fenced};
+use outboxd_store::outbox::rows;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::{Connection, Transaction};

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use outboxd_core::maintenance::migrate::{self, MigrateOptions};
 use outboxd_core::maintenance::{self, dropped_tables};
-use outboxd_core::schema::{self, ddl};
+use outboxd_store::schema::{self, ddl};
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::strategy::ValueTree as _;

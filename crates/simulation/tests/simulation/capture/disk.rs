@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::path::Path;
 
-use outboxd_core::sqlite::connection::sidecar;
+use outboxd_store::sqlite::connection::sidecar;
 
 pub(super) const APPLICATION: &str = "app.db";
 

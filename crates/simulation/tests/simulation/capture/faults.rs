@@ -4,7 +4,7 @@ use outboxd_core::capture;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::external::admin::report;
 use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::schema::emit_table;
+use outboxd_store::schema::emit_table;
 use rusqlite::Connection;
 
 use super::super::database::Database;

@@ -12,8 +12,8 @@ use outboxd_core::capture::external::Notice;
 use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_event::Millis;
+use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::Connection;
 
 use super::super::database;

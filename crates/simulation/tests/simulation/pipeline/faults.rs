@@ -1,7 +1,7 @@
 //! The faults and operator actions. Each ends by itself.
 
-use outboxd_core::outbox::pause;
 use outboxd_event::Millis;
+use outboxd_store::outbox::pause;
 
 use super::super::rng::Rng;
 use super::server::{Restore, Stream};

@@ -8,9 +8,9 @@ use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::inbox::store::messages::{self, MessageSummary};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::outbox::audit;
-use outboxd_core::sqlite::error::{Result, StoreError};
 use outboxd_event::Millis;
+use outboxd_store::outbox::audit;
+use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::Transaction;
 use serde_json::{Value, json};
 

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use outboxd_core::inbox::types::Disposition;
-use outboxd_core::outbox::lease::{LeasedUpdate, RowUpdate};
-use outboxd_core::outbox::lost_events::{Loss, Remedy, Requeued};
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_store::outbox::lease::{LeasedUpdate, RowUpdate};
+use outboxd_store::outbox::lost_events::{Loss, Remedy, Requeued};
 
 use super::super::runner::Violation;
 use super::super::simulator::START_TIME;

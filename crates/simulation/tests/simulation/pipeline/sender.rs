@@ -6,13 +6,13 @@ use std::time::Instant;
 use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store::{self, LeadershipClaim};
-use outboxd_core::outbox::lease::{Epoch, Fenced};
-use outboxd_core::outbox::{pause, rows, versions};
 use outboxd_core::publisher::jobs::RecordResultsJob;
 use outboxd_core::publisher::settings::Partitioning;
 use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
-use outboxd_core::sqlite::error::Step;
 use outboxd_event::Millis;
+use outboxd_store::outbox::lease::{Epoch, Fenced};
+use outboxd_store::outbox::{pause, rows, versions};
+use outboxd_store::sqlite::error::Step;
 use rusqlite::Connection;
 
 use super::super::daemon::Configuration;

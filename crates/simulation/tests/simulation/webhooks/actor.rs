@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::outbox::lease::{Epoch, Fenced};
 use outboxd_core::webhook::read::ReadJob;
 use outboxd_core::webhook::request::RequestBuilder;
 use outboxd_core::webhook::settings::WebhookSettings;
@@ -14,6 +13,7 @@ use outboxd_core::webhook::state_machine::{
 use outboxd_core::webhook::types::WebhookRequest;
 use outboxd_core::webhook::write::WriteJob;
 use outboxd_event::{Millis, PendingEvent, Seq};
+use outboxd_store::outbox::lease::{Epoch, Fenced};
 
 use super::super::daemon::disk_full;
 use super::super::database::SOURCE;

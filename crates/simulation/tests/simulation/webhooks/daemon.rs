@@ -7,13 +7,13 @@ use std::time::Duration;
 use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput, WebhookCommand};
 use outboxd_core::leader::jobs::LeaderJob;
 use outboxd_core::leader::store;
-use outboxd_core::outbox::generation::OutboxGeneration;
-use outboxd_core::outbox::rows;
 use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::schema::webhooks;
 use outboxd_core::webhook::state_machine::WebhookInput;
 use outboxd_core::webhook::write::WriteJob;
 use outboxd_event::Millis;
+use outboxd_store::outbox::generation::OutboxGeneration;
+use outboxd_store::outbox::rows;
+use outboxd_store::schema::webhooks;
 use rusqlite::Connection;
 
 use super::super::daemon::{Configuration as StreamConfiguration, disk_full, millis};

@@ -6,8 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::fence::Control;
 use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
 use outboxd_core::webhook::settings::WebhookSettings;
@@ -16,6 +14,8 @@ use outboxd_core::webhook::types::{Lane, PostResult, Prepared, RequestKind};
 use outboxd_core::webhook::write::{DeliveryUpdate, WriteJob, WriteOutput};
 use outboxd_event::rate_limiter::RequestRate;
 use outboxd_event::{Millis, PendingEvent, Seq};
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::sqlite::error::Result;
 
 use super::oracle::Invariant;
 use super::receiver::DELIVERED_STATUS;

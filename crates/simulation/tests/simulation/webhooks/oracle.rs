@@ -5,9 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::outbox::lease::Epoch;
-use outboxd_core::outbox::pause;
-use outboxd_core::schema::webhooks::SUMMARY_MARKER;
 use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
 use outboxd_core::webhook::state_machine::CONFIRMATION;
 use outboxd_core::webhook::store::outcomes::{DeliveryOutcome, Outcomes};
@@ -15,6 +12,9 @@ use outboxd_core::webhook::store::{self, StoredWebhook};
 use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_core::webhook::write::WriteJob;
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_store::outbox::lease::Epoch;
+use outboxd_store::outbox::pause;
+use outboxd_store::schema::webhooks::SUMMARY_MARKER;
 use rusqlite::{Connection, OptionalExtension};
 
 use super::super::database::SOURCE;

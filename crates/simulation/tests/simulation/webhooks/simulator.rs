@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::schema::webhooks;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::read::ReadJob;
 use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_core::webhook::state_machine::WebhookInput;
 use outboxd_core::webhook::store;
 use outboxd_event::{Millis, Seq};
+use outboxd_store::schema::webhooks;
+use outboxd_store::sqlite::error::Result;
 use rusqlite::Transaction;
 
 use super::super::database::Database;

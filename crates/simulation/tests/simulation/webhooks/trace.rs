@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use outboxd_core::outbox::lease::Fenced;
-use outboxd_core::sqlite::error::Result;
 use outboxd_core::webhook::fence::Control;
 use outboxd_core::webhook::read::ReadEvent;
 use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookInput};
 use outboxd_core::webhook::types::Prepared;
+use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::sqlite::error::Result;
 
 use super::actor::Actor;
 use super::plan::WEBHOOKS;

@@ -9,10 +9,10 @@ use crate::capture::external::application;
 use crate::capture::external::log::emit_table::EmitTable;
 use crate::capture::external::log::install::{self, Schema};
 use crate::capture::external::log::{self, emit_table};
-use crate::sqlite::connection::FileIdentity;
-use crate::sqlite::error::{Result, Step, StoreError, chain};
-use crate::sqlite::guest::Locking;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Returns the path of the outbox that captures from this database, if there is one. Returns `None` for a copy of a
 /// captured file, which has the original's log but no outbox.

@@ -15,8 +15,8 @@ use crate::capture::external::query::{admission, cost};
 use crate::capture::external::store::Record;
 use crate::capture::external::store::comparison::Comparison;
 use crate::capture::external::store::event_kind::EventKind;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::GuestReader;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::GuestReader;
 
 impl Report {
     pub(crate) fn list(&self, own: &Connection) -> Result<Vec<CaptureInfo>> {

@@ -28,18 +28,18 @@ use crate::capture::external::log::{self, Continuity, layout};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::{Comparison, Priority};
 use crate::capture::external::store::{Record, State};
-use crate::schema::emit_table;
-use crate::sqlite::connection::FileIdentity;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::{Locking, Snapshot};
-use crate::sqlite::separate_wal;
-use crate::suggest;
-use crate::suggestion::spelling::did_you_mean;
 use application_file::file_of;
 pub use application_file::{
     describe_failure, drop_triggers, has_pending_events, outbox_path, recorded_outbox, require_only_emit_table,
 };
 pub use application_file::{objects, uninstall};
+use outboxd_store::schema::emit_table;
+use outboxd_store::sqlite::connection::FileIdentity;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::{Locking, Snapshot};
+use outboxd_store::sqlite::separate_wal;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::spelling::did_you_mean;
 pub use requests::{continue_resync, request_verification};
 pub use requests::{request_backfill, settle_custom_events};
 pub use summary::{ComparisonProgress, ExternalCaptures, TableVerification, count_captures};

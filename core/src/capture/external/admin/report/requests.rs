@@ -13,11 +13,11 @@ use crate::capture::external::restore::restored;
 use crate::capture::external::store::comparison::{Comparison, Purpose};
 use crate::capture::external::store::event_kind::EventKind;
 use crate::capture::external::store::{self, Record, read_sets};
-use crate::outbox::audit;
-use crate::schema::emit_table;
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::guest::Locking;
-use crate::sqlite::sql_text::quote;
+use outboxd_store::outbox::audit;
+use outboxd_store::schema::emit_table;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::guest::Locking;
+use outboxd_store::sqlite::sql_text::quote;
 
 impl Report {
     /// Ends the scan of an earlier resync, and returns the table's options and the names in its events.

@@ -10,10 +10,10 @@ use crate::capture::external::restore::returned;
 use crate::capture::external::store::comparison::{Comparison, Pass};
 use crate::capture::external::store::verified::Verified;
 use crate::capture::external::store::{self, Record, read_sets};
-use crate::sqlite::error::Result;
-use crate::suggest;
 use outboxd_event::text::count_with;
 use outboxd_event::time;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::suggest;
 
 /// The captures of the external setup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

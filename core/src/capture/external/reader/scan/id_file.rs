@@ -9,8 +9,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use crate::capture::external::changes::range_source::IdList;
-use crate::sqlite::connection::parent_dir;
-use crate::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_store::sqlite::error::{Result, StoreError};
 
 const MIN_SLOT_BYTES: usize = 256;
 

@@ -12,9 +12,9 @@ use std::num::NonZeroU64;
 
 use super::bug::Bug;
 use super::timer::Since;
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::branches::Branches;
-use crate::sqlite::guest::pages::{FileMark, PageContent, PageNumber, Pages};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::branches::Branches;
+use outboxd_store::sqlite::guest::pages::{FileMark, PageContent, PageNumber, Pages};
 
 /// The most written pages that one snapshot checks. More pages are left to a sweep.
 pub(super) const MAX_WRITTEN_PAGES: usize = 4_096;

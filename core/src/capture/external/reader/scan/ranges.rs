@@ -7,9 +7,9 @@ use foldhash::HashMap;
 use super::id_file::{IdFile, Slot};
 use super::timer::{Backlog, Lane, Since, earliest};
 use crate::capture::external::changes::range_source::{Counts, IdList, Listing};
-use crate::sqlite::error::Result;
-use crate::sqlite::guest::pages::PageNumber;
-use crate::sqlite::range_order::{Bounds, Place};
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::guest::pages::PageNumber;
+use outboxd_store::sqlite::range_order::{Bounds, Place};
 
 /// Reading and hashing a page takes about as long as comparing this many rows.
 pub(super) const ROWS_PER_PAGE: usize = 3;
@@ -367,7 +367,7 @@ mod tests {
 
     use super::super::timer::ScanTimer;
     use super::*;
-    use crate::sqlite::sql_value::OwnedValue;
+    use outboxd_store::sqlite::sql_value::OwnedValue;
 
     #[test]
     fn ranges_that_all_read_many_pages_grow_instead_of_filling_the_memory() {

@@ -13,11 +13,11 @@ use crate::capture::external::changes::range_source::{Lookup, RangeComparer, Ran
 use crate::capture::external::log::BATCH_ROWS;
 use crate::capture::external::reader::context::Context;
 use crate::capture::external::store::{READ, stored_hashes};
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::guest::Snapshot;
-use crate::sqlite::guest::pages::{PageContent, Pages};
-use crate::sqlite::range_order::{Bounds, Place};
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::guest::Snapshot;
+use outboxd_store::sqlite::guest::pages::{PageContent, Pages};
+use outboxd_store::sqlite::range_order::{Bounds, Place};
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 /// Looking up an id takes about as long as comparing this many rows.
 const ROWS_PER_LOOKUP: usize = 4;

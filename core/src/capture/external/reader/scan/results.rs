@@ -15,8 +15,8 @@ use crate::capture::external::reader::batch;
 use crate::capture::external::reader::context::{Context, Outbox};
 use crate::capture::external::reader::file::ApplicationFile;
 use crate::capture::external::write::job::Work;
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::guest::pages::PageNumber;
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::guest::pages::PageNumber;
 
 /// What a turn has found in its snapshot.
 pub(super) enum TurnResult {

@@ -15,10 +15,10 @@ use crate::capture::external::notice::Notice;
 use crate::capture::external::reader::context::Context;
 use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
 use crate::capture::external::write::job::Job;
-use crate::sqlite::connection::{self, Access, ConnectionSettings};
-use crate::sqlite::error::{Result, StoreError};
-use crate::sqlite::statements::CachedStatements;
-use crate::test_support::create_outbox;
+use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
+use outboxd_store::sqlite::error::{Result, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::test_support::create_outbox;
 
 struct World {
     application: Connection,

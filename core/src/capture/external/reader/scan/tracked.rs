@@ -18,9 +18,9 @@ use super::timer::{Lane, Since};
 use crate::capture::external::changes::range_source::RangeSource;
 use crate::capture::external::query::record::QueryRecord;
 use crate::capture::external::store::{self, Record, read_sets};
-use crate::sqlite::error::Result;
-use crate::sqlite::range_order::Place;
-use crate::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::error::Result;
+use outboxd_store::sqlite::range_order::Place;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Task {

@@ -9,12 +9,12 @@ use serde_json::value::RawValue;
 use crate::capture::common::plan::Image;
 use crate::capture::external::log::row;
 use crate::capture::external::store::READ;
-use crate::sqlite::error::{Result, Step};
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
-use crate::sqlite::values::text;
 use outboxd_event::text::from_hex;
 use outboxd_event::{AggregateKey, limits};
+use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::values::text;
 
 /// The states of one row that the outbox still has.
 #[derive(Debug, Default)]

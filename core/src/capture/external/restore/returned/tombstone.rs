@@ -12,10 +12,10 @@ use crate::capture::external::log::layout::Layout;
 use crate::capture::external::log::row::{ABSENT, Row};
 use crate::capture::external::restore::restored;
 use crate::capture::external::store::{self, CapturedFile, READ};
-use crate::schema::meta::{self, Family, Json};
-use crate::sqlite::error::{Result, Step, StoreError};
-use crate::sqlite::statements::CachedStatements;
 use outboxd_event::{AggregateKey, Millis};
+use outboxd_store::schema::meta::{self, Family, Json};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
 
 pub const TOMBSTONES: Family<Json<Tombstone>> = meta::TOMBSTONE.typed();
 

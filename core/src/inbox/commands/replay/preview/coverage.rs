@@ -10,10 +10,10 @@ use crate::inbox::rules::passed;
 use crate::inbox::rules::selection::{Selection, event_time};
 use crate::inbox::store::dedupe_records::DedupeRecords;
 use crate::inbox::types::MessageMarker;
-use crate::sqlite::error::Result;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, text, time};
+use outboxd_store::sqlite::error::Result;
 
 /// The number of sources that are named. A service with a file per tenant has thousands.
 const MAX_SOURCES: usize = 20;

@@ -2,10 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::sqlite::error::StoreError;
-use crate::suggest;
-use crate::suggestion::Target;
 use outboxd_event::{Millis, time};
+use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::suggest;
+use outboxd_store::suggestion::Target;
 
 /// Why a replay cannot begin. Nothing has been changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

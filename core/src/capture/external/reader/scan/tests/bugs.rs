@@ -9,8 +9,8 @@ use super::super::missing::Stage;
 use crate::capture::external::changes::compare::Chunk;
 use crate::capture::external::changes::range_source::Lookup;
 use crate::capture::external::log::row::Row;
-use crate::sqlite::sql_value::OwnedValue;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::sql_value::OwnedValue;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 thread_local! {
     pub(super) static INJECTED: Cell<Option<Bug>> = const { Cell::new(None) };

@@ -11,7 +11,7 @@ use super::super::bug::Bug;
 use super::bugs::INJECTED;
 use super::{World, numbers, query};
 use crate::capture::external::log::row::digest;
-use crate::sqlite::statements::CachedStatements;
+use outboxd_store::sqlite::statements::CachedStatements;
 
 /// The type of the key, the table's key and options, and whether the application has redefined NOCASE.
 const TABLES: [(&str, &str, bool); 8] = [

@@ -162,7 +162,6 @@ pub fn retry_summaries(tx: &Transaction<'_>) -> Result<()> {
 }
 
 /// Returns false if the event was erased, or no longer has the given `stream_seq`.
-#[cfg(feature = "daemon")]
 pub(super) fn requeue(tx: &Transaction<'_>, event_id: &dyn ToSql, stream_seq: Option<u64>) -> Result<bool> {
     const SQL: &str = concat!(
         "UPDATE outbox_events SET status = 'pending', attempt_count = 0, available_at = created_at,

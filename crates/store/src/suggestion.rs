@@ -19,7 +19,7 @@ pub use target::{Target, Tenants};
 /// Builds a [`Suggestion`] from a [`Command`] and its arguments, each of which is one word for the shell.
 ///
 /// ```
-/// let retry = outboxd_core::suggest!(EventsRetry, "--webhook", "our crm", "--all");
+/// let retry = outboxd_store::suggest!(EventsRetry, "--webhook", "our crm", "--all");
 /// assert_eq!(retry.to_string(), "outboxd events retry --webhook 'our crm' --all");
 /// ```
 #[doc(hidden)]

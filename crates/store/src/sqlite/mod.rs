@@ -6,16 +6,13 @@
 
 pub mod accounts;
 pub mod affinity;
-#[cfg(feature = "daemon")]
 pub mod claim;
 pub mod connection;
 pub mod definition;
 pub(crate) mod descriptors;
-#[cfg(feature = "daemon")]
 pub mod disk_forecast;
 pub mod disk_space;
 pub mod error;
-#[cfg(feature = "daemon")]
 pub mod event_parameters;
 pub mod guest;
 pub mod integrity;
@@ -38,7 +35,6 @@ pub mod stamp;
 pub mod statements;
 pub mod table_info;
 pub mod transfer;
-#[cfg(feature = "daemon")]
 pub mod triggers;
 pub mod values;
 pub mod wal;

@@ -58,7 +58,6 @@ pub fn mark_as_backup(conn: &Connection) -> Result<()> {
 
 /// Takes what `replaced` knows about the stream, for a backup that has got all its events. Call [`mark_as_backup`]
 /// afterwards, so that the reconciliation looks only for later events.
-#[cfg(feature = "daemon")]
 pub fn take_progress(tx: &Transaction<'_>, replaced: &Connection) -> Result<()> {
     let keys = [meta::BACKUP, meta::RECONCILED_UP_TO, meta::STREAM, meta::PRIVATE_STREAM];
     let families = [
