@@ -71,12 +71,6 @@ pub mod example;
 pub mod inbox;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
-pub mod leader;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod publisher;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
 pub mod refill;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
@@ -84,9 +78,6 @@ pub mod reports;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod tenants;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod webhook;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]

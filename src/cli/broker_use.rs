@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::config::{Config, LoadedConfig};
 use outboxd_core::maintenance::direct;
-use outboxd_core::webhook::store::is_summarizing;
+use outboxd_relay::webhook::store::is_summarizing;
 
 /// What the configuration says about a broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState
 use outboxd_core::inbox::commands::browse::{WaitingGroups, WaitingId};
 use outboxd_core::inbox::store::messages::{self, MessageDetails, MessageSummary};
 use outboxd_core::maintenance::direct::open;
-use outboxd_core::webhook::settings::matches_event_type;
+use outboxd_relay::webhook::settings::matches_event_type;
 
 pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {
     match command {

@@ -14,7 +14,7 @@ use crate::control::protocol::Request;
 use crate::limits;
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::direct;
-use outboxd_core::webhook::store;
+use outboxd_relay::webhook::store;
 use outboxd_store::outbox::pause::POLL_INTERVAL;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::suggest;

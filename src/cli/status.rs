@@ -446,8 +446,8 @@ mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-    use outboxd_core::publisher::batch_tuner::PublishMode;
     use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
+    use outboxd_relay::publisher::batch_tuner::PublishMode;
 
     #[test]
     fn running_daemon_is_rendered() {

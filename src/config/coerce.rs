@@ -12,8 +12,8 @@ use crate::config::problem::did_you_mean;
 use crate::config::rate::{Period, Rate};
 use crate::config::value::{Field, Value, parse_duration, parse_size, quoted};
 use crate::config::{endpoint_url, normalize};
-use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::MethodStatuses;
+use outboxd_relay::webhook::route::Method;
+use outboxd_relay::webhook::settings::MethodStatuses;
 
 /// Wraps text that did not come from the TOML parser.
 pub(super) fn string(text: &str) -> Spanned<DeValue<'_>> {

@@ -13,11 +13,11 @@ use crate::config::{endpoint_url, validate};
 use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
 use outboxd_core::capture::{CaptureOptions, Image};
 use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
-use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_event::backoff::Backoff;
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::rate_limiter::RequestRate;
+use outboxd_relay::publisher::next_action::RetryPolicy;
+use outboxd_relay::webhook::settings::WebhookSettings;
 
 impl MaxRate {
     /// Describes the limit for `status`. Returns an empty string if there is none.

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use crate::config::keys::{Attribute, HANDLER_KEYS, KEYS, Key, ReloadClass, ValueKind, tables};
 use crate::config::rate;
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable, shorthand};
-use outboxd_core::webhook::route::Method;
+use outboxd_relay::webhook::route::Method;
 
 const HEADER: &str = "\
 # outboxd configuration, with every key set to its default. Omitted keys keep their defaults; unknown keys are errors.

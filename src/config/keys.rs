@@ -21,11 +21,11 @@ use outboxd_core::capture::Image;
 use outboxd_core::capture::external::admin::query_check;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
 use outboxd_core::tenants::types::TenantName;
-use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::expression;
-use outboxd_core::webhook::settings::MethodStatuses;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::webhook::batch::BatchFormat;
+use outboxd_relay::webhook::expression;
+use outboxd_relay::webhook::settings::MethodStatuses;
 use outboxd_store::sqlite::connection::Synchronous;
 
 /// How a reload applies a change to a key.

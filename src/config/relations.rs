@@ -13,11 +13,11 @@ use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
 use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
 use outboxd_core::capture::Image;
-use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::{MethodStatuses, matches_event_type};
-use outboxd_core::webhook::{expression, members};
 use outboxd_event::jetstream::subject::{SubjectTemplate, overlap};
+use outboxd_relay::webhook::batch::BatchFormat;
+use outboxd_relay::webhook::route::Method;
+use outboxd_relay::webhook::settings::{MethodStatuses, matches_event_type};
+use outboxd_relay::webhook::{expression, members};
 use outboxd_store::suggest;
 
 /// The keys involved in a violated relation, and the message. It is reported at the first of these keys that is set.

@@ -6,8 +6,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use crate::config::endpoint_url;
 use crate::limits::SOCKET_PATH;
-use outboxd_core::webhook::expression;
 use outboxd_event::jetstream::subject::{SubjectTemplate, check_filter};
+use outboxd_relay::webhook::expression;
 
 /// Validates `source`. It is part of the message ID header, which loses control characters and surrounding white space.
 pub(super) fn source(text: &str) -> Result<(), String> {

@@ -10,10 +10,10 @@ use crate::config::keys::{HANDLER_KEYS, Handler, Key};
 use crate::config::rate::Rate;
 use outboxd_core::capture::Image;
 use outboxd_core::inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
-use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::settings::MethodStatuses;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::webhook::batch::BatchFormat;
+use outboxd_relay::webhook::settings::MethodStatuses;
 use outboxd_store::sqlite::connection::Synchronous;
 
 /// The value of one key.

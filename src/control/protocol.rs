@@ -16,8 +16,8 @@ use outboxd_core::capture;
 use outboxd_core::erase::EraseStep;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::replay::ReplayOrder;
-use outboxd_core::webhook::removal::RemovalStep;
 use outboxd_event::Millis;
+use outboxd_relay::webhook::removal::RemovalStep;
 use outboxd_store::outbox::replay::MissingEvent;
 use outboxd_store::suggestion::Target;
 

@@ -15,13 +15,13 @@ use crate::control::protocol::Fault;
 use crate::exit::Exit;
 use crate::ports::{EndpointOutline, WebhookEndpoint};
 use crate::telemetry::request_log::RequestResult;
-use outboxd_core::webhook::batch;
-use outboxd_core::webhook::request::RequestBuilder;
-use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
-use outboxd_core::webhook::types::{PostResult, Prepared, RequestKind, ResultClass, WebhookRequest};
 use outboxd_event::envelope::Envelope;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, time};
+use outboxd_relay::webhook::batch;
+use outboxd_relay::webhook::request::RequestBuilder;
+use outboxd_relay::webhook::route::Method;
+use outboxd_relay::webhook::settings::{WebhookSettings, matches_event_type};
+use outboxd_relay::webhook::types::{PostResult, Prepared, RequestKind, ResultClass, WebhookRequest};
 use outboxd_store::suggestion::spelling::did_you_mean;
 
 /// The type of the sample, by which a receiver can tell it from real events.

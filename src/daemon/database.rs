@@ -28,7 +28,7 @@ use crate::relay::{RelayArgs, RelayMsg, ReloadFn};
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::inbox::handlers::Handlers;
 use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::leader::election::LeaderInput;
+use outboxd_relay::leader::election::LeaderInput;
 use outboxd_store::outbox::pause::{self, Pause};
 use outboxd_store::sqlite::error::StoreError;
 

@@ -9,9 +9,9 @@ use crate::database::retention_worker::RetentionPeriods;
 use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
 use outboxd_core::maintenance::retention::RetentionClass;
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_core::tenants::inspect::InspectSettings;
 use outboxd_event::rate_limiter::MaxRate;
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 
 pub(super) fn durability(config: &Config) -> Durability {
     Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }
@@ -104,7 +104,7 @@ mod tests {
     use crate::config::{Apply, Handler, Webhook};
     use crate::http_client::ClientOptions;
     use crate::nats::consume::PullSettings;
-    use outboxd_core::webhook::settings::MethodStatuses;
+    use outboxd_relay::webhook::settings::MethodStatuses;
 
     /// Returns all settings that a reload passes to the components. The options of a client hide secrets from `Debug`.
     fn component_settings(config: &Config) -> (String, Vec<ClientOptions>) {

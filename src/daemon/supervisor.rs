@@ -24,9 +24,9 @@ use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
 use outboxd_core::inbox::handlers::inboxes::Inbox;
-use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::publisher::settings::RelaySettings;
 use outboxd_event::backoff::doubled;
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::publisher::settings::RelaySettings;
 
 /// Arguments of the supervisor and its children.
 pub struct RootArgs {

@@ -21,7 +21,7 @@ use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedStatus;
 use logged::LoggedEndpoint;
 use outboxd_core::reports::statistics::WebhookBacklog;
-use outboxd_core::webhook::store::is_summarizing;
+use outboxd_relay::webhook::store::is_summarizing;
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;
 use outboxd_store::sqlite::error::StoreError;

@@ -42,7 +42,7 @@ use crate::ports::Clock;
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::publisher::jobs::NextWrite;
+use outboxd_relay::publisher::jobs::NextWrite;
 use outboxd_store::sqlite::connection::{self, Synchronous};
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::locks;

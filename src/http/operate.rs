@@ -24,8 +24,8 @@ use crate::http::problem::{Problem, bad_request};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
 use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::webhook::removal::{self, RemovalStep};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::removal::{self, RemovalStep};
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -26,8 +26,8 @@ use super::signature::Signer;
 use super::{ClientError, ClientOptions, UrlSource, headers_file, tls};
 use crate::config::endpoint_url::{self, PROXY_FROM_ENVIRONMENT};
 use crate::ports::EndpointOutline;
-use outboxd_core::webhook::route::{self, PathSuffix};
 use outboxd_event::{Millis, text};
+use outboxd_relay::webhook::route::{self, PathSuffix};
 
 /// The longest wait for a connection, including DNS and TLS.
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,7 +2,7 @@
 
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
-use outboxd_core::webhook::headers::RequestHeaders;
+use outboxd_relay::webhook::headers::RequestHeaders;
 
 /// Room for the signature, the client's own headers and a few configured ones.
 const ADDED_HEADERS: usize = 10;

@@ -32,9 +32,9 @@ use crate::config::endpoint_url;
 use crate::ports::{EndpointOutline, WebhookEndpoint};
 use destination::Destination;
 use files::Files;
-use outboxd_core::webhook::route::Route;
-use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::route::Route;
+use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
 
 pub(crate) use failure::Failure;
 pub use options::{ClientOptions, UrlSource};

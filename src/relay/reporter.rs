@@ -7,12 +7,12 @@ use tracing::Level;
 use crate::telemetry::metrics::{FailReason, Metrics};
 use crate::telemetry::shared_status::{ParkedAggregate, SharedDatabaseStatus};
 use crate::telemetry::trace::{self, PublishSpan};
-use outboxd_core::publisher::next_action::NextAction;
-use outboxd_core::publisher::queues::LeasedEvent;
-use outboxd_core::publisher::telemetry::{FailureCause, TelemetryEvent};
 use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_event::text::sanitize_reason;
 use outboxd_event::{AggregateKey, Millis, PendingEvent};
+use outboxd_relay::publisher::next_action::NextAction;
+use outboxd_relay::publisher::queues::LeasedEvent;
+use outboxd_relay::publisher::telemetry::{FailureCause, TelemetryEvent};
 use outboxd_store::outbox::lease::RowUpdate;
 use outboxd_store::sqlite::error::chain;
 

@@ -22,9 +22,9 @@ use crate::relay::reporter::TelemetryReporter;
 use crate::relay::webhook::WebhookActors;
 use crate::telemetry::routine;
 use crate::telemetry::shared_status::RelayRole;
-use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
-use outboxd_core::leader::store::{self, LeadershipClaim};
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_relay::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_relay::leader::store::{self, LeadershipClaim};
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_store::sqlite::error::{Result, chain};
 use outboxd_store::sqlite::lock_file::LeaderLock;
 

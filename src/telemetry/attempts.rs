@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use crate::limits;
 use crate::telemetry::recent_log;
-use outboxd_core::publisher::next_action::NextAction;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::publisher::next_action::NextAction;
 use outboxd_store::outbox::lease::RowUpdate;
 
 /// An attempt that did not publish its event.

@@ -13,9 +13,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::limits;
-use outboxd_core::webhook::route::Route;
-use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
 use outboxd_event::{Millis, time};
+use outboxd_relay::webhook::route::Route;
+use outboxd_relay::webhook::types::{EventLabel, PostResult, ResultClass};
 
 /// A request that has ended.
 #[derive(Debug)]

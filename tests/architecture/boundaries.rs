@@ -13,26 +13,26 @@ const PURE: &[&str] = &[
     "core/src/inbox/consumer.rs",
     "core/src/inbox/rules",
     "core/src/inbox/types.rs",
-    "core/src/leader",
+    "crates/relay/src/leader",
     "core/src/capture/external/reader/progress.rs",
     "core/src/capture/external/reader/scan/missing.rs",
     "core/src/capture/external/reader/scan/timer.rs",
     "core/src/capture/external/reader/schedule.rs",
-    "core/src/publisher",
+    "crates/relay/src/publisher",
     "core/src/tenants/scheduler",
     "core/src/tenants/scheduler.rs",
-    "core/src/webhook/health.rs",
-    "core/src/webhook/state_machine",
-    "core/src/webhook/state_machine.rs",
-    "core/src/webhook/window.rs",
+    "crates/relay/src/webhook/health.rs",
+    "crates/relay/src/webhook/state_machine",
+    "crates/relay/src/webhook/state_machine.rs",
+    "crates/relay/src/webhook/window.rs",
 ];
 
 /// The files in [`PURE`] directories that carry out the effects of a state machine.
 const PURE_EXCEPTIONS: &[&str] = &[
     "core/src/inbox/consumer/job.rs",
-    "core/src/leader/jobs.rs",
-    "core/src/leader/store.rs",
-    "core/src/publisher/jobs.rs",
+    "crates/relay/src/leader/jobs.rs",
+    "crates/relay/src/leader/store.rs",
+    "crates/relay/src/publisher/jobs.rs",
 ];
 
 const IMPURE: &[&str] =

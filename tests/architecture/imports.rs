@@ -37,21 +37,26 @@ const STORE_LAYERS: Layers = &[
 ];
 
 #[rustfmt::skip]
+const RELAY_LAYERS: Layers = &[
+    ("webhook", &[]),
+    ("publisher", &["webhook"]),
+    ("leader", &["publisher", "webhook"]),
+    ("lib", &[]),
+];
+
+#[rustfmt::skip]
 const CORE_LAYERS: Layers = &[
     ("enqueue", &[]),
     ("capture", &[]),
     ("example", &[]),
     ("inbox", &["example"]),
-    ("webhook", &[]),
-    ("publisher", &["webhook"]),
-    ("leader", &["publisher", "webhook"]),
-    ("copy", &["capture", "inbox", "webhook"]),
-    ("erase", &["capture", "copy", "inbox", "webhook"]),
+    ("copy", &["capture", "inbox"]),
+    ("erase", &["capture", "copy", "inbox"]),
     ("refill", &["erase"]),
-    ("reports", &["capture", "copy", "inbox", "webhook"]),
-    ("maintenance", &["capture", "erase", "inbox", "webhook"]),
-    ("dev", &["capture", "maintenance", "webhook"]),
-    ("tenants", &["capture", "maintenance", "reports", "webhook"]),
+    ("reports", &["capture", "copy", "inbox"]),
+    ("maintenance", &["capture", "erase", "inbox"]),
+    ("dev", &["capture", "maintenance"]),
+    ("tenants", &["capture", "maintenance", "reports"]),
     ("lib", &["enqueue", "maintenance"]),
 ];
 
@@ -84,6 +89,7 @@ const DAEMON_LAYERS: Layers = &[
 const LAYERED_CRATES: &[(&str, Layers)] = &[
     ("crates/event/src", EVENT_LAYERS),
     ("crates/store/src", STORE_LAYERS),
+    ("crates/relay/src", RELAY_LAYERS),
     ("core/src", CORE_LAYERS),
     ("src", DAEMON_LAYERS),
 ];

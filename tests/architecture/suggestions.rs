@@ -27,7 +27,7 @@ const GENERAL_TEXT: &[&str] = &[
     "core/src/enqueue.rs",
     // Reasons that are stored with a failed event.
     "crates/event/src/wire/validation.rs",
-    "core/src/webhook/request.rs",
+    "crates/relay/src/webhook/request.rs",
 ];
 
 /// Commands that messages name as a cause, not as a remedy.

@@ -5,11 +5,11 @@ use std::time::Duration;
 use outboxd::config::keys::ReloadClass;
 use outboxd::config::tables::MAX_WEBHOOKS;
 use outboxd::config::{self, LoadOptions, ReloadPlan};
-use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::{MethodStatuses, WebhookSettings};
 use outboxd_event::rate_limiter::RequestRate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::webhook::batch::BatchFormat;
+use outboxd_relay::webhook::route::Method;
+use outboxd_relay::webhook::settings::{MethodStatuses, WebhookSettings};
 
 use super::{PATH, assert_one, parse, problems, warnings};
 

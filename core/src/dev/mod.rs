@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::capture::{self, CaptureOptions};
 use crate::maintenance::{self, direct, upgrade};
-use crate::webhook::store;
 pub use directory::DevDirectory;
+use outboxd_relay::webhook::store;
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;
 use outboxd_store::schema::meta::{self, Cache, Key};

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::capture::exclusion::Exclusion;
-use crate::webhook::event_state::{self, EventState};
-use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::event_state::{self, EventState};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_store::outbox::{lease, reconcile};
 use outboxd_store::schema::ddl;
 use outboxd_store::sqlite::error::{Result, Step};

@@ -7,13 +7,13 @@ use rusqlite::{Connection, Row, Transaction};
 
 use super::places::Eraser;
 use super::{Aggregates, ERASE, FIND};
-use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::event_state::{self, EventState};
-use crate::webhook::{store, summary};
 use outboxd_event::headers::{ERASED, READ_BACK, VIA};
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{AggregateKey, Seq, envelope};
+use outboxd_relay::webhook::deliveries::{self, Queue};
+use outboxd_relay::webhook::event_state::{self, EventState};
+use outboxd_relay::webhook::{store, summary};
 use outboxd_store::outbox::insert::{self, InsertOptions, InsertResult};
 use outboxd_store::outbox::replay;
 use outboxd_store::outbox::rows::{self, StoredText};

@@ -5,8 +5,8 @@
 use rusqlite::{Connection, Transaction};
 
 use super::{Aggregates, ERASE, FIND, Inventory, audit_log, inbound, is_referenced, outbound};
-use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_store::outbox::{lease, rows};
 use outboxd_store::schema::{self, ddl};
 use outboxd_store::sqlite::error::{Result, Step};

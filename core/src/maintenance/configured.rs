@@ -2,8 +2,9 @@
 
 use rusqlite::Connection;
 
+use crate::capture;
 use crate::capture::declared::Survey;
-use crate::{capture, webhook};
+use outboxd_relay::webhook;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step};
 

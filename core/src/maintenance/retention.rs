@@ -38,8 +38,8 @@ use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use self::kept_prefix::{Extension, KeptPrefix};
 use crate::maintenance::direct;
-use crate::webhook::store::outcomes;
 use outboxd_event::Millis;
+use outboxd_relay::webhook::store::outcomes;
 use outboxd_store::outbox::audit;
 use outboxd_store::outbox::lost_locations;
 use outboxd_store::outbox::rows::timestamp;

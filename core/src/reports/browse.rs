@@ -23,14 +23,14 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-pub use crate::webhook::event_state::EventStatus;
-use crate::webhook::operations::find_webhook;
-use crate::webhook::store;
-pub use crate::webhook::store::outcomes::DeliveryOutcome;
 pub use counts::{EventCounts, StateCount, counts};
 pub use details::{EventDetails, EventRef, details};
 pub use filter::{EventFilter, StatusFilter};
 use outboxd_event::Millis;
+pub use outboxd_relay::webhook::event_state::EventStatus;
+use outboxd_relay::webhook::operations::find_webhook;
+use outboxd_relay::webhook::store;
+pub use outboxd_relay::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_store::outbox::audit::{self, AuditEntry};
 use outboxd_store::outbox::lease;
 use outboxd_store::outbox::rows::StoredText;

@@ -8,8 +8,8 @@ use rusqlite::Connection;
 
 use crate::maintenance::session;
 use crate::tenants::pattern::TenantPattern;
-use crate::webhook::{removal, store};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::{removal, store};
 use outboxd_store::schema::{self, ddl, webhooks};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, parent_dir, sidecar};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};

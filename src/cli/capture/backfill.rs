@@ -21,8 +21,8 @@ use outboxd_core::capture::backfill::{BackfillKind, BackfillProgress};
 use outboxd_core::capture::inline::backfill::{self, missed};
 use outboxd_core::capture::{self, Captures};
 use outboxd_core::maintenance::direct;
-use outboxd_core::webhook::settings::matches_event_type;
-use outboxd_core::webhook::store;
+use outboxd_relay::webhook::settings::matches_event_type;
+use outboxd_relay::webhook::store;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::writes::pacer::Pacer;
 

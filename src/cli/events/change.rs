@@ -16,8 +16,8 @@ use crate::control::protocol::Request;
 use outboxd_core::copy::resync;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventFilter, EventStatus, StatusFilter};
-use outboxd_core::webhook::{operations, store};
 use outboxd_event::Seq;
+use outboxd_relay::webhook::{operations, store};
 use outboxd_store::suggest;
 
 /// The IDs of events in commit order.

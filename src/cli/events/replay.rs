@@ -15,9 +15,9 @@ use crate::config::Webhook;
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
 use outboxd_core::reports::browse::EventFilter;
-use outboxd_core::webhook::settings::matches_event_type;
-use outboxd_core::webhook::{operations, store};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::settings::matches_event_type;
+use outboxd_relay::webhook::{operations, store};
 use outboxd_store::outbox::replay::{self, OutboxRecord, PageRequest};
 use outboxd_store::suggest;
 

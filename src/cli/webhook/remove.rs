@@ -10,7 +10,7 @@ use crate::control::operate::{WebhookRemoved, series};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use outboxd_core::maintenance::direct;
-use outboxd_core::webhook::removal::{self, RemovalStep};
+use outboxd_relay::webhook::removal::{self, RemovalStep};
 use outboxd_store::suggest;
 
 pub(super) fn remove(load: &LoadOptions, name: &str, dry_run: bool) -> Result<WebhookRemoved, CliError> {

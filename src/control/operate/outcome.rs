@@ -16,7 +16,7 @@ use outboxd_core::erase::EraseProgress;
 use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_core::inbox::commands::waiting::RetryState;
 use outboxd_core::inbox::store::replay::ReplayStatus;
-use outboxd_core::webhook::removal::UnfinishedCounts;
+use outboxd_relay::webhook::removal::UnfinishedCounts;
 use outboxd_store::outbox::operations::OperationResult;
 use outboxd_store::sqlite::error::StoreError;
 

@@ -7,8 +7,8 @@ use super::outcome::RemovalProgress;
 use super::{Outcome, Resumed, RowOutcome, RowState, millis, paused};
 use crate::control::protocol::WebhookAction;
 use outboxd_core::erase::excluded;
-use outboxd_core::webhook::{operations, removal};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::{operations, removal};
 use outboxd_store::outbox::pause;
 use outboxd_store::sqlite::error::Result;
 

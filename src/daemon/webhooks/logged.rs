@@ -8,9 +8,9 @@ use futures_util::future::BoxFuture;
 use crate::http_client::HttpClient;
 use crate::ports::WebhookEndpoint;
 use crate::telemetry::request_log::{Exchange, RequestLog};
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
 
 pub(super) struct LoggedEndpoint {
     pub(super) client: Arc<HttpClient>,

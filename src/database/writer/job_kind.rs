@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::telemetry::metrics::WriteLockHolder;
-use outboxd_core::publisher::jobs::NextWrite;
+use outboxd_relay::publisher::jobs::NextWrite;
 use outboxd_store::sqlite::connection::Synchronous;
 use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
 

@@ -143,7 +143,7 @@ async fn invalid_filters_and_ids_are_rejected() {
 
 #[tokio::test]
 async fn webhook_parameter_narrows_lists_and_commands() {
-    use outboxd_core::webhook::{settings::WebhookSettings, store};
+    use outboxd_relay::webhook::{settings::WebhookSettings, store};
 
     let server = start_server("127.0.0.1:0").await;
     insert_failed_event(&server);

@@ -11,8 +11,8 @@ use super::{Webhook, WebhookArgs, WebhookMsg};
 use crate::database::{ActorResult, DatabaseContext};
 use crate::relay::{RelayArgs, RelayMsg};
 use crate::telemetry::routine;
-use outboxd_core::leader::election::WebhookCommand;
-use outboxd_core::webhook::state_machine::{WebhookInput, WebhookStateMachine};
+use outboxd_relay::leader::election::WebhookCommand;
+use outboxd_relay::webhook::state_machine::{WebhookInput, WebhookStateMachine};
 use outboxd_store::schema::migration_tools;
 
 /// The webhook actors of one relay.

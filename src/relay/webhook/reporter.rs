@@ -6,10 +6,10 @@ use tracing::Level;
 
 use crate::database::DatabaseContext;
 use crate::telemetry::shared_status::LiveWebhookStatus;
-use outboxd_core::webhook::state_machine::WebhookReport;
-use outboxd_core::webhook::types::{EventLabel, PostResult, ResultClass};
 use outboxd_event::Millis;
 use outboxd_event::text::sanitize_reason;
+use outboxd_relay::webhook::state_machine::WebhookReport;
+use outboxd_relay::webhook::types::{EventLabel, PostResult, ResultClass};
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

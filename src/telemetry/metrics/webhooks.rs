@@ -15,8 +15,8 @@ use super::{
 };
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
 use outboxd_core::reports::statistics::{Counts, WebhookCounts};
-use outboxd_core::webhook::types::ResultClass;
 use outboxd_event::Millis;
+use outboxd_relay::webhook::types::ResultClass;
 
 /// A metric family with the `webhook` label and one more.
 type PairFamily<M> = Family<[(&'static str, String); 2], M>;

@@ -15,13 +15,13 @@ use crate::telemetry::heartbeat::LoopMonitor;
 use outboxd_core::capture::external::admin::read_only::Unattended;
 use outboxd_core::capture::inline::backfill::missed::MissedChanges;
 use outboxd_core::capture::inline::health::CaptureHealth;
-use outboxd_core::publisher::batch_tuner::PublishMode;
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::Retries;
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::types::ConnectionState;
+use outboxd_relay::publisher::batch_tuner::PublishMode;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};
 

@@ -18,17 +18,17 @@ use outboxd::ports::{
 use outboxd::relay::{RelayArgs, RelayMsg};
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::leader::election::LeaderInput;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::retention::RetentionClass;
-use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::publisher::next_action::RetryPolicy;
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_store::sqlite::connection::Synchronous;
 use tokio::sync::watch;
 

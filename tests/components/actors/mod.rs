@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use fixture::{FakeServer, Fixture, Options, by_aggregate, down, up};
 use outboxd::telemetry::shared_status::RelayRole;
-use outboxd_core::leader::election::LeaderInput;
 use outboxd_event::jetstream::types::{ErrorClass, PublishResult};
+use outboxd_relay::leader::election::LeaderInput;
 
 fn rejected(class: ErrorClass) -> Option<PublishResult> {
     Some(PublishResult::Rejected { class, code: 10_077, detail: "test".into() })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use outboxd::http_client::{ClientOptions, HttpClient, UrlSource};
 use outboxd::ports::WebhookEndpoint;
-use outboxd_core::webhook::types::{PostResult, ResultClass, WebhookRequest};
+use outboxd_relay::webhook::types::{PostResult, ResultClass, WebhookRequest};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::maintenance::direct;
-use crate::webhook::store;
 use outboxd_event::Seq;
+use outboxd_relay::webhook::store;
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step};

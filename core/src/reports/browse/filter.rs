@@ -5,9 +5,9 @@ use rusqlite::types::ValueRef;
 use serde::Deserialize;
 
 use super::summary::{AGGREGATE_ID, CREATED_AT, EVENT_TYPE, LAST_ERROR, STATUS};
-use crate::webhook::event_state::{EventState, EventStatus};
-use crate::webhook::settings::matches_event_type;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::event_state::{EventState, EventStatus};
+use outboxd_relay::webhook::settings::matches_event_type;
 use outboxd_store::outbox::rows::timestamp;
 use outboxd_store::sqlite::values::text;
 

@@ -2,11 +2,11 @@
 
 use rusqlite::Connection;
 
-use crate::webhook::event_state::EventState;
-use crate::webhook::operations::RecentDiscards;
-use crate::webhook::store::StoredWebhook;
-use crate::webhook::store::outcomes::{DeliveryOutcome, Finish, Outcomes};
 use outboxd_event::Seq;
+use outboxd_relay::webhook::event_state::EventState;
+use outboxd_relay::webhook::operations::RecentDiscards;
+use outboxd_relay::webhook::store::StoredWebhook;
+use outboxd_relay::webhook::store::outcomes::{DeliveryOutcome, Finish, Outcomes};
 use outboxd_store::sqlite::error::Result;
 
 /// The state of an event at a webhook, with its outcome if it is finished.

@@ -5,9 +5,9 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::finishes::ResolvedState;
-use crate::webhook::event_state::EventStatus;
-use crate::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_event::Seq;
+use outboxd_relay::webhook::event_state::EventStatus;
+use outboxd_relay::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_store::outbox::rows::integer;
 use outboxd_store::sqlite::values::{optional_text, text};
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::maintenance;
-use crate::webhook::operations::discard_everywhere;
+use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::operations;
 
 const NOW: Millis = 1_800_000_000_000;

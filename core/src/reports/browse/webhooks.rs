@@ -6,11 +6,11 @@ use serde::Serialize;
 
 use super::finishes::{Finishes, ResolvedState};
 use super::{BlockingEvent, EventSummary, MAX_BLOCKED_COUNT};
-use crate::webhook::event_state::{self, EventState, EventStatus};
-use crate::webhook::operations::is_paused;
-use crate::webhook::store::StoredWebhook;
-use crate::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_event::{Millis, time};
+use outboxd_relay::webhook::event_state::{self, EventState, EventStatus};
+use outboxd_relay::webhook::operations::is_paused;
+use outboxd_relay::webhook::store::StoredWebhook;
+use outboxd_relay::webhook::store::outcomes::DeliveryOutcome;
 use outboxd_store::outbox::rows::StoredText;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;

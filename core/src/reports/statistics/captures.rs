@@ -10,7 +10,7 @@ use crate::capture::external::admin::report::ExternalCaptures;
 use crate::capture::inline::backfill::missed;
 use crate::capture::{CaptureOptions, Captures, Evidence, Image};
 use crate::copy::resync;
-use crate::webhook;
+use outboxd_relay::webhook;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::unsigned;
-use crate::webhook::store::StoredWebhook;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_relay::webhook::store::StoredWebhook;
 use outboxd_store::outbox::rows::timestamp;
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::{optional_text, text};

@@ -8,8 +8,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Retries, unsigned};
-use crate::webhook::store::{self, StoredWebhook};
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_store::outbox::commit_times::age_columns;
 use outboxd_store::outbox::rows::timestamp;
 use outboxd_store::schema::webhooks::resumes;

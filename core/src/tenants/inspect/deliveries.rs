@@ -6,9 +6,9 @@ use rusqlite::Connection;
 
 use super::{DueWork, InspectSettings, Inspector, add_task, insert_count};
 use crate::tenants::types::{FileState, Task};
-use crate::webhook::store::{self, StoredWebhook};
-use crate::webhook::sweep::{self, SweepCursor};
 use outboxd_event::{Millis, limits};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
+use outboxd_relay::webhook::sweep::{self, SweepCursor};
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::webhooks;
 use outboxd_store::sqlite::error::{Result, Step};

@@ -7,9 +7,9 @@ use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory,
 use outboxd_core::example::idempotency::{self, StoredResponse};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::{operations as webhook_operations, store};
 use outboxd_event::AggregateKey;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::{operations as webhook_operations, store};
 use outboxd_store::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};
 use outboxd_store::outbox::{audit, subjects};
 use outboxd_store::sqlite::error::Result;

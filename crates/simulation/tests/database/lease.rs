@@ -1,7 +1,7 @@
 //! Leases and row updates on a real database. Covers I1 to I4, I7 and I8 of ARCHITECTURE.md.
 
-use outboxd_core::leader::store;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::leader::store;
 use outboxd_store::outbox::lease::RowUpdate;
 use outboxd_store::outbox::lease::{self, Fenced, InDoubtRow, LeaseGrant, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_store::outbox::{reconcile, rows};

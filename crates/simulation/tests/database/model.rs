@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::lease::RowUpdate;
 use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest};
 use outboxd_store::outbox::operations;

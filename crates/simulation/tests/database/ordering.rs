@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
-use outboxd_core::publisher::queues::{
+use outboxd_event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
+use outboxd_relay::publisher::queues::{
     Admission, AggregateQueues, LeasedEvent, LeasedEvents, LookupState, RequestKind, RequestOptions, RequestedRow,
 };
-use outboxd_event::{AggregateKey, InDoubt, Millis, PendingEvent, Seq};
 use proptest::prelude::*;
 
 /// The queues under test, with a minimal model of the database and the stream.

@@ -5,10 +5,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::publisher::jobs::NextWrite;
-use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
@@ -18,6 +14,10 @@ use outboxd_event::jetstream::types::{
 };
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::publisher::jobs::NextWrite;
+use outboxd_relay::publisher::next_action::RetryPolicy;
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Epoch};
 use outboxd_store::outbox::rows;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
-use outboxd_core::webhook::deliveries::{self, Queue};
-use outboxd_core::webhook::removal::{self, RemovalStep, UnfinishedCounts};
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::store::outcomes::{Changes, Entry};
-use outboxd_core::webhook::{operations, store, summary};
 use outboxd_event::{AggregateKey, Millis, Seq, time};
+use outboxd_relay::webhook::deliveries::{self, Queue};
+use outboxd_relay::webhook::removal::{self, RemovalStep, UnfinishedCounts};
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::store::outcomes::{Changes, Entry};
+use outboxd_relay::webhook::{operations, store, summary};
 use outboxd_store::outbox::operations::OperationResult;
 use outboxd_store::outbox::{audit, reconcile};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outboxd_core::publisher::state_machine::PublisherInput;
 use outboxd_event::jetstream::ack::{AckStatus as Meaning, AckVerification, MessageComparison, PubAck};
 use outboxd_event::jetstream::ack_validation::AckValidator;
 use outboxd_event::jetstream::error_codes;
@@ -19,6 +18,7 @@ use outboxd_event::jetstream::types::{
 };
 use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};
 use outboxd_event::{Millis, limits};
+use outboxd_relay::publisher::state_machine::PublisherInput;
 use outboxd_store::outbox::lease::Epoch;
 use outboxd_store::outbox::reconcile::Reconciliation;
 

@@ -6,20 +6,20 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
-use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::leader::store::{self, LeadershipClaim};
-use outboxd_core::publisher::jobs::{
-    LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob, ReleaseJob,
-    RenewJob,
-};
-use outboxd_core::publisher::next_action::RetryPolicy;
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::wire::body::BodyFormat;
+use outboxd_relay::leader::election::{LeaderEffect, LeaderElection, LeaderInput};
+use outboxd_relay::leader::jobs::LeaderJob;
+use outboxd_relay::leader::store::{self, LeadershipClaim};
+use outboxd_relay::publisher::jobs::{
+    LeaseJob, ReadAndLeaseJob, ReadAndLeaseOutput, ReadJob, ReadUnderOpenLeaseJob, RecordResultsJob, ReleaseJob,
+    RenewJob,
+};
+use outboxd_relay::publisher::next_action::RetryPolicy;
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{Epoch, Fenced};
 use outboxd_store::outbox::{pause, rows};

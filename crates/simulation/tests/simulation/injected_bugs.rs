@@ -6,13 +6,13 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::leader::store::LeadershipClaim;
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::types::{DuplicateStatus, PublishResult};
 use outboxd_event::jetstream::types::{LookupRequest, LookupResult};
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::leader::jobs::LeaderJob;
+use outboxd_relay::leader::store::LeadershipClaim;
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{Fenced, RecordRequest};
 use outboxd_store::sqlite::error::Result;

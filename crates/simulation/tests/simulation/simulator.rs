@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
-use outboxd_core::webhook::operations::discard_everywhere;
 use outboxd_event::jetstream::message::WireMessage;
 use outboxd_event::jetstream::types::{LookupRequest, RequestId};
 use outboxd_event::{Millis, time};
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::leader::jobs::LeaderJob;
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherInput};
+use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::{operations, pause, versions};
 use outboxd_store::sqlite::error::{Step, StoreError};
 

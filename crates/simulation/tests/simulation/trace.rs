@@ -1,8 +1,8 @@
 //! Formats the publisher's inputs and effects compactly for the trace.
 
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_event::Seq;
 use outboxd_event::jetstream::types::{LookupRequest, PublishCompletion, PublishRequest};
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherInput};
 use outboxd_store::outbox::lease::RowUpdate;
 use outboxd_store::outbox::lease::{Fenced, LeaseGrant, RecordRequest, format_ranges};
 use outboxd_store::outbox::rows::{PendingRow, RowLookup};

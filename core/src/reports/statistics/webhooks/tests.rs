@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::*;
 use crate::maintenance;
 use crate::reports::statistics;
-use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::settings::WebhookSettings;
 use outboxd_event::{AggregateKey, time};
+use outboxd_relay::webhook::deliveries::{self, Queue};
+use outboxd_relay::webhook::settings::WebhookSettings;
 
 const NOW: Millis = 1_800_000_000_000;
 

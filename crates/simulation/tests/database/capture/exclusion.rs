@@ -7,9 +7,9 @@ use outboxd_core::capture::exclusion::Exclusion;
 use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
 use outboxd_core::capture::{CaptureOptions, DeclaredExclusions, Image};
 use outboxd_core::erase::columns;
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::store;
 use outboxd_event::AggregateKey;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::store;
 use rusqlite::Connection;
 use serde_json::json;
 

@@ -12,8 +12,8 @@ use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSe
 use outboxd_core::capture::external::write::job::Job;
 use outboxd_core::capture::{CaptureOptions, Captures, DriftState};
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::webhook::{self, settings::WebhookSettings};
 use outboxd_event::Millis;
+use outboxd_relay::webhook::{self, settings::WebhookSettings};
 use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::error::Result;
 use proptest::prelude::*;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use outboxd_core::maintenance::backup;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::reports::statistics::CaptureStats;
-use outboxd_core::webhook::store;
+use outboxd_relay::webhook::store;
 use outboxd_store::schema::emit_table;
 use serde_json::Value;
 

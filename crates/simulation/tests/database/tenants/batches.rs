@@ -3,14 +3,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::webhook::request::RequestBuilder;
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{
+use outboxd_event::Millis;
+use outboxd_relay::webhook::request::RequestBuilder;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::state_machine::{
     Assignment, EndpointMemory, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine,
 };
-use outboxd_core::webhook::store;
-use outboxd_core::webhook::types::PostResult;
-use outboxd_event::Millis;
+use outboxd_relay::webhook::store;
+use outboxd_relay::webhook::types::PostResult;
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Fenced};
 use rusqlite::Transaction;

@@ -5,14 +5,14 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::publisher::settings::{Partitioning, RelaySettings};
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_core::tenants::inspect::inspect_open;
 use outboxd_core::tenants::types::{Task, WithStats};
-use outboxd_core::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
-use outboxd_core::webhook::types::{PostResult, Prepared, WebhookRequest};
-use outboxd_core::webhook::{operations, store};
 use outboxd_event::{Millis, time};
+use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
+use outboxd_relay::webhook::state_machine::{Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookStateMachine};
+use outboxd_relay::webhook::types::{PostResult, Prepared, WebhookRequest};
+use outboxd_relay::webhook::{operations, store};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Fenced};
 use outboxd_store::outbox::rows;

@@ -6,7 +6,6 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::publisher::state_machine::PublisherInput;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::error_codes;
 use outboxd_event::jetstream::message::WireMessage;
@@ -15,6 +14,7 @@ use outboxd_event::jetstream::types::{
     ConnectionState, DuplicateStatus, LookupError, LookupRequest, LookupResponse, LookupResult, PublishCompletion,
     PublishRequest, PublishResult, RequestId, StreamCapabilities,
 };
+use outboxd_relay::publisher::state_machine::PublisherInput;
 
 use super::injected_bugs::InjectedBug;
 use super::plan::EffectKind;

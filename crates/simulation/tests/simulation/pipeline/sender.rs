@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::leader::jobs::LeaderJob;
-use outboxd_core::leader::store::{self, LeadershipClaim};
-use outboxd_core::publisher::jobs::RecordResultsJob;
-use outboxd_core::publisher::settings::Partitioning;
-use outboxd_core::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_event::Millis;
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::leader::jobs::LeaderJob;
+use outboxd_relay::leader::store::{self, LeadershipClaim};
+use outboxd_relay::publisher::jobs::RecordResultsJob;
+use outboxd_relay::publisher::settings::Partitioning;
+use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
 use outboxd_store::outbox::lease::{Epoch, Fenced};
 use outboxd_store::outbox::{pause, rows, versions};
 use outboxd_store::sqlite::error::Step;

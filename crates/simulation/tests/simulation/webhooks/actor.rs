@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::webhook::read::ReadJob;
-use outboxd_core::webhook::request::RequestBuilder;
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{
+use outboxd_event::{Millis, PendingEvent, Seq};
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::webhook::read::ReadJob;
+use outboxd_relay::webhook::request::RequestBuilder;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::state_machine::{
     Assignment, WebhookEffect, WebhookEnv, WebhookInput, WebhookReport, WebhookStateMachine,
 };
-use outboxd_core::webhook::types::WebhookRequest;
-use outboxd_core::webhook::write::WriteJob;
-use outboxd_event::{Millis, PendingEvent, Seq};
+use outboxd_relay::webhook::types::WebhookRequest;
+use outboxd_relay::webhook::write::WriteJob;
 use outboxd_store::outbox::lease::{Epoch, Fenced};
 
 use super::super::daemon::disk_full;

@@ -1,9 +1,9 @@
 //! What the application, operators, retention and the stream do to the database.
 
 use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::webhook::removal::{self, RemovalStep};
-use outboxd_core::webhook::{operations, store};
 use outboxd_event::{Millis, Seq, time};
+use outboxd_relay::webhook::removal::{self, RemovalStep};
+use outboxd_relay::webhook::{operations, store};
 use outboxd_store::outbox::operations::OperationResult;
 use outboxd_store::outbox::pause;
 use outboxd_store::sqlite::error::Result;

@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::webhook::fence::Control;
-use outboxd_core::webhook::read::{Eligibility, ReadJob, ReadOutput};
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
-use outboxd_core::webhook::types::{Lane, PostResult, Prepared, RequestKind};
-use outboxd_core::webhook::write::{DeliveryUpdate, WriteJob, WriteOutput};
 use outboxd_event::rate_limiter::RequestRate;
 use outboxd_event::{Millis, PendingEvent, Seq};
+use outboxd_relay::webhook::fence::Control;
+use outboxd_relay::webhook::read::{Eligibility, ReadJob, ReadOutput};
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::state_machine::{Notice, WebhookEffect, WebhookInput};
+use outboxd_relay::webhook::types::{Lane, PostResult, Prepared, RequestKind};
+use outboxd_relay::webhook::write::{DeliveryUpdate, WriteJob, WriteOutput};
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::sqlite::error::Result;
 

@@ -1,17 +1,17 @@
 //! The oracle: tracks what each webhook is owed, independently of the state machine, and checks the invariants.
 //!
 //! It keeps a copy of the webhook tables, and judges every change of them and every request. W1 to W9 are the
-//! invariants of [`outboxd_core::webhook`].
+//! invariants of [`outboxd_relay::webhook`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::webhook::settings::{WebhookSettings, matches_event_type};
-use outboxd_core::webhook::state_machine::CONFIRMATION;
-use outboxd_core::webhook::store::outcomes::{DeliveryOutcome, Outcomes};
-use outboxd_core::webhook::store::{self, StoredWebhook};
-use outboxd_core::webhook::types::{PostResult, WebhookRequest};
-use outboxd_core::webhook::write::WriteJob;
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_relay::webhook::settings::{WebhookSettings, matches_event_type};
+use outboxd_relay::webhook::state_machine::CONFIRMATION;
+use outboxd_relay::webhook::store::outcomes::{DeliveryOutcome, Outcomes};
+use outboxd_relay::webhook::store::{self, StoredWebhook};
+use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
+use outboxd_relay::webhook::write::WriteJob;
 use outboxd_store::outbox::lease::Epoch;
 use outboxd_store::outbox::pause;
 use outboxd_store::schema::webhooks::SUMMARY_MARKER;

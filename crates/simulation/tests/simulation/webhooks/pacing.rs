@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::{Notice, WebhookInput};
-use outboxd_core::webhook::types::PostResult;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::state_machine::{Notice, WebhookInput};
+use outboxd_relay::webhook::types::PostResult;
 
 use super::super::daemon::millis;
 use super::oracle::{Checked, Invariant, ensure};

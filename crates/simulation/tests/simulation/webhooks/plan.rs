@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::webhook::batch::BatchFormat;
-use outboxd_core::webhook::route::Method;
-use outboxd_core::webhook::settings::{MethodStatuses, WebhookSettings};
 use outboxd_event::rate_limiter::RequestRate;
 use outboxd_event::{Millis, Seq, limits};
+use outboxd_relay::webhook::batch::BatchFormat;
+use outboxd_relay::webhook::route::Method;
+use outboxd_relay::webhook::settings::{MethodStatuses, WebhookSettings};
 
 use super::super::rng::Rng;
 use super::faults::Fault;

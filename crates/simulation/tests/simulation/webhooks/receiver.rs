@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use outboxd_core::webhook::types::{PostResult, WebhookRequest};
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
 use serde_json::{Deserializer, Value};
 
 use super::super::rng::Rng;

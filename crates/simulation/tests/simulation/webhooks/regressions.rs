@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::webhook::settings::WebhookSettings;
 use outboxd_event::Millis;
+use outboxd_relay::webhook::settings::WebhookSettings;
 
 use super::plan::{Configuration, EventType, HOUR, PlannedEvent, SeedPlan, WEBHOOKS};
 use super::receiver::{Misbehavior, TIMEOUT};

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use outboxd_core::leader::election::LeaderInput;
-use outboxd_core::webhook::read::ReadJob;
-use outboxd_core::webhook::settings::WebhookSettings;
-use outboxd_core::webhook::state_machine::WebhookInput;
-use outboxd_core::webhook::store;
 use outboxd_event::{Millis, Seq};
+use outboxd_relay::leader::election::LeaderInput;
+use outboxd_relay::webhook::read::ReadJob;
+use outboxd_relay::webhook::settings::WebhookSettings;
+use outboxd_relay::webhook::state_machine::WebhookInput;
+use outboxd_relay::webhook::store;
 use outboxd_store::schema::webhooks;
 use outboxd_store::sqlite::error::Result;
 use rusqlite::Transaction;

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use outboxd_core::webhook::fence::Control;
-use outboxd_core::webhook::read::ReadEvent;
-use outboxd_core::webhook::state_machine::{WebhookEffect, WebhookInput};
-use outboxd_core::webhook::types::Prepared;
+use outboxd_relay::webhook::fence::Control;
+use outboxd_relay::webhook::read::ReadEvent;
+use outboxd_relay::webhook::state_machine::{WebhookEffect, WebhookInput};
+use outboxd_relay::webhook::types::Prepared;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::sqlite::error::Result;
 
