@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use outboxd_core::erase::related::{References, RelatedRows};
-use outboxd_core::inbox::rules::start::Progress;
-use outboxd_core::inbox::store::replay::{Interruption, Replay};
-use outboxd_core::inbox::types::{AckAction, Backlog};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_event::{AggregateKey, Millis, Seq};
+use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::store::replay::{Interruption, Replay};
+use outboxd_inbox::types::{AckAction, Backlog};
 use outboxd_relay::publisher::batch_tuner::Tuning;
 use outboxd_relay::webhook::state_machine::EndpointMemory;
 use outboxd_relay::webhook::types::{PostResult, WebhookRequest};

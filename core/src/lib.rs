@@ -65,12 +65,6 @@ pub mod dev;
 pub mod erase;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
-pub mod example;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod inbox;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
 pub mod refill;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]

@@ -6,9 +6,9 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use outboxd_core::inbox::consumer::raw_headers;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent, MAX_NAME, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::consumer::raw_headers;
 use serde_json::Value;
 use serde_json::value::RawValue;
 

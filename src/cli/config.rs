@@ -11,8 +11,8 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit, capture, context};
 use crate::config::{self, Apply, EffectiveValue, LoadOptions, LoadedConfig, Location, Problem};
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::handlers::sql;
 use outboxd_core::maintenance::{direct, lock};
+use outboxd_inbox::handlers::sql;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::separate_wal;
 

@@ -18,9 +18,9 @@ use crate::control::protocol::{Request, to_json};
 use crate::telemetry::humanize::count;
 pub(super) use args::InboxCommand;
 use args::{ListedState, MessageFilter, MessageId, MessageSelector, SelectedState};
-use outboxd_core::inbox::commands::browse::{WaitingGroups, WaitingId};
-use outboxd_core::inbox::store::messages::{self, MessageDetails, MessageSummary};
 use outboxd_core::maintenance::direct::open;
+use outboxd_inbox::commands::browse::{WaitingGroups, WaitingId};
+use outboxd_inbox::store::messages::{self, MessageDetails, MessageSummary};
 use outboxd_relay::webhook::settings::matches_event_type;
 
 pub(super) fn dispatch(context: &Context, command: InboxCommand) -> Result<Exit, CliError> {

@@ -11,7 +11,7 @@ use crate::cli::{CliError, Exit, context};
 use crate::config::{self, LoadOptions, LogFormat};
 use crate::daemon::{self, RunOptions};
 use crate::telemetry::logging;
-use outboxd_core::inbox::handlers::Handlers;
+use outboxd_inbox::handlers::Handlers;
 use outboxd_store::suggestion::Tenants;
 
 #[derive(Debug, clap::Args)]

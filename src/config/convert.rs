@@ -12,10 +12,10 @@ use crate::config::value::{Apply, OnFailed};
 use crate::config::{endpoint_url, validate};
 use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_event::backoff::Backoff;
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::rate_limiter::RequestRate;
+use outboxd_inbox::types::{HandlerAction, HandlerRetryPolicy, HttpTarget, InboxSettings, TableTarget};
 use outboxd_relay::publisher::next_action::RetryPolicy;
 use outboxd_relay::webhook::settings::WebhookSettings;
 

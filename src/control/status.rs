@@ -21,11 +21,11 @@ use crate::telemetry::shared_status::{
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
 use outboxd_core::copy::handler::status::CopyStatus;
-use outboxd_core::inbox::commands::browse::WaitingTotals;
 use outboxd_core::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
 use outboxd_event::{Millis, time};
+use outboxd_inbox::commands::browse::WaitingTotals;
 use outboxd_relay::publisher::batch_tuner::PublishMode;
 use outboxd_store::suggestion::{Target, Tenants};
 pub(crate) use tenants::{TenantList, TenantProblem, TenantState, TenantSummary, TenantWebhook, TenantsStatus};

@@ -12,9 +12,9 @@ use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use crate::telemetry::shared_status::ConsumerStatus;
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::inbox::handlers::sql::{self, HandlerProblem};
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_inbox::handlers::sql::{self, HandlerProblem};
 use outboxd_store::sqlite::error::StoreError;
 
 /// The enabled inboxes, which can be reconfigured while they run.

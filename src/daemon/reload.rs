@@ -19,10 +19,10 @@ use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
 use outboxd_core::capture::external::admin::query_check::{self, Refusal};
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_event::Millis;
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_store::sqlite::error::chain;
 
 /// The reason given for rejecting a reload during shutdown.

@@ -23,8 +23,8 @@ use crate::database::{ActorResult, ActorSlot, DatabaseContext};
 use crate::inbox::consumer::{Consumer, ConsumerArgs, ConsumerMsg};
 use crate::limits;
 use crate::relay::{RelayArgs, RelayMsg, RelaySupervisor};
-use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_event::backoff::doubled;
+use outboxd_inbox::handlers::inboxes::Inbox;
 use outboxd_relay::leader::election::LeaderInput;
 use outboxd_relay::publisher::settings::RelaySettings;
 

@@ -23,8 +23,8 @@ use crate::http::events::ingest_problem;
 use crate::http::problem::{Problem, bad_request};
 use crate::http::response::{Json, JsonResult};
 use crate::limits;
-use outboxd_core::inbox::commands::browse::WaitingId;
 use outboxd_event::Millis;
+use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_relay::webhook::removal::{self, RemovalStep};
 
 /// The caller's name for the audit log. The authorization middleware adds it to the request.

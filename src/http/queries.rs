@@ -18,13 +18,13 @@ use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log::{self, LogLine};
 use outboxd_core::capture::external::admin::waiting::WaitingRow;
-use outboxd_core::inbox::store::messages::{self, MessageSummary};
 use outboxd_core::reports::browse::{
     self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
     SearchCursor, StatusFilter,
 };
 use outboxd_event::jetstream::subject::SubjectFields;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_inbox::store::messages::{self, MessageSummary};
 use outboxd_store::outbox::audit::AuditEntry;
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::sqlite::error::StoreError;

@@ -8,10 +8,10 @@ use crate::http::AppState;
 use crate::http::problem::bad_request;
 use crate::http::queries::{path_param, query_params, read, row_limit};
 use crate::http::response::JsonResult;
-use outboxd_core::inbox::commands::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_core::reports::browse::EventPayload;
 use outboxd_event::Millis;
+use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
+use outboxd_inbox::handlers::inboxes::Inboxes;
 
 /// The query parameters of the list and of the counts. An event must match all of them.
 #[derive(Debug, Default, Deserialize)]

@@ -30,15 +30,13 @@ use crate::telemetry::shared_status::ConsumerStatus;
 use commit_log::CommitLog;
 pub(crate) use http_delivery::DeliveryAttempt;
 use http_delivery::HttpDeliveries;
-use outboxd_core::inbox::apply::{ApplyResult, InboundBatch, session};
-use outboxd_core::inbox::consumer::{
-    ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, Pace,
-};
-use outboxd_core::inbox::handlers::inboxes::Inbox;
-use outboxd_core::inbox::rules::start::Progress;
-use outboxd_core::inbox::store::replay::{Interruption, Replay};
-use outboxd_core::inbox::store::waiting::summary::WaitingSummary;
-use outboxd_core::inbox::store::{durables, position};
+use outboxd_inbox::apply::{ApplyResult, InboundBatch, session};
+use outboxd_inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, Pace};
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::store::replay::{Interruption, Replay};
+use outboxd_inbox::store::waiting::summary::WaitingSummary;
+use outboxd_inbox::store::{durables, position};
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Describes the effect of too many waiting events, for the log and the status.

@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 
 use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource};
 use crate::limits;
-use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, SentEvent};
-use outboxd_core::inbox::rules::fingerprint::Fingerprint;
-use outboxd_core::inbox::types::HttpTarget;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::wire::escape::percent_encode_into;
+use outboxd_inbox::consumer::endpoint::{DeliveryResult, SentEvent};
+use outboxd_inbox::rules::fingerprint::Fingerprint;
+use outboxd_inbox::types::HttpTarget;
 use outboxd_relay::webhook::request::FORWARDED;
 
 /// Shorter than the idle timeouts of common servers, such as 2 s in gunicorn and 5 s in Node.js.

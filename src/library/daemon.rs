@@ -11,7 +11,7 @@ use crate::daemon::RunOptions;
 use crate::daemon::embedded::{self, EmbeddedDaemon};
 use crate::exit::Exit;
 use crate::library::inbound::{self, Inbound};
-use outboxd_core::inbox::handlers::Handlers;
+use outboxd_inbox::handlers::Handlers;
 use outboxd_store::suggest;
 
 /// The same default as in `outboxd run`.

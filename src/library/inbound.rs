@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rusqlite::Transaction;
 use serde::Deserialize;
 
-use outboxd_core::inbox::handlers::HandlerError;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::error::{chain, panic_text};
 
 /// An event received from the stream, as passed to a handler registered with [`Builder::on`](crate::Builder::on).

@@ -23,10 +23,10 @@ use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::permissions::PermissionError;
 use crate::nats::read::{ReadContext, StreamEntry, StreamReader, msg_id};
 use crate::nats::stream_setup::{self, StreamView};
-use outboxd_core::inbox::rules::start::{Progress, StreamReads};
 use outboxd_event::jetstream::ack_validation::is_foreign_domain;
 use outboxd_event::jetstream::error_codes::STREAM_NOT_FOUND;
 use outboxd_event::{Millis, time};
+use outboxd_inbox::rules::start::{Progress, StreamReads};
 
 /// How long the trace events of a test message may follow the response to a later request.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(2);

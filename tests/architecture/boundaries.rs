@@ -9,10 +9,10 @@ use crate::source::{Source, all_sources, library_sources, root, sources};
 const PURE: &[&str] = &[
     "core/src/capture/external/store/comparison.rs",
     "crates/event/src",
-    "core/src/inbox/consumer",
-    "core/src/inbox/consumer.rs",
-    "core/src/inbox/rules",
-    "core/src/inbox/types.rs",
+    "crates/inbox/src/consumer",
+    "crates/inbox/src/consumer.rs",
+    "crates/inbox/src/rules",
+    "crates/inbox/src/types.rs",
     "crates/relay/src/leader",
     "core/src/capture/external/reader/progress.rs",
     "core/src/capture/external/reader/scan/missing.rs",
@@ -29,7 +29,7 @@ const PURE: &[&str] = &[
 
 /// The files in [`PURE`] directories that carry out the effects of a state machine.
 const PURE_EXCEPTIONS: &[&str] = &[
-    "core/src/inbox/consumer/job.rs",
+    "crates/inbox/src/consumer/job.rs",
     "crates/relay/src/leader/jobs.rs",
     "crates/relay/src/leader/store.rs",
     "crates/relay/src/publisher/jobs.rs",

@@ -48,13 +48,11 @@ const RELAY_LAYERS: Layers = &[
 const CORE_LAYERS: Layers = &[
     ("enqueue", &[]),
     ("capture", &[]),
-    ("example", &[]),
-    ("inbox", &["example"]),
-    ("copy", &["capture", "inbox"]),
-    ("erase", &["capture", "copy", "inbox"]),
+    ("copy", &["capture"]),
+    ("erase", &["capture", "copy"]),
     ("refill", &["erase"]),
-    ("reports", &["capture", "copy", "inbox"]),
-    ("maintenance", &["capture", "erase", "inbox"]),
+    ("reports", &["capture", "copy"]),
+    ("maintenance", &["capture", "erase"]),
     ("dev", &["capture", "maintenance"]),
     ("tenants", &["capture", "maintenance", "reports"]),
     ("lib", &["enqueue", "maintenance"]),
@@ -115,7 +113,8 @@ const EXTERNAL_ORDER: Order = &[
     &["reader"],
 ];
 
-const INBOX_ORDER: Order = &[&["types"], &["rules"], &["store"], &["handlers"], &["apply"], &["commands", "consumer"]];
+const INBOX_ORDER: Order =
+    &[&["example", "types"], &["rules"], &["store"], &["handlers"], &["apply"], &["commands", "consumer"]];
 
 const INBOX_STORE_ORDER: Order = &[
     &["columns", "dedupe_table", "position", "quota", "skipped"],
@@ -175,6 +174,9 @@ fn order_violations(source: &Source, directory: &[&str], order: Order) -> Vec<St
     let directory: Vec<String> = directory.iter().map(ToString::to_string).collect();
     let (_, module) = module_of(source);
     let Some([own, ..]) = module.strip_prefix(directory.as_slice()) else { return Vec::new() };
+    if own == "lib" {
+        return Vec::new();
+    }
     let Some(row) = order.iter().position(|names| names.contains(&own.as_str())) else {
         return vec![source.violation(1, format!("add {own} to the order in {}", file!()))];
     };
@@ -257,9 +259,9 @@ fn capture_imports_go_one_way() {
 
 #[test]
 fn inbox_imports_go_one_way() {
-    let sources = sources("core/src/inbox");
-    assert_none(sources.iter().flat_map(|source| order_violations(source, &["inbox"], INBOX_ORDER)));
-    assert_none(sources.iter().flat_map(|source| order_violations(source, &["inbox", "store"], INBOX_STORE_ORDER)));
+    let sources = sources("crates/inbox/src");
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &[], INBOX_ORDER)));
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["store"], INBOX_STORE_ORDER)));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use outboxd::config::Apply;
 use outboxd::config::keys::{KEYS, ValueKind};
 use outboxd::telemetry::logging::check_level;
-use outboxd_core::inbox::types::{HandlerAction, HttpTarget, TableTarget};
+use outboxd_inbox::types::{HandlerAction, HttpTarget, TableTarget};
 
 use super::{assert_one, file_with, parse, problems, warnings};
 

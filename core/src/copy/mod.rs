@@ -31,8 +31,6 @@ use rusqlite::Connection;
 
 use crate::capture::Captures;
 use crate::capture::published::{PublishedTable, PublishedTables};
-use crate::inbox::rules::routes::HandlerRoutes;
-use crate::inbox::types::{HandlerAction, InboxSettings, TableTarget};
 pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
@@ -40,6 +38,8 @@ pub use differences::SchemaDifference;
 use handler::Divergence;
 pub use handler::TableCopier;
 pub use omissions::Omission;
+use outboxd_inbox::rules::routes::HandlerRoutes;
+use outboxd_inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use outboxd_store::schema::dependents;
 use outboxd_store::sqlite::definition::{ColumnDefinition, TableDefinition};
 use outboxd_store::sqlite::error::{Result, StoreError};

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::places::Eraser;
 use super::{AggregateName, Aggregates, ERASE, FIND, Inventory, inbound};
-use crate::inbox::store::columns;
 use outboxd_event::AggregateKey;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::store::columns;
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;

@@ -5,10 +5,10 @@ use std::path::Path;
 use rusqlite::Connection;
 
 use crate::capture;
-use crate::inbox::rules::start::Progress;
-use crate::inbox::store::position;
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
 use outboxd_event::{Millis, Seq, time};
+use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::store::position;
 use outboxd_store::outbox::reconcile;
 use outboxd_store::outbox::replay::{self, OutboxRecord};
 use outboxd_store::schema::dependents;

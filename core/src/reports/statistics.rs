@@ -19,14 +19,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::copy::handler::status::CopyStatus;
-use crate::inbox::commands::browse::{self as waiting, WaitingTotals};
-use crate::inbox::store::messages;
-use crate::inbox::store::replay::{self, ReplayStatus};
-use crate::inbox::store::skipped::{self, SkippedCounts};
 pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, WithheldTable};
 pub use disks::Disk;
 use outboxd_event::Millis;
+use outboxd_inbox::commands::browse::{self as waiting, WaitingTotals};
+use outboxd_inbox::store::messages;
+use outboxd_inbox::store::replay::{self, ReplayStatus};
+use outboxd_inbox::store::skipped::{self, SkippedCounts};
 use outboxd_relay::webhook;
 use outboxd_store::outbox::commit_times::age_columns;
 use outboxd_store::outbox::rows::{integer, key, timestamp};

@@ -15,11 +15,11 @@ use crate::nats::consume::PullSettings;
 use crate::nats::diagnostics::{ConsumerDiagnostics, StreamDiagnostics, TraceResult};
 use crate::nats::inspector::Inspector;
 use crate::nats::{Severity, stream_setup};
-use outboxd_core::inbox::rules::start::Progress;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
 use outboxd_event::jetstream::subject::SubjectFields;
+use outboxd_inbox::rules::start::Progress;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

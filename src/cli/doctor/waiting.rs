@@ -6,11 +6,11 @@ use crate::cli::render::duration;
 use crate::control::problems::LATE_SECONDS;
 use crate::control::status::skipped_hint;
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::commands::browse::{self, WaitingFilter, WaitingGroup, WaitingGroups};
-use outboxd_core::inbox::store::waiting::state::WaitCause;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::DatabaseDiagnostics;
+use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingGroup, WaitingGroups};
+use outboxd_inbox::store::waiting::state::WaitCause;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

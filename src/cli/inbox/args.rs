@@ -5,7 +5,7 @@ use std::str::FromStr;
 use clap::{ArgGroup, Subcommand};
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
-use outboxd_core::inbox::commands::browse::{WaitingFilter, WaitingId};
+use outboxd_inbox::commands::browse::{WaitingFilter, WaitingId};
 use outboxd_store::suggest;
 
 #[derive(Debug, Subcommand)]

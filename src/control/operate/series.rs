@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::outcome::{OutcomeKind, RemovalProgress, RowOutcome};
 use crate::control::protocol::{Fault, Request, WebhookAction};
-use outboxd_core::inbox::commands::browse::WaitingId;
+use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_relay::webhook::removal::RemovalStep;
 use outboxd_store::sqlite::writes::pacer::Pacer;
 

@@ -7,11 +7,11 @@ use rusqlite::{Connection, Transaction};
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::inbox::commands::waiting;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
 use outboxd_event::Millis;
 use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
+use outboxd_inbox::commands::browse::WaitingId;
+use outboxd_inbox::commands::waiting;
+use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_store::schema::captures;
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 

@@ -7,12 +7,12 @@ use std::collections::{BTreeSet, HashSet};
 
 use super::{copy_notices, replay};
 use crate::telemetry::metrics::Metrics;
-use outboxd_core::inbox::apply::traced::{LOG_TARGET, TracedMessage};
-use outboxd_core::inbox::apply::{ApplyResult, StaleEvent};
-use outboxd_core::inbox::consumer::version_tracker::VersionTracker;
-use outboxd_core::inbox::types::Disposition;
 use outboxd_event::inbound::identity::DeadLetterCause;
 use outboxd_event::{limits, text};
+use outboxd_inbox::apply::traced::{LOG_TARGET, TracedMessage};
+use outboxd_inbox::apply::{ApplyResult, StaleEvent};
+use outboxd_inbox::consumer::version_tracker::VersionTracker;
+use outboxd_inbox::types::Disposition;
 use outboxd_store::suggest;
 
 /// What earlier transactions have shown.

@@ -1,6 +1,6 @@
 //! Writes what the table handlers have noticed to the daemon's log.
 
-use outboxd_core::inbox::handlers::copier::CopyNotice;
+use outboxd_inbox::handlers::copier::CopyNotice;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 

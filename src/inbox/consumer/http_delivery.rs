@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use super::{ConsumerMsg, ConsumerState};
 use crate::database::pool::Store;
 use crate::inbox::delivery_client::DeliveryClient;
-use outboxd_core::inbox::apply::retries::{self, CompletedDelivery, DeliveryOutcome};
-use outboxd_core::inbox::consumer::ConsumerInput;
-use outboxd_core::inbox::consumer::endpoint::{DeliveryResult, EndpointState};
-use outboxd_core::inbox::handlers::inboxes::Inbox;
-use outboxd_core::inbox::rules::fingerprint::Fingerprint;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::{Millis, time};
+use outboxd_inbox::apply::retries::{self, CompletedDelivery, DeliveryOutcome};
+use outboxd_inbox::consumer::ConsumerInput;
+use outboxd_inbox::consumer::endpoint::{DeliveryResult, EndpointState};
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::rules::fingerprint::Fingerprint;
 use outboxd_store::sqlite::error::{Result, chain};
 
 /// How many results may wait for the writer before new deliveries are suspended.

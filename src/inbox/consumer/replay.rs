@@ -7,7 +7,7 @@ use ractor::RpcReplyPort;
 use super::{ConsumerMsg, ConsumerState};
 use crate::database::writer::JobKind;
 use crate::ports::SinkError;
-use outboxd_core::inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
+use outboxd_inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
 use outboxd_store::sqlite::error::Result;
 use outboxd_store::suggest;
 

@@ -9,12 +9,12 @@ use crate::nats::consume::durable::DurableConsumer;
 use crate::nats::consume::plan;
 use crate::nats::inspector::{Inspector, StreamReadError};
 use crate::nats::read::StreamReader;
-use outboxd_core::inbox::commands::replay::preview::{Refusal, StreamHead};
-use outboxd_core::inbox::rules::start::{Progress, StreamReads};
-use outboxd_core::inbox::types::MessageMarker;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::subject;
 use outboxd_event::{Millis, time};
+use outboxd_inbox::commands::replay::preview::{Refusal, StreamHead};
+use outboxd_inbox::rules::start::{Progress, StreamReads};
+use outboxd_inbox::types::MessageMarker;
 
 /// Why an inbox's messages cannot be read again.
 #[derive(Debug, thiserror::Error)]

@@ -24,10 +24,10 @@ use crate::nats::api::{StreamInfo, nanos};
 use changes::{ExistingConsumer, FILTER_FIELD};
 use consumer_limits::{ACK_PENDING_KEY, DEFAULT_ACK_PENDING};
 pub(super) use consumer_limits::{PullLimits, lower_to_limit};
-use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_core::inbox::types::{Backlog, InboxPosition};
 use outboxd_event::jetstream::subject::{covers, overlap};
 use outboxd_event::time;
+use outboxd_inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_inbox::types::{Backlog, InboxPosition};
 pub(in crate::nats) use server_age::ServerAge;
 
 /// The consumer metadata key that records the original `inbox.deliver`.

@@ -35,9 +35,9 @@ use crate::nats::permissions::PermissionError;
 use crate::nats::reconnect::SessionEnd;
 use crate::ports::Delivery;
 use crate::telemetry::shared_status::ConsumerState;
-use outboxd_core::inbox::consumer::deliveries;
-use outboxd_core::inbox::types::AckAction;
 use outboxd_event::jetstream::inbound::{InboundHeaders, InboundMessage};
+use outboxd_inbox::consumer::deliveries;
+use outboxd_inbox::types::AckAction;
 use requests::PullRequests;
 use window::PullWindow;
 

@@ -30,11 +30,11 @@ use crate::nats::read::{FailedReads, ReadContext, StreamReader};
 use crate::nats::reconnect::{SessionEnd, failed};
 use crate::ports::SinkError;
 use crate::telemetry::shared_status::ConsumerState;
-use outboxd_core::inbox::consumer::deliveries::DeliveryTracker;
-use outboxd_core::inbox::rules::start::StreamReads;
-use outboxd_core::inbox::store::replay::{Interruption, Replay};
-use outboxd_core::inbox::types::{Backlog, MessageMarker};
 use outboxd_event::link;
+use outboxd_inbox::consumer::deliveries::DeliveryTracker;
+use outboxd_inbox::rules::start::StreamReads;
+use outboxd_inbox::store::replay::{Interruption, Replay};
+use outboxd_inbox::types::{Backlog, MessageMarker};
 use outboxd_store::sqlite::error::chain;
 
 /// How long to wait for the results of open batches after the connection was lost.

@@ -28,9 +28,9 @@ use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inbox;
 use outboxd_core::maintenance;
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::Inbox;
 use outboxd_lab::server::NatsServer;
 use outboxd_store::sqlite::connection::Synchronous;
 

@@ -18,8 +18,8 @@ use futures_util::future::BoxFuture;
 use outboxd::ports::{
     Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource, SinkError,
 };
-use outboxd_core::inbox::rules::start::Progress;
-use outboxd_core::inbox::store::replay::{Interruption, Replay};
+use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::store::replay::{Interruption, Replay};
 use tokio::sync::mpsc;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,11 +9,11 @@ use super::change;
 use super::divergence::Divergence;
 use super::session::CopySession;
 use super::state::{CopiedTable, Origin};
-use crate::inbox::handlers::HandlerContext;
-use crate::inbox::types::TableTarget;
 use outboxd_event::envelope::cloudevent::decode_header;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::{Millis, Seq, time};
+use outboxd_inbox::handlers::HandlerContext;
+use outboxd_inbox::types::TableTarget;
 use outboxd_store::sqlite::error::Result;
 
 pub(super) struct Arrival<'a> {

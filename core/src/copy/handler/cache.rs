@@ -8,8 +8,8 @@ use rusqlite::Connection;
 
 use super::change::Row;
 use super::plan::WritePlan;
-use crate::inbox::handlers::HandlerError;
 use outboxd_event::limits;
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::schema;
 
 /// The plans of one handler.

@@ -7,10 +7,10 @@ use serde::Deserialize;
 
 use crate::capture::Image;
 use crate::capture::spec::contains;
-use crate::inbox::handlers::HandlerError;
 use outboxd_event::envelope::json;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 use outboxd_event::{Millis, time};
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::sql_value::SqlValue;
 
 /// A row and the table that it belongs to. All names are untrusted.

@@ -10,8 +10,8 @@ use super::session::Effect;
 use super::state::{CopiedTable, Shape};
 use super::target::TargetTable;
 use crate::capture::spec::contains;
-use crate::inbox::handlers::HandlerError;
-use crate::inbox::handlers::copier::CopyNotice;
+use outboxd_inbox::handlers::HandlerError;
+use outboxd_inbox::handlers::copier::CopyNotice;
 use outboxd_store::sqlite::sql_text::quote;
 
 /// Returns the names of a row's columns in its event, which has no source column.

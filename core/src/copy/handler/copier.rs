@@ -10,14 +10,14 @@ use super::resync::MarkerHandler;
 use super::session::CopySession;
 use super::sweep::{self, Sweeper};
 use super::{TableHandler, relay, routing, state};
-use crate::inbox::handlers::copier::{Copier, CopyNotice, CopyTransaction, Gap};
-use crate::inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
-use crate::inbox::handlers::inboxes::Inbox;
-use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
-use crate::inbox::types::{Disposition, InboxSettings, TableTarget};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::handlers::copier::{Copier, CopyNotice, CopyTransaction, Gap};
+use outboxd_inbox::handlers::enforcement::{Enforcement, EnforcementGuard};
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::handlers::{Handler, HandlerContext, HandlerError};
+use outboxd_inbox::types::{Disposition, InboxSettings, TableTarget};
 use outboxd_store::sqlite::error::Result;
 
 /// The implementation of `apply = "table"`.

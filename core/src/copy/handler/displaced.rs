@@ -16,12 +16,12 @@ use super::change::{Row, RowChange};
 use super::plan::{WritePlan, Written};
 use super::relay::Path;
 use super::session::CopySession;
-use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
-use crate::inbox::store::waiting::{self, DISPLACED_LANE, Entry};
-use crate::inbox::types::{Disposition, Wait};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::handlers::{Handler, HandlerContext, HandlerError};
+use outboxd_inbox::store::waiting::{self, DISPLACED_LANE, Entry};
+use outboxd_inbox::types::{Disposition, Wait};
 use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::statements::CachedStatements;
 

@@ -19,7 +19,7 @@
 //! states that the source never had, and must not react to them:
 //!
 //! - Foreign keys are off. A cascade at the source has an event for each row that it changed.
-//! - Triggers are off by default, for the same reason. See [`crate::inbox::handlers::enforcement`] for the exceptions.
+//! - Triggers are off by default, for the same reason. See [`outboxd_inbox::handlers::enforcement`] for the exceptions.
 //! - A row is identified by its exact key, whatever the collation, as its aggregate is.
 //! - A row whose new state violates a unique constraint is *displaced*: its previous state leaves the table, and the
 //!   new one is kept aside and retried. The row's next event replaces or deletes what was kept.
@@ -62,9 +62,6 @@ use std::sync::Arc;
 use rusqlite::{Connection, Transaction};
 
 use crate::capture::Image;
-use crate::inbox::handlers::enforcement::Enforcement;
-use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
-use crate::inbox::types::{Disposition, TableTarget};
 use arrival::Arrival;
 use cache::PlanCache;
 use change::RowChange;
@@ -72,6 +69,9 @@ pub use copier::TableCopier;
 pub(crate) use divergence::Divergence;
 use outboxd_event::headers::{AFTER_GAP, ERASED, RESYNC};
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_inbox::handlers::enforcement::Enforcement;
+use outboxd_inbox::handlers::{Handler, HandlerContext, HandlerError};
+use outboxd_inbox::types::{Disposition, TableTarget};
 use outboxd_store::sqlite::sql_value::SqlValue;
 use outboxd_store::sqlite::statements::CachedStatements;
 use plan::{WritePlan, Written};

@@ -7,7 +7,7 @@ use rusqlite::{Connection, ffi, params_from_iter};
 use super::affinity::convert;
 use super::change::Row;
 use super::target::{TargetTable, UniqueColumns};
-use crate::inbox::handlers::HandlerError;
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::affinity::Affinity;
 use outboxd_store::sqlite::sql_text::quote;
 use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};

@@ -12,11 +12,11 @@ use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
 use super::{routing, sweep};
 use crate::capture::markers::{End, STARTED, Start};
-use crate::inbox::handlers::{Handler, HandlerContext, HandlerError};
-use crate::inbox::types::{Disposition, TableTarget};
 use outboxd_event::Millis;
 use outboxd_event::headers::RESYNC;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
+use outboxd_inbox::handlers::{Handler, HandlerContext, HandlerError};
+use outboxd_inbox::types::{Disposition, TableTarget};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

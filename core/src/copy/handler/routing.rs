@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use super::arrival::Arrival;
 use super::state::{self, CopiedTable, Origin, READ};
 use super::target::TargetTable;
-use crate::inbox::handlers::HandlerError;
 use outboxd_event::Millis;
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

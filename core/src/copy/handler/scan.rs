@@ -7,7 +7,7 @@ use super::displaced;
 use super::plan::WritePlan;
 use super::target::TargetTable;
 use super::versions::RowKey;
-use crate::inbox::handlers::HandlerError;
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::sqlite::key_order::{KeyOrder, RowSelection};
 use outboxd_store::sqlite::sql_text::quote;
 use outboxd_store::sqlite::sql_value::{OwnedValue, SqlValue};

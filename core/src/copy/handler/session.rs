@@ -13,11 +13,11 @@ use super::routing::AbsentTable;
 use super::state::{self, CopiedTable, Origin, WRITE};
 use super::status::SourceConflict;
 use super::target::TargetTable;
-use crate::inbox::handlers::HandlerError;
-use crate::inbox::handlers::copier::CopyNotice;
-use crate::inbox::types::TableTarget;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_inbox::handlers::HandlerError;
+use outboxd_inbox::handlers::copier::CopyNotice;
+use outboxd_inbox::types::TableTarget;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

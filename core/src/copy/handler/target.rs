@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use crate::capture::table::unknown_owner;
-use crate::inbox::handlers::HandlerError;
+use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
 use outboxd_store::sqlite::affinity::Affinity;
 use outboxd_store::sqlite::sql_text::{count_keyword, quote};

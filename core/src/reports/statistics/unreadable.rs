@@ -6,7 +6,7 @@ use crate::capture::declared::Survey;
 use crate::capture::exclusion::EXCLUSIONS;
 use crate::capture::external::restore::returned::{self, tombstone::TOMBSTONES};
 use crate::capture::external::store::{CapturedFile, Cursor};
-use crate::inbox::store::replay::{INTERRUPTED, REPLAYS};
+use outboxd_inbox::store::replay::{INTERRUPTED, REPLAYS};
 use outboxd_relay::webhook;
 use outboxd_store::outbox::destinations;
 use outboxd_store::sqlite::error::{Result, StoreError, UnreadableRecord};

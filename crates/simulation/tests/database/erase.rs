@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
-use outboxd_core::example::idempotency::{self, StoredResponse};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_event::AggregateKey;
+use outboxd_inbox::example::idempotency::{self, StoredResponse};
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::{operations as webhook_operations, store};
 use outboxd_store::outbox::replay::{self, MissingEvent, PageRequest, ReplaySettings};

@@ -15,30 +15,30 @@ use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::example::assets;
-use outboxd_core::inbox::apply::retries::{
-    CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver,
-};
-use outboxd_core::inbox::apply::{ApplyResult, InboundBatch, StaleEvent, apply, session};
-use outboxd_core::inbox::commands::waiting::RetryState;
-use outboxd_core::inbox::commands::{self, dead_letters};
-use outboxd_core::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
-use outboxd_core::inbox::handlers::inboxes::Inbox;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::inbox::handlers::{self, Handlers};
-use outboxd_core::inbox::rules::fingerprint::Fingerprint;
-use outboxd_core::inbox::store::replay::{self, Replay};
-use outboxd_core::inbox::store::{messages, position};
-use outboxd_core::inbox::types::{Backlog, Disposition, MessageMarker};
-use outboxd_core::inbox::types::{
-    HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
-    RECHECK_INTERVAL, UnmatchedPolicy,
-};
 use outboxd_core::maintenance;
 use outboxd_core::reports::statistics;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits, time};
+use outboxd_inbox::apply::retries::{
+    CompletedDelivery, DeliveryOutcome, RetryRequest, awaiting_delivery, message_to_deliver,
+};
+use outboxd_inbox::apply::{ApplyResult, InboundBatch, StaleEvent, apply, session};
+use outboxd_inbox::commands::waiting::RetryState;
+use outboxd_inbox::commands::{self, dead_letters};
+use outboxd_inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
+use outboxd_inbox::example::assets;
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_inbox::handlers::{self, Handlers};
+use outboxd_inbox::rules::fingerprint::Fingerprint;
+use outboxd_inbox::store::replay::{self, Replay};
+use outboxd_inbox::store::{messages, position};
+use outboxd_inbox::types::{Backlog, Disposition, MessageMarker};
+use outboxd_inbox::types::{
+    HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
+    RECHECK_INTERVAL, UnmatchedPolicy,
+};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::values::sql_seq;
@@ -785,7 +785,7 @@ fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
 #[test]
 fn due_query_uses_the_index() {
     let fixture = Fixture::new(inbox_settings(&[]));
-    let plan = format!("EXPLAIN QUERY PLAN {}", outboxd_core::inbox::store::waiting::DUE);
+    let plan = format!("EXPLAIN QUERY PLAN {}", outboxd_inbox::store::waiting::DUE);
     let mut steps = fixture.conn.prepare(&plan).unwrap();
     let steps: Vec<String> = steps.query_map(("hub", NOW), |row| row.get(3)).unwrap().map(Result::unwrap).collect();
     assert!(steps.len() == 1 && steps[0].contains("INDEX outboxd_inbox_due"), "{steps:?}");

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outboxd_core::inbox::handlers::sql;
 use outboxd_core::maintenance;
 use outboxd_event::inbound::identity::{EventBody, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::handlers::sql;
 use rusqlite::Connection;
 
 fn code_blocks(language: &str) -> Vec<String> {

@@ -6,12 +6,12 @@ use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::config;
 use crate::telemetry::humanize::count;
-use outboxd_core::inbox::commands::replay::preview::{
+use outboxd_event::{Millis, time};
+use outboxd_inbox::commands::replay::preview::{
     Forecast, HandlerForecast, LostPeriod, ReplayPlan, SideEffect, SourceForecast,
 };
-use outboxd_core::inbox::rules::selection::Selection;
-use outboxd_core::inbox::store::replay::{ReplayStatus, SkipCounts};
-use outboxd_event::{Millis, time};
+use outboxd_inbox::rules::selection::Selection;
+use outboxd_inbox::store::replay::{ReplayStatus, SkipCounts};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::shell;
 

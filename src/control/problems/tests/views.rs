@@ -16,7 +16,6 @@ use outboxd_core::capture::declared::SkippedTable;
 use outboxd_core::capture::external::admin::report::{ExternalCaptures, TableVerification};
 use outboxd_core::capture::external::emit::report::EmitTableStatus;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
-use outboxd_core::inbox::store::replay::ReplayStatus;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{
     CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
@@ -25,6 +24,7 @@ use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_core::tenants::types::Condition;
 use outboxd_event::Millis;
+use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::sqlite::error::UnreadableRecord;
 
 const NOW: Millis = 100_000;

@@ -12,7 +12,7 @@
 use super::{ConsumerInfo, DELIVER_KEY, Owner, Refusal, SOURCE_KEY, covers, deliver_name, max_ack_pending};
 use crate::config::Inbox;
 use crate::nats::api::{StreamInfo, nanos};
-use outboxd_core::inbox::rules::start::Progress;
+use outboxd_inbox::rules::start::Progress;
 
 /// The name of the filter among the fields to update.
 pub(super) const FILTER_FIELD: &str = "filter_subjects";

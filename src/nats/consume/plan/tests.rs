@@ -6,7 +6,7 @@ use super::*;
 use crate::config::Config;
 use crate::nats::api::{Cluster, StreamConfig, StreamState};
 
-use outboxd_core::inbox::types::MessageMarker;
+use outboxd_inbox::types::MessageMarker;
 
 impl StartPlan {
     fn new_position(&self) -> Option<InboxPosition> {

@@ -4,7 +4,7 @@ use super::{RecordedStart, SessionSetup, position_error};
 use crate::nats::api::RequestError;
 use crate::nats::read::StreamReader;
 use crate::nats::reconnect::SessionEnd;
-use outboxd_core::inbox::store::replay::Interruption;
+use outboxd_inbox::store::replay::Interruption;
 
 impl SessionSetup<'_> {
     /// Ends a replay whose remaining messages have been removed from the stream. Returns whether it has done so.

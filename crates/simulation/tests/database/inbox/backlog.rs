@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::*;
-use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerStateMachine};
+use outboxd_inbox::commands::browse::WaitingId;
+use outboxd_inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerStateMachine};
 
 const LOG: &str = "INSERT INTO log VALUES (:event_id)";
 /// Fails for a version of 100 or more.

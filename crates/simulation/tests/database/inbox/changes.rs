@@ -1,8 +1,8 @@
 //! Tests for an inbox whose handlers have bugs, or whose settings change.
 
 use super::*;
-use outboxd_core::inbox::rules::start::{self, Progress, StartPolicy, StreamFacts, StreamReads};
-use outboxd_core::inbox::store::durables;
+use outboxd_inbox::rules::start::{self, Progress, StartPolicy, StreamFacts, StreamReads};
+use outboxd_inbox::store::durables;
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const FAIL: &str = "INSERT INTO stock VALUES (:event_id, NULL)";

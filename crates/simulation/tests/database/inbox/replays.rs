@@ -4,13 +4,13 @@ mod advice;
 mod waiting;
 
 use super::*;
-use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};
-use outboxd_core::inbox::rules::selection::Selection;
-use outboxd_core::inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
-use outboxd_core::inbox::store::replay::{Interruption, SkipCounts};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_event::jetstream::first_stored;
+use outboxd_inbox::commands::browse::WaitingId;
+use outboxd_inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};
+use outboxd_inbox::rules::selection::Selection;
+use outboxd_inbox::rules::start::{self, StartPolicy, StreamFacts, StreamReads};
+use outboxd_inbox::store::replay::{Interruption, SkipCounts};
 use outboxd_store::outbox::audit;
 
 const RECORD: &str = "INSERT INTO log VALUES (:event_id)";

@@ -1,9 +1,9 @@
 //! Tests for events that return with a refilled, rolled-back or restored stream.
 
 use super::*;
-use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
 use outboxd_event::jetstream::first_stored::{self, StreamLocation};
+use outboxd_inbox::commands::browse::WaitingId;
+use outboxd_inbox::rules::start::{self, StartPolicy, StartReason, StreamFacts, StreamReads};
 
 const RECORD: &str = "INSERT INTO stock VALUES (:event_id, :aggregate_version)";
 const MINUTE: Millis = 60_000;

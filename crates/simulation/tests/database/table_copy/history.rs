@@ -6,7 +6,7 @@ use outboxd_core::capture::CaptureOptions;
 use outboxd_core::capture::backfill::BackfillKind;
 use outboxd_core::capture::inline::backfill::{missed, write_chunk};
 use outboxd_core::copy::SchemaDifference;
-use outboxd_core::inbox::types::TableTarget;
+use outboxd_inbox::types::TableTarget;
 use rusqlite::Transaction;
 
 use super::Receiver;

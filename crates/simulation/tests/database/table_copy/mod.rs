@@ -21,19 +21,19 @@ use outboxd_core::capture::inline::backfill;
 use outboxd_core::capture::{self, CaptureOptions};
 use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
-use outboxd_core::inbox::apply::{self, ApplyResult, InboundBatch, session};
-use outboxd_core::inbox::commands;
-use outboxd_core::inbox::commands::browse::WaitingId;
-use outboxd_core::inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::{Inbox, Inboxes};
-use outboxd_core::inbox::types::{
-    Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
-    OwnEventsPolicy, TableTarget, UnmatchedPolicy,
-};
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::limits::INBOX_TRANSACTION_TIME;
+use outboxd_inbox::apply::{self, ApplyResult, InboundBatch, session};
+use outboxd_inbox::commands;
+use outboxd_inbox::commands::browse::WaitingId;
+use outboxd_inbox::consumer::{ConsumerJob, ConsumerWork, Pace};
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::{Inbox, Inboxes};
+use outboxd_inbox::types::{
+    Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
+    OwnEventsPolicy, TableTarget, UnmatchedPolicy,
+};
 use outboxd_store::schema;
 use outboxd_store::schema::captures;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};

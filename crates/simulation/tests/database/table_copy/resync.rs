@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outboxd_core::copy::handler::status::ResyncStatus;
-use outboxd_core::inbox::types::TableTarget;
 use outboxd_event::inbound::identity::identify;
+use outboxd_inbox::types::TableTarget;
 
 use super::deployment::Deployment;
 use crate::capture::kinds::{KINDS, Kind};

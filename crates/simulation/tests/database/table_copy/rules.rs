@@ -1,7 +1,7 @@
 //! The receiver's unique constraints, foreign keys and triggers.
 
 use outboxd_core::capture::CaptureOptions;
-use outboxd_core::inbox::types::{Disposition, HandlerAction, TableTarget};
+use outboxd_inbox::types::{Disposition, HandlerAction, TableTarget};
 
 use super::{Receiver, Site};
 

@@ -1,7 +1,7 @@
 //! Which table and columns an event goes to, and what happens if the receiver lacks them.
 
 use outboxd_core::capture::{CaptureOptions, Image};
-use outboxd_core::inbox::types::{Disposition, TableTarget};
+use outboxd_inbox::types::{Disposition, TableTarget};
 use serde_json::json;
 
 use super::{Receiver, Site, message};

@@ -3,8 +3,8 @@
 use outboxd_core::capture::CaptureOptions;
 use outboxd_core::copy::handler::sources::{self, SourceRows};
 use outboxd_core::copy::handler::status::SourceConflict;
-use outboxd_core::inbox::types::{HandlerAction, TableTarget};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::types::{HandlerAction, TableTarget};
 
 use super::deployment::Deployment;
 use super::{Receiver, Site};

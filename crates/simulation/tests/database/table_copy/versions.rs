@@ -1,6 +1,6 @@
 //! An old event never undoes a newer one.
 
-use outboxd_core::inbox::types::Disposition::{Applied, Stale};
+use outboxd_inbox::types::Disposition::{Applied, Stale};
 
 use super::deployment::Deployment;
 use super::tick;

@@ -1,14 +1,14 @@
 //! The operator's commands at the receiver, which mirror `src/control/operate`, and the receiver's retention.
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::commands::browse::{self, WaitingFilter, WaitingRow};
-use outboxd_core::inbox::commands::waiting::RetryState;
-use outboxd_core::inbox::commands::{dead_letters, waiting};
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inboxes;
-use outboxd_core::inbox::store::messages::{self, MessageSummary};
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_event::Millis;
+use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingRow};
+use outboxd_inbox::commands::waiting::RetryState;
+use outboxd_inbox::commands::{dead_letters, waiting};
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::Inboxes;
+use outboxd_inbox::store::messages::{self, MessageSummary};
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use rusqlite::Transaction;

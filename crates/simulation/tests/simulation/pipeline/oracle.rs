@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use outboxd_core::inbox::types::Disposition;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::types::Disposition;
 use outboxd_store::outbox::lease::{LeasedUpdate, RowUpdate};
 use outboxd_store::outbox::lost_events::{Loss, Remedy, Requeued};
 

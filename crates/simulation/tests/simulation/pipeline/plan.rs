@@ -1,7 +1,7 @@
 //! The settings, the events and the faults that a seed generates.
 
-use outboxd_core::inbox::types::UnmatchedPolicy;
 use outboxd_event::Millis;
+use outboxd_inbox::types::UnmatchedPolicy;
 
 use super::super::rng::Rng;
 use super::faults::Fault;

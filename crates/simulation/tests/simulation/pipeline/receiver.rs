@@ -8,18 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outboxd_core::copy::TableCopier;
-use outboxd_core::inbox::apply::{InboundBatch, session};
-use outboxd_core::inbox::consumer::{
+use outboxd_event::Millis;
+use outboxd_inbox::apply::{InboundBatch, session};
+use outboxd_inbox::consumer::{
     ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, ConsumerWork,
 };
-use outboxd_core::inbox::handlers::Handlers;
-use outboxd_core::inbox::handlers::inboxes::Inbox;
-use outboxd_core::inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_core::inbox::store::{position, replay};
-use outboxd_core::inbox::types::{
-    Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy,
-};
-use outboxd_event::Millis;
+use outboxd_inbox::handlers::Handlers;
+use outboxd_inbox::handlers::inboxes::Inbox;
+use outboxd_inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
+use outboxd_inbox::store::{position, replay};
+use outboxd_inbox::types::{Backlog, HandlerAction, HandlerRetryPolicy, InboxSettings, MessageMarker, OwnEventsPolicy};
 
 use super::super::daemon::{disk_full, millis};
 use super::super::database::Database;

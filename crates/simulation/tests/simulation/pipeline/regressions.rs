@@ -1,9 +1,9 @@
 //! Scripted runs for the bugs that seeds have found. The meaning of a seed changes with the plan, and a script's does
 //! not.
 
-use outboxd_core::inbox::rules::selection::Selection;
-use outboxd_core::inbox::types::UnmatchedPolicy;
 use outboxd_event::Millis;
+use outboxd_inbox::rules::selection::Selection;
+use outboxd_inbox::types::UnmatchedPolicy;
 
 use super::exceptions::Exception;
 use super::oracle::Invariant;

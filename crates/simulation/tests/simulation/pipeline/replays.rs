@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::inbox::commands::replay;
-use outboxd_core::inbox::commands::replay::preview::{Preview, PreviewSettings, StreamHead};
-use outboxd_core::inbox::rules::selection::Selection;
-use outboxd_core::inbox::store::replay::{Replay, read_running};
-use outboxd_core::inbox::types::Disposition;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_inbox::commands::replay;
+use outboxd_inbox::commands::replay::preview::{Preview, PreviewSettings, StreamHead};
+use outboxd_inbox::rules::selection::Selection;
+use outboxd_inbox::store::replay::{Replay, read_running};
+use outboxd_inbox::types::Disposition;
 
 use super::super::rng::Rng;
 use super::oracle::{Invariant, Oracle, index_of};

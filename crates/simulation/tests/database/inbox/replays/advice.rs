@@ -1,8 +1,8 @@
 //! Tests of the times and sources that a preview suggests.
 
 use super::*;
-use outboxd_core::inbox::commands::replay::preview::LostPeriod;
-use outboxd_core::inbox::rules::passed::{self, Passed};
+use outboxd_inbox::commands::replay::preview::LostPeriod;
+use outboxd_inbox::rules::passed::{self, Passed};
 
 impl Fixture {
     fn change_passed(&mut self, change: impl FnOnce(&mut Passed)) {

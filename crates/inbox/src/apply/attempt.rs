@@ -1,0 +1,126 @@
+//! Runs one handler for one event, together with the event's dedupe record.
+
+use std::time::Instant;
+
+use rusqlite::Connection;
+
+use super::ApplyJob;
+use crate::handlers::{Handler, HandlerContext, HandlerError};
+use crate::store::dedupe_table;
+use crate::types::Disposition;
+use outboxd_event::inbound::identity::InboundEvent;
+use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::limits;
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
+use outboxd_store::sqlite::statements::CachedStatements;
+use outboxd_store::suggest;
+
+/// Removes the progress handler when dropped, so that it cannot affect the next job even if the handler panics.
+struct TimeoutGuard<'a>(&'a Connection);
+
+impl Drop for TimeoutGuard<'_> {
+    fn drop(&mut self) {
+        // This only fails if SQLite was built without progress handlers, in which case none is installed.
+        let _ = self.0.progress_handler(0, None::<fn() -> bool>);
+    }
+}
+
+/// The result of one attempt to handle an event.
+pub(super) type HandlerResult = std::result::Result<Disposition, HandlerError>;
+
+impl ApplyJob<'_> {
+    /// Writes the dedupe record and runs the handler, atomically.
+    pub(super) fn attempt(
+        &self,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        handler: &dyn Handler,
+    ) -> Result<HandlerResult> {
+        self.enforcement.set(handler.enforcement())?;
+        let key = self.inbox.dedupe_key(event);
+        let needs_savepoint = !handler.is_single_statement() || self.has_triggers;
+        if needs_savepoint {
+            self.tx.execute_cached("SAVEPOINT outboxd_message", []).step("create the savepoint for a message")?;
+        }
+        let recorded = self.insert_dedupe_record(&key, event);
+        let has_record = recorded.is_ok();
+        let result = match recorded {
+            Ok(true) => self.run_handler(message, event, handler)?,
+            Ok(false) => Ok(Disposition::Duplicate),
+            Err(error) => Err(self.blame_dedupe_table(error)?),
+        };
+        if needs_savepoint {
+            if result.is_err() {
+                self.tx.execute_cached("ROLLBACK TO outboxd_message", []).step("roll back a message")?;
+            }
+            self.tx.execute_cached("RELEASE outboxd_message", []).step("release the savepoint for a message")?;
+        } else if result.is_err() && has_record {
+            // A failed statement rolls itself back, so only the dedupe record has to be removed.
+            self.dedupe.delete(&key)?;
+        }
+        Ok(result)
+    }
+
+    /// Lets an event wait if its record was refused by a table that takes no record at all. Returns any other error.
+    fn blame_dedupe_table(&self, error: StoreError) -> Result<HandlerError> {
+        let is_refused = matches!(error, StoreError::Constraint(_) | StoreError::Sqlite(_)) && !self.tx.is_autocommit();
+        let problem = if is_refused { dedupe_table::find_problem(self.tx)? } else { None };
+        let Some(problem) = problem else { return Err(error) };
+        let doctor = suggest!(Doctor);
+        Ok(HandlerError::Blocked(format!(
+            "processed_events cannot take the inbox's records: {problem}; run `{doctor}`"
+        )))
+    }
+
+    pub(super) fn context<'b>(&'b self, message: &'b InboundMessage) -> HandlerContext<'b> {
+        let settings = &self.inbox.settings;
+        let now = self.now;
+        HandlerContext {
+            settings,
+            stream: &self.stream,
+            message,
+            now,
+            timestamp: &self.timestamp,
+            copies: &*self.copies,
+        }
+    }
+
+    /// Runs the handler, interrupting its statements after [`limits::HANDLER_TIMEOUT`].
+    pub(super) fn run_handler(
+        &self,
+        message: &InboundMessage,
+        event: &InboundEvent<'_>,
+        handler: &dyn Handler,
+    ) -> Result<HandlerResult> {
+        /// The number of SQLite VM instructions between two clock checks, which take a fraction of a millisecond.
+        const STEPS: i32 = 10_000;
+        let began = Instant::now();
+        let is_timed_out = move || began.elapsed() > limits::HANDLER_TIMEOUT;
+        self.tx.progress_handler(STEPS, Some(is_timed_out)).step("set the timeout of a handler")?;
+        let guard = TimeoutGuard(self.tx);
+        let outcome = handler.apply(self.tx, event, &self.context(message));
+        drop(guard);
+        let stopped =
+            || format!("the handler of type {:?} was stopped after {:?}", event.event_type, limits::HANDLER_TIMEOUT);
+        let result = match outcome {
+            // A full disk also rolls the transaction back, but the handler is not to blame for that.
+            Err(HandlerError::Store(error)) => return Err(error),
+            Err(_) if is_timed_out() => Err(HandlerError::Failed(stopped())),
+            result => result,
+        };
+        if self.tx.is_autocommit() {
+            // ON CONFLICT ROLLBACK, RAISE(ROLLBACK) or an interrupted write has rolled back the other messages too.
+            let rolled_back =
+                || format!("the handler of type {:?} rolled the whole transaction back", event.event_type);
+            return Err(StoreError::RolledBack(if is_timed_out() { stopped() } else { rolled_back() }));
+        }
+        Ok(result)
+    }
+
+    /// Writes the dedupe record. Returns `false` if the event is a duplicate.
+    fn insert_dedupe_record(&self, key: &str, event: &InboundEvent<'_>) -> Result<bool> {
+        // The new record is kept even if an older one exists, because the two are equivalent.
+        Ok(self.dedupe.insert(key, self.record_timestamp())?
+            && !self.dedupe.has_older_format(&self.inbox.settings, event)?)
+    }
+}

@@ -1,0 +1,137 @@
+//! Decides whether a message of the stream goes on to its handler. Performs no I/O.
+//!
+//! The first row that applies is the result. An event that is processed still has to write its dedupe record, and is a
+//! duplicate if the record exists.
+//!
+//! | A message after the position | Result |
+//! |---|---|
+//! | An earlier durable may have applied it, and its record may have expired | skipped: `Expired` |
+//! | An earlier durable has stored it as a waiting event | skipped: `Taken` |
+//! | The consumer has passed it, or an earlier location of its event, before the stream was lost | skipped: `Passed` |
+//! | The consumer may have passed an earlier location, and the record may have expired | skipped: `Passed` |
+//! | It became a dead letter under schema 5 | skipped: `GivenUp` |
+//! | It has returned from a loss, and its event is a dead letter or was discarded | skipped: `GivenUp` |
+//! | Any other | processed |
+//!
+//! | A message that a [replay](crate::store::replay) has selected | Result |
+//! |---|---|
+//! | No handler would get it | skipped: `NoHandler` |
+//! | A table handler would get it | skipped: `TableHandler` |
+//! | A classic consumer has recorded it | skipped: `Classic` |
+//! | The inbox has processed its event since the replay began | skipped: `Taken` |
+//! | It has an older record, with `--again` | processed without that record |
+//! | It has an older record | skipped: `Applied` |
+//! | It was discarded | skipped: `GivenUp` |
+//! | Its record may have expired, and it neither waits nor is a dead letter, without `--again` | skipped: `Expired` |
+//! | Any other | processed |
+
+/// What the [earlier durables](crate::store::earlier_durables) say about a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Process,
+    /// Process the message, and close the dead letter with this id.
+    Replace(i64),
+    /// The event is stored, and will be applied in its turn.
+    StillWaiting,
+    /// The event may have been applied, and have lost its dedupe record since.
+    Expired,
+}
+
+/// What the database knows about a message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Arrival {
+    Live(LiveFacts),
+    Replayed(ReplayFacts),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LiveFacts {
+    pub earlier_durables: Verdict,
+    pub has_passed_message: bool,
+    pub has_passed_location: bool,
+    /// An earlier location may have been passed, and the dedupe record that would show it may have expired.
+    pub is_uncertain_and_old: bool,
+    pub is_dead_before_upgrade: bool,
+    pub has_returned_given_up: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ReplayFacts {
+    pub is_again: bool,
+    pub handler: HandlerKind,
+    pub record: Record,
+    pub is_discarded: bool,
+    pub is_dead_letter: bool,
+    pub is_waiting: bool,
+    pub may_have_expired: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum HandlerKind {
+    #[default]
+    None,
+    Table,
+    Other,
+}
+
+/// The dedupe record of a replayed event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Record {
+    #[default]
+    None,
+    /// Another program has written it.
+    Classic,
+    /// It is from before the replay.
+    Old,
+    New,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Process,
+    /// Delete the event's dedupe record, and process the message.
+    ProcessAgain,
+    Skip(SkipReason),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SkipReason {
+    Applied,
+    Classic,
+    Expired,
+    GivenUp,
+    NoHandler,
+    Passed,
+    TableHandler,
+    /// Another message has brought the same event.
+    Taken,
+}
+
+pub(crate) fn decide(arrival: Arrival) -> Admission {
+    use Admission::{Process, ProcessAgain, Skip};
+    match arrival {
+        Arrival::Live(facts) => match facts {
+            LiveFacts { earlier_durables: Verdict::Expired, .. } => Skip(SkipReason::Expired),
+            LiveFacts { earlier_durables: Verdict::StillWaiting, .. } => Skip(SkipReason::Taken),
+            LiveFacts { has_passed_message: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { has_passed_location: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { is_uncertain_and_old: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { is_dead_before_upgrade: true, .. } => Skip(SkipReason::GivenUp),
+            LiveFacts { has_returned_given_up: true, .. } => Skip(SkipReason::GivenUp),
+            LiveFacts { .. } => Process,
+        },
+        Arrival::Replayed(facts) => match facts {
+            ReplayFacts { handler: HandlerKind::None, .. } => Skip(SkipReason::NoHandler),
+            ReplayFacts { handler: HandlerKind::Table, .. } => Skip(SkipReason::TableHandler),
+            ReplayFacts { record: Record::Classic, .. } => Skip(SkipReason::Classic),
+            ReplayFacts { record: Record::New, .. } => Skip(SkipReason::Taken),
+            ReplayFacts { record: Record::Old, is_again: true, .. } => ProcessAgain,
+            ReplayFacts { record: Record::Old, .. } => Skip(SkipReason::Applied),
+            ReplayFacts { is_discarded: true, .. } => Skip(SkipReason::GivenUp),
+            ReplayFacts {
+                may_have_expired: true, is_dead_letter: false, is_waiting: false, is_again: false, ..
+            } => Skip(SkipReason::Expired),
+            ReplayFacts { .. } => Process,
+        },
+    }
+}

@@ -1,0 +1,319 @@
+//! Decides where a session of a durable consumer starts. Performs no I/O.
+//!
+//! - The position recorded in the database is authoritative.
+//! - A stream that has lost its end is consumed from its first message that the consumer has not seen. This happens
+//!   when a server that syncs lazily loses power, or when its store is restored from a backup. If the lost end returns,
+//!   the consumer continues where it had left that end.
+//! - A stream with another creation time is consumed from its beginning regardless of `inbox.deliver`, because it may
+//!   have received messages in the meantime. The exception is a stream that has the very message at which the consumer
+//!   has left a stream.
+//!
+//! Whenever the consumer leaves a position behind, the position is added to what it has
+//! [passed](crate::rules::passed).
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use crate::rules::passed::{self, Beginning, ConsumerHistory, Passed, PassedRange};
+use crate::types::{InboxPosition, MessageMarker};
+use outboxd_event::Millis;
+
+/// All that the database has recorded about the progress of a durable consumer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub position: InboxPosition,
+    pub passed: Passed,
+}
+
+impl From<InboxPosition> for Progress {
+    fn from(position: InboxPosition) -> Self {
+        Self { position, passed: Passed::default() }
+    }
+}
+
+/// The stream at the start of a session.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamFacts<'a> {
+    pub name: &'a str,
+    pub created: &'a str,
+    pub first_seq: u64,
+    pub last_seq: u64,
+    /// The server's time, if it reports one.
+    pub now: Option<Millis>,
+    /// For each sequence that has been read so far, the stream's first message at or after that sequence.
+    pub reads: &'a StreamReads,
+}
+
+/// See [`StreamFacts::reads`].
+pub type StreamReads = BTreeMap<u64, Option<MessageMarker>>;
+
+/// Where a consumer begins if the database has no position for the stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StartPolicy {
+    /// Whether `inbox.deliver` is `new`.
+    pub is_only_new: bool,
+    /// The position of the durable consumer on the server, if that consumer exists and may be continued.
+    pub server_position: Option<u64>,
+}
+
+/// Where a session starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Start {
+    /// It must be recorded before the first pull if it differs from the recorded progress.
+    pub progress: Progress,
+    pub reason: StartReason,
+    /// A sequence to add to [`StreamFacts::reads`] before deciding again. If the stream cannot be read, this decision
+    /// holds.
+    pub wanted_read: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartReason {
+    /// The consumer is new, and begins according to `inbox.deliver`.
+    New,
+    /// The consumer is new to the database, and continues at its position on the server.
+    Adopted,
+    /// The consumer continues at the recorded position.
+    Continued,
+    /// The stream is another one, and is read from its beginning.
+    Recreated,
+    /// The stream has the message at which the consumer has left another stream, or a lost end of this one.
+    Recognized,
+    /// The stream ends before the recorded position, or has reused sequences up to that position.
+    RolledBack,
+}
+
+impl Start {
+    /// Returns the sequences after the position that the stream has removed from its beginning.
+    pub fn removed_unread(&self, first_seq: u64) -> Option<RangeInclusive<u64>> {
+        let next = self.progress.position.acked_seq.saturating_add(1);
+        (first_seq > next).then(|| next..=first_seq - 1)
+    }
+}
+
+/// Decides where a session starts. Call it again as long as it names a [`Start::wanted_read`].
+pub fn decide(recorded: Option<&Progress>, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
+    let Some(recorded) = recorded.filter(|recorded| recorded.position.stream == stream.name) else {
+        return begin(stream, policy);
+    };
+    if recorded.position.stream_created == stream.created {
+        skip_returned_end(resume(recorded, stream, policy), stream)
+    } else {
+        change_stream(recorded, stream, policy)
+    }
+}
+
+/// A sequence that has yet to be read.
+struct Unread(u64);
+
+/// Returns what was found, or else the sequence that must be read first.
+fn or_wanted_read<T>(result: Result<Option<T>, Unread>) -> (Option<T>, Option<u64>) {
+    match result {
+        Ok(found) => (found, None),
+        Err(Unread(seq)) => (None, Some(seq)),
+    }
+}
+
+impl StreamFacts<'_> {
+    fn first_from(&self, seq: u64) -> Result<Option<MessageMarker>, Unread> {
+        self.reads.get(&seq).copied().ok_or(Unread(seq))
+    }
+
+    /// Returns the message at a sequence. If the stream has removed that message, its time is an upper bound.
+    fn marker_at(&self, seq: u64) -> Result<Option<MessageMarker>, Unread> {
+        let message = self.first_from(seq)?.filter(|message| message.stream_seq == seq);
+        let is_removed = message.is_none() && seq <= self.last_seq;
+        Ok(if is_removed { self.now.map(|now| passed::stored_by(seq, now)) } else { message })
+    }
+
+    fn position(&self, acked_seq: u64, last_seen: MessageMarker) -> InboxPosition {
+        InboxPosition { stream: self.name.to_owned(), stream_created: self.created.to_owned(), acked_seq, last_seen }
+    }
+}
+
+fn begin(stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
+    let mut passed = Passed::default();
+    let told_to_begin_after = policy.server_position.or(policy.is_only_new.then_some(stream.last_seq));
+    let acked_seq = told_to_begin_after.unwrap_or(stream.first_seq.saturating_sub(1));
+    if told_to_begin_after.is_none() {
+        passed.history.add_gap(1..=acked_seq);
+    } else if let Some(now) = stream.now {
+        passed.add_range(stream.created, passed::stored_by(acked_seq, now));
+        if policy.server_position.is_none() {
+            passed.beginning = Some(Beginning { stream_created: stream.created.to_owned(), at: now });
+        }
+    }
+    // Without a last message, a rollback before the first delivery would go unnoticed.
+    let has_skipped = told_to_begin_after.is_some() && acked_seq > 0;
+    let (last_seen, wanted_read) = or_wanted_read(if has_skipped { stream.marker_at(acked_seq) } else { Ok(None) });
+    let last_seen = last_seen.unwrap_or_default();
+    let position = stream.position(acked_seq, last_seen);
+    let reason = if policy.server_position.is_some() { StartReason::Adopted } else { StartReason::New };
+    Start { progress: Progress { position, passed }, reason, wanted_read }
+}
+
+/// Continues in the stream of the recorded position.
+fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
+    let InboxPosition { acked_seq, last_seen, .. } = recorded.position;
+    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed.history, stream));
+    let rollback = match found {
+        Some(rollback) => rollback,
+        None if acked_seq > stream.last_seq => {
+            Rollback { last_kept: stream.last_seq, last_empty: stream.last_seq, last_seen, reused_at: stream.now }
+        }
+        None => return Start { progress: recorded.clone(), reason: StartReason::Continued, wanted_read },
+    };
+    let last_kept = rollback.last_kept.min(acked_seq);
+    let last_empty = rollback.last_empty.min(acked_seq);
+    let mut passed = leave(recorded, stream, policy);
+    passed.roll_back(stream.created, last_kept, rollback.reused_at);
+    // New messages may have had these sequences, and have been removed since.
+    passed.history.add_gap(last_kept + 1..=last_empty);
+    let reason = if last_empty < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
+    let position = stream.position(last_empty, rollback.last_seen);
+    Start { progress: Progress { position, passed }, reason, wanted_read }
+}
+
+/// Moves a start forward if the stream has got back an end that the consumer had passed before a rollback.
+fn skip_returned_end(mut start: Start, stream: StreamFacts<'_>) -> Start {
+    if start.wanted_read.is_some() {
+        return start;
+    }
+    let Progress { position, passed } = &mut start.progress;
+    let is_ahead = |range: &&PassedRange| range.is_rolled_back && range.last.stream_seq > position.acked_seq;
+    let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter().filter(is_ahead), stream));
+    let Some((last_seen, history)) = known else { return Start { wanted_read, ..start } };
+    passed.history = history;
+    *position = stream.position(last_seen.stream_seq, last_seen);
+    Start { reason: StartReason::Recognized, ..start }
+}
+
+struct Rollback {
+    /// The sequence of the newest message that remains of those seen.
+    last_kept: u64,
+    /// The end of the empty sequences after `last_kept`, such as a hole. The consumer has been there before, so it
+    /// continues after them and does not count them as missed.
+    last_empty: u64,
+    /// The message at `last_empty`, which shows the next rollback.
+    last_seen: MessageMarker,
+    /// When the stream stored its first message after the rollback, or else the present.
+    reused_at: Option<Millis>,
+}
+
+/// Finds out whether the stream has lost the last seen message, and if so, where the loss begins.
+fn find_rollback(
+    last_seen: MessageMarker,
+    history: &ConsumerHistory,
+    stream: StreamFacts<'_>,
+) -> Result<Option<Rollback>, Unread> {
+    if last_seen.stream_seq == 0 {
+        return Ok(None);
+    }
+    if !has_lost(last_seen, stream)? {
+        return Ok(None);
+    }
+    let is_older = |message: MessageMarker| message.stored_at <= last_seen.stored_at;
+    // If an earlier store has returned, its messages are older than those that the consumer saw at the same sequences.
+    let was_seen = |message: MessageMarker| {
+        is_older(message) && message.stream_seq < last_seen.stream_seq && history.is_in_order(message)
+    };
+    let (kept, mut next) = partition(stream, was_seen)?;
+    let first_unseen = next.map_or(stream.last_seq.saturating_add(1), |next| next.stream_seq).min(last_seen.stream_seq);
+    if next.is_some_and(is_older) {
+        next = partition(stream, is_older)?.1;
+    }
+    let last_kept = kept.map_or(stream.first_seq.saturating_sub(1), |kept| kept.stream_seq).min(stream.last_seq);
+    let last_empty = first_unseen.saturating_sub(1).max(last_kept);
+    let reused_at = next.map(passed::millis).or(stream.now);
+    let last_seen = match kept {
+        Some(kept) if kept.stream_seq == last_empty => kept,
+        // The stream has removed that message, so any message at its sequence shows the next rollback.
+        _ if last_empty > 0 => MessageMarker { stream_seq: last_empty, ..last_seen },
+        _ => MessageMarker::default(),
+    };
+    Ok(Some(Rollback { last_kept, last_empty, last_seen, reused_at }))
+}
+
+/// Returns whether the stream ends before the last seen message, or has reused a sequence up to that message.
+fn has_lost(last_seen: MessageMarker, stream: StreamFacts<'_>) -> Result<bool, Unread> {
+    let seq = last_seen.stream_seq;
+    let found = stream.first_from(seq)?.filter(|message| message.stream_seq == seq);
+    if let Some(message) = found {
+        return Ok(message != last_seen);
+    }
+    if stream.last_seq < seq {
+        return Ok(true);
+    }
+    // The stream has removed either that message or one that had reused its sequence. The messages before it show which.
+    let earlier = StreamFacts { last_seq: seq - 1, ..stream };
+    let is_seen = |message: MessageMarker| message.stream_seq < seq && message.stored_at <= last_seen.stored_at;
+    let (_, first_unseen) = partition(earlier, is_seen)?;
+    Ok(first_unseen.is_some_and(|message| message.stream_seq < seq))
+}
+
+/// Returns the last message that satisfies `is_before`, and the message after it. This is a binary search.
+fn partition(
+    stream: StreamFacts<'_>,
+    is_before: impl Fn(MessageMarker) -> bool,
+) -> Result<(Option<MessageMarker>, Option<MessageMarker>), Unread> {
+    let mut low = stream.first_seq.max(1);
+    let mut high = stream.last_seq.saturating_add(1);
+    let mut before = None;
+    let mut after = None;
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match stream.first_from(middle)? {
+            Some(next) if is_before(next) => {
+                before = Some(next);
+                low = next.stream_seq.saturating_add(1);
+            }
+            next => {
+                after = next.or(after);
+                high = middle;
+            }
+        }
+    }
+    Ok((before, after))
+}
+
+/// Continues in a stream with another creation time.
+fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
+    let mut passed = leave(recorded, stream, policy);
+    let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter(), stream));
+    let reason = if known.is_some() { StartReason::Recognized } else { StartReason::Recreated };
+    let (last_seen, history) = known.unwrap_or_default();
+    passed.history = history;
+    let position = stream.position(last_seen.stream_seq, last_seen);
+    Start { progress: Progress { position, passed }, reason, wanted_read }
+}
+
+/// Returns the furthest end of a passed range that the stream has, and the history that has led there.
+fn find_known_message<'a>(
+    ranges: impl Iterator<Item = &'a PassedRange>,
+    stream: StreamFacts<'_>,
+) -> Result<Option<(MessageMarker, ConsumerHistory)>, Unread> {
+    let mut ranges = Vec::from_iter(ranges);
+    ranges.sort_by_key(|range| range.last.stream_seq);
+    for range in ranges.into_iter().rev() {
+        let seq = range.last.stream_seq;
+        let may_have_it = (stream.first_seq..=stream.last_seq).contains(&seq);
+        if may_have_it && stream.first_from(seq)? == Some(range.last) {
+            return Ok(Some((range.last, range.history.clone())));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns what the consumer has passed, including the recorded position.
+fn leave(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Passed {
+    let InboxPosition { stream_created, acked_seq, last_seen, .. } = &recorded.position;
+    let mut passed = recorded.passed.clone();
+    // Earlier releases did not record when a consumer began.
+    let has_unrecorded_beginning = policy.is_only_new && passed == Passed::default();
+    if last_seen.stream_seq > 0 {
+        passed.add_range(stream_created, MessageMarker { stream_seq: *acked_seq, ..*last_seen });
+    } else if has_unrecorded_beginning && let Some(now) = stream.now {
+        passed.add_range(stream_created, passed::stored_by(*acked_seq, now));
+    }
+    passed
+}
