@@ -49,9 +49,6 @@ mod enqueue;
 
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
-pub mod capture;
-#[cfg(feature = "rusqlite")]
-#[doc(hidden)]
 pub mod maintenance;
 
 #[cfg(feature = "daemon")]

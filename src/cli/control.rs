@@ -18,7 +18,7 @@ use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::limits;
-use outboxd_core::capture::inline::sidecar;
+use outboxd_capture::inline::sidecar;
 use outboxd_core::copy::TableCopier;
 use outboxd_core::maintenance::upgrade;
 use outboxd_inbox::handlers::Handlers;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::cli::context::{self, Context};
 use crate::cli::tenants::Scope;
 use crate::cli::{CliError, Exit, render, status};
-use outboxd_core::capture::external::admin::read_only;
+use outboxd_capture::external::admin::read_only;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::{Maintenance, Observer};

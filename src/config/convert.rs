@@ -10,8 +10,8 @@ use crate::config::keys::{
 };
 use crate::config::value::{Apply, OnFailed};
 use crate::config::{endpoint_url, validate};
-use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::declared::{Declarations, QueryDeclaration};
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_event::backoff::Backoff;
 use outboxd_event::jetstream::subject::SubjectTemplate;
 use outboxd_event::rate_limiter::RequestRate;

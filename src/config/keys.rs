@@ -17,8 +17,8 @@ use crate::config::value::{
 };
 use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
-use outboxd_core::capture::Image;
-use outboxd_core::capture::external::admin::query_check;
+use outboxd_capture::Image;
+use outboxd_capture::external::admin::query_check;
 use outboxd_core::tenants::types::TenantName;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;

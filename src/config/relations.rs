@@ -12,7 +12,7 @@ use crate::config::problem::{Location, MAX_PROBLEMS, Problem};
 use crate::config::tables::{REPEATED_TABLES, RepeatedTable};
 use crate::config::value::{Manage, OnGap, format_duration};
 use crate::config::{endpoint_url, tenants, validate};
-use outboxd_core::capture::Image;
+use outboxd_capture::Image;
 use outboxd_event::jetstream::subject::{SubjectTemplate, overlap};
 use outboxd_relay::webhook::batch::BatchFormat;
 use outboxd_relay::webhook::route::Method;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::config::keys::{HANDLER_KEYS, Handler, Key};
 use crate::config::rate::Rate;
-use outboxd_core::capture::Image;
+use outboxd_capture::Image;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
 use outboxd_inbox::types::{OwnEventsPolicy, UnmatchedPolicy};

@@ -41,7 +41,7 @@ use crate::telemetry::recent_log;
 use crate::telemetry::request_log::{LoggedRequest, RequestFilter};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, SharedProcessStatus, SharedStatus};
 use operate::Outcome;
-use outboxd_core::capture::inline::sidecar;
+use outboxd_capture::inline::sidecar;
 use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_event::Millis;
 use outboxd_inbox::handlers::inboxes::Inboxes;

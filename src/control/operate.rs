@@ -17,7 +17,7 @@ use crate::control::protocol::{Fault, Request};
 use crate::control::status::PauseEnd;
 use crate::database::writer::JobKind;
 use crate::exit::Exit;
-use outboxd_core::capture;
+use outboxd_capture as capture;
 use outboxd_core::erase::columns;
 use outboxd_core::erase::excluded;
 use outboxd_event::Millis;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::control::webhook_test::TestEvent;
 use crate::exit::Exit;
 use crate::telemetry::request_log::RequestFilter;
-use outboxd_core::capture;
+use outboxd_capture as capture;
 use outboxd_core::erase::EraseStep;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::WaitingId;

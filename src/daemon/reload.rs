@@ -18,7 +18,7 @@ use crate::http;
 use crate::telemetry::humanize::count;
 use crate::telemetry::logging::check_level;
 use crate::telemetry::shared_status::{ConfigStatus, LastReload, SharedProcessStatus};
-use outboxd_core::capture::external::admin::query_check::{self, Refusal};
+use outboxd_capture::external::admin::query_check::{self, Refusal};
 use outboxd_core::reports::statistics::WebhookCounts;
 use outboxd_event::Millis;
 use outboxd_inbox::handlers::Handlers;

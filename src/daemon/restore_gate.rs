@@ -32,8 +32,8 @@ use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
 use crate::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::capture;
-use outboxd_core::capture::external::restore::restored;
+use outboxd_capture as capture;
+use outboxd_capture::external::restore::restored;
 use outboxd_core::maintenance::direct;
 use outboxd_core::refill::state_machine::Obstacle;
 pub(crate) use outboxd_core::tenants::compared::ComparedMarker;

@@ -10,9 +10,9 @@ use crate::control::status::{CaptureStatus, WithheldColumns};
 use crate::http::AppState;
 use crate::http::queries::read;
 use crate::http::response::JsonResult;
-use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
-use outboxd_core::capture::overview::CaptureOverview;
-use outboxd_core::capture::overviews;
+use outboxd_capture::backfill::{BackfillKind, BackfillPosition};
+use outboxd_capture::overview::CaptureOverview;
+use outboxd_capture::overviews;
 use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_store::suggest;
 

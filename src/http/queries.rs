@@ -17,7 +17,7 @@ use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log::{self, LogLine};
-use outboxd_core::capture::external::admin::waiting::WaitingRow;
+use outboxd_capture::external::admin::waiting::WaitingRow;
 use outboxd_core::reports::browse::{
     self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
     SearchCursor, StatusFilter,

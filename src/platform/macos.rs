@@ -139,7 +139,7 @@ impl OpenWatcher {
         match *self {}
     }
 
-    pub(crate) fn take_uses(&self) -> Vec<outboxd_core::capture::external::reader::FileUse> {
+    pub(crate) fn take_uses(&self) -> Vec<outboxd_capture::external::reader::FileUse> {
         match *self {}
     }
 }

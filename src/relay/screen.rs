@@ -4,7 +4,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use outboxd_core::capture::inline::screen::SecretColumns;
+use outboxd_capture::inline::screen::SecretColumns;
 use outboxd_core::erase::secrets::FlaggedEvents;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::HasEvents;

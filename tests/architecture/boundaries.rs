@@ -7,17 +7,17 @@ use crate::source::{Source, all_sources, library_sources, root, sources};
 
 /// Modules that perform no I/O and take time and randomness as arguments.
 const PURE: &[&str] = &[
-    "core/src/capture/external/store/comparison.rs",
+    "crates/capture/src/external/store/comparison.rs",
     "crates/event/src",
     "crates/inbox/src/consumer",
     "crates/inbox/src/consumer.rs",
     "crates/inbox/src/rules",
     "crates/inbox/src/types.rs",
     "crates/relay/src/leader",
-    "core/src/capture/external/reader/progress.rs",
-    "core/src/capture/external/reader/scan/missing.rs",
-    "core/src/capture/external/reader/scan/timer.rs",
-    "core/src/capture/external/reader/schedule.rs",
+    "crates/capture/src/external/reader/progress.rs",
+    "crates/capture/src/external/reader/scan/missing.rs",
+    "crates/capture/src/external/reader/scan/timer.rs",
+    "crates/capture/src/external/reader/schedule.rs",
     "crates/relay/src/publisher",
     "core/src/tenants/scheduler",
     "core/src/tenants/scheduler.rs",
@@ -256,7 +256,7 @@ fn status_of_an_event_changes_in_one_file() {
 fn keys_of_outboxd_meta_come_from_their_list() {
     // Text that is stored or printed as SQL, or is put together at compile time, has no parameters.
     const ALLOWED: &[&str] = &[
-        "core/src/capture/inline/triggers.rs",
+        "crates/capture/src/inline/triggers.rs",
         "core/src/maintenance/check.rs",
         "crates/store/src/outbox/commit_times.rs",
         "crates/store/src/schema/mod.rs",

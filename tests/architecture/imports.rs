@@ -47,14 +47,13 @@ const RELAY_LAYERS: Layers = &[
 #[rustfmt::skip]
 const CORE_LAYERS: Layers = &[
     ("enqueue", &[]),
-    ("capture", &[]),
-    ("copy", &["capture"]),
-    ("erase", &["capture", "copy"]),
+    ("copy", &[]),
+    ("erase", &["copy"]),
     ("refill", &["erase"]),
-    ("reports", &["capture", "copy"]),
-    ("maintenance", &["capture", "erase"]),
-    ("dev", &["capture", "maintenance"]),
-    ("tenants", &["capture", "maintenance", "reports"]),
+    ("reports", &["copy"]),
+    ("maintenance", &["erase"]),
+    ("dev", &["maintenance"]),
+    ("tenants", &["maintenance", "reports"]),
     ("lib", &["enqueue", "maintenance"]),
 ];
 
@@ -252,9 +251,9 @@ fn modules_import_only_their_listed_layers() {
 
 #[test]
 fn capture_imports_go_one_way() {
-    let sources = sources("core/src/capture");
-    assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture"], CAPTURE_ORDER)));
-    assert_none(sources.iter().flat_map(|source| order_violations(source, &["capture", "external"], EXTERNAL_ORDER)));
+    let sources = sources("crates/capture/src");
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &[], CAPTURE_ORDER)));
+    assert_none(sources.iter().flat_map(|source| order_violations(source, &["external"], EXTERNAL_ORDER)));
 }
 
 #[test]
@@ -267,21 +266,21 @@ fn inbox_imports_go_one_way() {
 #[test]
 fn order_check_refuses_every_other_direction() {
     let cases = [
-        ("inline/x.rs", "use crate::capture::common::spec;", 0),
-        ("combined/x.rs", "use crate::capture::{external::log, inline::record};", 0),
-        ("common/x.rs", "use super::spec; use crate::sqlite;", 0),
-        ("mod.rs", "use crate::capture::combined;", 0),
+        ("inline/x.rs", "use crate::common::spec;", 0),
+        ("combined/x.rs", "use crate::{external::log, inline::record};", 0),
+        ("common/x.rs", "use super::spec; use outboxd_store::sqlite;", 0),
+        ("lib.rs", "use crate::combined;", 0),
         ("common/x.rs", "use super::super::inline;", 1),
-        ("inline/x.rs", "use crate::capture::external::log;", 1),
-        ("external/x.rs", "fn f() { crate::capture::inline::list() }", 1),
-        ("external/x.rs", "use crate::capture::combined::kind;", 1),
-        ("common/x.rs", "use crate::capture::Captures;", 1),
-        ("common/x.rs", "use crate::capture::{self};", 1),
+        ("inline/x.rs", "use crate::external::log;", 1),
+        ("external/x.rs", "fn f() { crate::inline::list() }", 1),
+        ("external/x.rs", "use crate::combined::kind;", 1),
+        ("common/x.rs", "use crate::Captures;", 1),
+        ("common/x.rs", "use crate::{self};", 1),
         ("unlisted.rs", "", 1),
     ];
     for (path, text, expected) in cases {
-        let source = Source::new(format!("core/src/capture/{path}"), text);
-        let found = order_violations(&source, &["capture"], CAPTURE_ORDER);
+        let source = Source::new(format!("crates/capture/src/{path}"), text);
+        let found = order_violations(&source, &[], CAPTURE_ORDER);
         assert_eq!(found.len(), expected, "{path}: {text}\n{found:?}");
     }
 }

@@ -172,7 +172,7 @@ fn assert_continues(world: &World, node: &mut Node) {
     assert_eq!([&captures[0]["state"], &captures[1]["state"]], ["drift", "ok"], "{captures}");
     assert!(captures[0]["detail"].as_str().is_some_and(|detail| detail.contains("password")), "{captures}");
     let conn = application::open(&node.database()).expect("open");
-    assert_eq!(outboxd_core::capture::inline::gaps(&conn).expect("readable"), [], "no gap in the events is reported");
+    assert_eq!(outboxd_capture::inline::gaps(&conn).expect("readable"), [], "no gap in the events is reported");
     assert_eq!(schema::differences(&conn).expect("readable"), [""; 0]);
     run(node, "capture refresh");
     run(node, "db check");

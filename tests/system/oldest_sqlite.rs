@@ -7,7 +7,7 @@ use std::io::{Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use outboxd_core::capture;
+use outboxd_capture as capture;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use rusqlite::Connection;

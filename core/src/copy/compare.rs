@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::row_comparer::{DifferingColumn, RowComparer};
 use super::{SourceDatabase, TableCopy};
-use crate::capture::secrets::values::contains_secret;
+use outboxd_capture::secrets::values::contains_secret;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::journal::Journal;

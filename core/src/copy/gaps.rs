@@ -4,7 +4,7 @@ use rusqlite::Connection;
 
 use super::TableCopy;
 use super::handler::{Divergence, has_source};
-use crate::capture::count_if_some_have_no_event;
+use outboxd_capture::count_if_some_have_no_event;
 use outboxd_store::outbox::{origin, stream_gaps};
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::definition::TableDefinition;

@@ -29,8 +29,6 @@ mod source;
 
 use rusqlite::Connection;
 
-use crate::capture::Captures;
-use crate::capture::published::{PublishedTable, PublishedTables};
 pub use backlog::CopyBacklog;
 pub use compare::{DifferenceKind, RowDifference, TableComparison, ValueDifference};
 pub use ddl::TableDdl;
@@ -38,6 +36,8 @@ pub use differences::SchemaDifference;
 use handler::Divergence;
 pub use handler::TableCopier;
 pub use omissions::Omission;
+use outboxd_capture::Captures;
+use outboxd_capture::published::{PublishedTable, PublishedTables};
 use outboxd_inbox::rules::routes::HandlerRoutes;
 use outboxd_inbox::types::{HandlerAction, InboxSettings, TableTarget};
 use outboxd_store::schema::dependents;

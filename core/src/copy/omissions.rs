@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::setup::TableDifference;
 use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
-use crate::capture;
-use crate::capture::spec::contains;
 use crate::copy::handler::registry::{self, KnownColumns};
+use outboxd_capture as capture;
+use outboxd_capture::spec::contains;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;

@@ -7,9 +7,9 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 
 use super::TableCopy;
-use crate::capture::secrets::SecretRules;
-use crate::capture::secrets::rows::{RowRules, UnsentName};
-use crate::capture::spec::contains;
+use outboxd_capture::secrets::SecretRules;
+use outboxd_capture::secrets::rows::{RowRules, UnsentName};
+use outboxd_capture::spec::contains;
 use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::table_info;
 

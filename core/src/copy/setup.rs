@@ -8,10 +8,10 @@ use serde::{Serialize, Serializer};
 
 use super::differences::SchemaDifference;
 use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
-use crate::capture;
-use crate::capture::spec::contains;
 use crate::copy::handler::Divergence;
 use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
+use outboxd_capture as capture;
+use outboxd_capture::spec::contains;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::definition::TableDefinition;
 use outboxd_store::sqlite::error::{Result, Step};

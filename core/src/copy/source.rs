@@ -4,7 +4,7 @@ use std::cell::RefCell;
 
 use rusqlite::Connection;
 
-use crate::capture::external::application;
+use outboxd_capture::external::application;
 use outboxd_store::sqlite::error::Result;
 use outboxd_store::sqlite::guest::GuestReader;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::capture::exclusion::Exclusion;
+use outboxd_capture::exclusion::Exclusion;
 use outboxd_event::{Millis, Seq};
 use outboxd_relay::webhook::event_state::{self, EventState};
 use outboxd_relay::webhook::store::{self, StoredWebhook};

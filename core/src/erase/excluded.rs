@@ -6,7 +6,7 @@
 use rusqlite::Transaction;
 
 use super::columns::{has_columns, without_columns};
-use crate::capture::{HiddenColumns, hidden_columns};
+use outboxd_capture::{HiddenColumns, hidden_columns};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::{secure_delete, triggers};

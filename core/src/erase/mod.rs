@@ -33,10 +33,10 @@ use std::time::{Duration, Instant};
 use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
-use crate::capture;
-use crate::capture::external::erase::emitted_rows;
-use crate::capture::external::restore::returned;
 pub use outbound::Publications;
+use outboxd_capture as capture;
+use outboxd_capture::external::erase::emitted_rows;
+use outboxd_capture::external::restore::returned;
 use outboxd_event::{AggregateKey, Seq};
 use outboxd_store::outbox::{generation, versions};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};

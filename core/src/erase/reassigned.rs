@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::related::{References, RelatedRow, read_source};
 use super::{AggregateName, ERASE, FIND};
-use crate::capture::backfill::BackfillKind;
-use crate::capture::external::restore::returned::tombstone;
-use crate::capture::inline::backfill;
-use crate::capture::plan::{KeyColumn, column, split_id};
-use crate::capture::published::PublishedTable;
-use crate::capture::{self, Captures, cursor};
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::external::restore::returned::tombstone;
+use outboxd_capture::inline::backfill;
+use outboxd_capture::plan::{KeyColumn, column, split_id};
+use outboxd_capture::published::PublishedTable;
+use outboxd_capture::{self as capture, Captures, cursor};
 use outboxd_event::AggregateKey;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_text::quote;

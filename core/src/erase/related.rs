@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use serde_json::Value;
 
 use super::FIND;
-use crate::capture::published::PublishedTable;
-use crate::capture::{self, Captures};
+use outboxd_capture::published::PublishedTable;
+use outboxd_capture::{self as capture, Captures};
 use outboxd_event::AggregateKey;
 use outboxd_store::outbox::{rows, versions};
 use outboxd_store::sqlite::error::{Result, Step};

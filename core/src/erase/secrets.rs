@@ -10,8 +10,8 @@ use rusqlite::{Connection, Transaction};
 use serde_json::Value;
 
 use super::columns;
-use crate::capture::inline::screen::{self, Screen, SecretColumns};
-use crate::capture::secrets::rows::Omitted;
+use outboxd_capture::inline::screen::{self, Screen, SecretColumns};
+use outboxd_capture::secrets::rows::Omitted;
 use outboxd_event::{PendingEvent, Seq};
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
-use crate::capture::external::restore::restored;
+use outboxd_capture::external::restore::restored;
 use outboxd_store::outbox::reconcile;
 use outboxd_store::schema::{self, ddl};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};

@@ -2,8 +2,8 @@
 
 use rusqlite::Connection;
 
-use crate::capture;
-use crate::capture::declared::Survey;
+use outboxd_capture as capture;
+use outboxd_capture::declared::Survey;
 use outboxd_relay::webhook;
 use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step};

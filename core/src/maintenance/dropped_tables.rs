@@ -10,7 +10,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture;
+use outboxd_capture as capture;
 use outboxd_store::outbox::{audit, reconcile, status};
 use outboxd_store::schema::{self, ddl, meta, portable, repair, webhooks};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -143,8 +143,8 @@ pub fn restore_objects(tx: &Transaction<'_>, actor: &str) -> Result<Vec<String>>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::capture::CaptureOptions;
     use crate::maintenance;
+    use outboxd_capture::CaptureOptions;
     use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
     use outboxd_store::sqlite::lock_file::LeaderLock;
 

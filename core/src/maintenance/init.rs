@@ -4,9 +4,9 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::inline::sidecar;
-use crate::capture::{self, CaptureFault};
 use crate::maintenance::{dropped_tables, upgrade};
+use outboxd_capture::inline::sidecar;
+use outboxd_capture::{self as capture, CaptureFault};
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};

@@ -24,10 +24,10 @@ use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rustix::fs::OFlags;
 
-use crate::capture::external::emit;
 use crate::erase;
 use crate::maintenance::{backup, direct, upgrade};
 use later_events::LaterEvents;
+use outboxd_capture::external::emit;
 use outboxd_event::{Millis, time};
 use outboxd_store::outbox::{origin, pause};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};

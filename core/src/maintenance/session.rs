@@ -11,23 +11,23 @@ use std::time::Instant;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::external::admin::{prune, read_only, report};
-use crate::capture::external::application;
-use crate::capture::external::reader::{LogReader, Next, ReaderSettings};
-use crate::capture::external::store::Cursor;
-use crate::capture::external::write::job::Job;
-use crate::capture::inline::backfill::missed;
-use crate::capture::inline::reconcile::{self, baseline};
-use crate::capture::inline::sidecar;
-use crate::capture::{self, CaptureResult, Captures, Difference};
 use crate::maintenance;
+use outboxd_capture::external::admin::{prune, read_only, report};
+use outboxd_capture::external::application;
+use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
+use outboxd_capture::external::store::Cursor;
+use outboxd_capture::external::write::job::Job;
+use outboxd_capture::inline::backfill::missed;
+use outboxd_capture::inline::reconcile::{self, baseline};
+use outboxd_capture::inline::sidecar;
+use outboxd_capture::{self as capture, CaptureResult, Captures, Difference};
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
 use outboxd_store::sqlite::error::{Result, Step, StoreError, chain};
 
-pub use crate::capture::inline::reconcile::Observer;
 use crate::maintenance::lock;
+pub use outboxd_capture::inline::reconcile::Observer;
 use outboxd_store::suggest;
 
 /// Maintenance of one database. The caller holds one of the locks of [`lock`].

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture;
 use crate::maintenance::{backup, dropped_tables};
+use outboxd_capture as capture;
 use outboxd_event::time;
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::versions::{SCHEMA_1B53C8F, missing_columns};

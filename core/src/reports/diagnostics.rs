@@ -4,8 +4,8 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::capture;
 use crate::reports::statistics::{self, ApplicationFile, Counts, FileSizes};
+use outboxd_capture as capture;
 use outboxd_event::{Millis, Seq, time};
 use outboxd_inbox::rules::start::Progress;
 use outboxd_inbox::store::position;

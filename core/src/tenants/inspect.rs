@@ -17,8 +17,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rusqlite::Connection;
 
-use crate::capture::declared::Declarations;
-use crate::capture::inline::health::SchemaStamp;
 use crate::maintenance::retention::clock::ProcessTime;
 use crate::maintenance::retention::{RetentionClass, schedule};
 use crate::maintenance::{lock, session};
@@ -27,6 +25,8 @@ use crate::tenants::held::HeldFile;
 use crate::tenants::identity;
 use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
 pub use last_ack::ConnectedStream;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::inline::health::SchemaStamp;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_store::outbox::{generation, pause, reconcile};

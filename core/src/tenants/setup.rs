@@ -6,9 +6,9 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::inspect::{COPY_PAUSE, last_write};
-use crate::capture;
-use crate::capture::declared::{Declarations, Survey};
-use crate::capture::inline::{declared, sidecar};
+use outboxd_capture as capture;
+use outboxd_capture::declared::{Declarations, Survey};
+use outboxd_capture::inline::{declared, sidecar};
 use outboxd_event::Millis;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::claim::{FileClaim, has_frames};

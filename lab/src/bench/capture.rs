@@ -15,8 +15,8 @@ mod verification;
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::Captures;
+use outboxd_capture::external::admin::report::ExternalCaptures;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 

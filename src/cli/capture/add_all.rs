@@ -6,7 +6,7 @@ use crate::cli::context::Context;
 use crate::cli::control::PacedSession;
 use crate::cli::progress::Progress;
 use crate::control::protocol::Request;
-use outboxd_core::capture::{self, CaptureOptions, CaptureResult};
+use outboxd_capture::{self as capture, CaptureOptions, CaptureResult};
 use outboxd_core::maintenance::direct;
 
 /// Captures every table of the application with the same options.

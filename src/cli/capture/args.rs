@@ -5,8 +5,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 
 use crate::cli::args::{ChangeFlags, JsonFlag};
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::{CaptureOptions, Image};
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum CaptureCommand {

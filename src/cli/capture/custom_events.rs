@@ -2,8 +2,8 @@
 //! ends the report that new custom events may repeat versions.
 
 use crate::cli::context::{self, Context};
-use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::admin::report;
+use outboxd_capture::Captures;
+use outboxd_capture::external::admin::report;
 use outboxd_core::maintenance::direct;
 use outboxd_store::schema::emit_table;
 use outboxd_store::sqlite::error::StoreError;

@@ -1,7 +1,7 @@
 //! Checks the declared queries against the application's file, for `config check` and `dev`.
 
 use crate::config::Config;
-use outboxd_core::capture::external::admin::query_check::{self, QueryCheck};
+use outboxd_capture::external::admin::query_check::{self, QueryCheck};
 use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::StoreError;
 

@@ -8,8 +8,8 @@ use crate::cli::render::{Listing, cells, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::control::operate::Tally;
 use crate::telemetry::humanize::count;
-use outboxd_core::capture::exclusion::Exclusion;
-use outboxd_core::capture::{CaptureInfo, CaptureResult, CaptureState};
+use outboxd_capture::exclusion::Exclusion;
+use outboxd_capture::{CaptureInfo, CaptureResult, CaptureState};
 use outboxd_store::suggest;
 
 /// The most unchanged tables that get a line of their own. More than these are only counted.

@@ -1,7 +1,7 @@
 //! Sums up the verification of the tables in another file, for `status` and `doctor`.
 
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::admin::report::ExternalCaptures;
 
 /// Says since when the tables have been verified, and what that has found. Returns `None` until one has been.
 pub(in crate::cli) fn describe_verification(captures: &ExternalCaptures) -> Option<String> {
@@ -26,7 +26,7 @@ pub(in crate::cli) fn describe_verification(captures: &ExternalCaptures) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::capture::external::admin::report::TableVerification;
+    use outboxd_capture::external::admin::report::TableVerification;
 
     fn describe(tables: &[TableVerification]) -> Option<String> {
         describe_verification(&ExternalCaptures {

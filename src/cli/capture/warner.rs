@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::report::warning_line;
 use crate::cli::context::Context;
 use crate::cli::{CliError, render};
-use outboxd_core::capture::Captures;
+use outboxd_capture::Captures;
 use outboxd_core::maintenance::direct;
 use outboxd_store::suggestion::{Target, Tenants};
 

@@ -9,9 +9,9 @@ use rusqlite::Connection;
 
 use crate::cli::CliError;
 use crate::cli::render::{self, escape_control};
-use outboxd_core::capture;
-use outboxd_core::capture::external::admin::report as external;
-use outboxd_core::capture::external::application;
+use outboxd_capture as capture;
+use outboxd_capture::external::admin::report as external;
+use outboxd_capture::external::application;
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::tenants::identity;

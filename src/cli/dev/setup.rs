@@ -10,8 +10,7 @@ use crate::cli::{CliError, Exit, capture, render};
 use crate::config::Config;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::external;
+use outboxd_capture::{CaptureOptions, external};
 use outboxd_core::dev::{self, Additions, DevDirectory, StreamUse, Survey};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_store::sqlite::guest::Locking;
@@ -121,7 +120,7 @@ pub(super) fn prepare(context: &Context, survey: Survey) -> Result<Additions, Cl
     for table in survey.uncaptured {
         report::print(&capture::add(context, CaptureOptions { table, ..CaptureOptions::default() }, false)?, false)?;
     }
-    if direct::read(database, outboxd_core::capture::list)?.is_empty() && config.capture.declarations().is_empty() {
+    if direct::read(database, outboxd_capture::list)?.is_empty() && config.capture.declarations().is_empty() {
         let hint = "no table is captured, so only custom events appear; add --capture TABLE to see a table's changes";
         print(|out| out.line(hint))?;
     }

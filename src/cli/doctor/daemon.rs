@@ -13,7 +13,7 @@ use crate::control::problems;
 use crate::control::starting::STARTING;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_core::maintenance::check::Finding;
 use outboxd_store::suggest;
 

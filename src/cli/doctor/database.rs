@@ -12,7 +12,7 @@ use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
-use outboxd_core::capture;
+use outboxd_capture as capture;
 use outboxd_core::maintenance::check::{self, Finding, Level};
 use outboxd_core::maintenance::{direct, lock, session};
 use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};

@@ -36,7 +36,7 @@ use crate::config::{self, LoadOptions, LoadedConfig, Location, Problem};
 use crate::control::orphaned_wals;
 use crate::control::problems::{self, Diagnosis};
 use crate::control::status::Status;
-use outboxd_core::capture::external::admin::read_only;
+use outboxd_capture::external::admin::read_only;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::statistics::DatabaseStats;

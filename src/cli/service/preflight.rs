@@ -21,7 +21,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::platform;
-use outboxd_core::capture::external::reader;
+use outboxd_capture::external::reader;
 use outboxd_core::maintenance::configured::{ConfiguredWork, configured_work};
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_store::sqlite::connection::parent_dir;

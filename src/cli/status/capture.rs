@@ -8,9 +8,9 @@ use crate::control::problems::ProblemKind;
 use crate::control::status::{CaptureStatus, DatabaseStatus, Status, WithheldColumns};
 use crate::telemetry::humanize::{abridged, bytes, count, duration};
 use crate::telemetry::shared_status::CaptureLog;
-use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::admin::report::{ComparisonProgress, ExternalCaptures};
-use outboxd_core::capture::external::emit::report::EmitTableStatus;
+use outboxd_capture::declared::SkippedTable;
+use outboxd_capture::external::admin::report::{ComparisonProgress, ExternalCaptures};
+use outboxd_capture::external::emit::report::EmitTableStatus;
 use outboxd_store::suggest;
 
 /// The most tables that are described one by one, among those that are skipped or have withheld columns.

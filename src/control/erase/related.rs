@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
 use crate::ports::{EraserError, MessageSearch};
-use outboxd_core::capture::external::erase::documents::QuotingDocuments;
+use outboxd_capture::external::erase::documents::QuotingDocuments;
 use outboxd_core::erase::custom::CustomAggregates;
 use outboxd_core::erase::reassigned::{self, ReassignedRow};
 use outboxd_core::erase::related::{Parents, References, RelatedRow, RelatedRows};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use rusqlite::Transaction;
 
 use super::{BackfillStep, ResyncStep};
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::inline::backfill::{self, missed};
-use outboxd_core::capture::{self, CaptureOptions, CaptureResult, CaptureState};
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::inline::backfill::{self, missed};
+use outboxd_capture::{self as capture, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_core::copy::resync;
 use outboxd_core::erase::columns;
 use outboxd_event::Millis;

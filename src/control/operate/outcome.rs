@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
 use crate::exit::Exit;
-use outboxd_core::capture::backfill::BackfillProgress;
-use outboxd_core::capture::exclusion::Exclusion;
-use outboxd_core::capture::{CaptureResult, CaptureState};
+use outboxd_capture::backfill::BackfillProgress;
+use outboxd_capture::exclusion::Exclusion;
+use outboxd_capture::{CaptureResult, CaptureState};
 use outboxd_core::copy::resync::ResyncProgress;
 use outboxd_core::erase::EraseProgress;
 use outboxd_inbox::commands::browse::WaitingId;

@@ -3,10 +3,10 @@
 use super::description::Description;
 use crate::telemetry::humanize::{abridged, count, count_with, duration, shortlist};
 use crate::telemetry::shared_status::{CaptureLog, DatabaseProblems};
-use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::admin::read_only;
-use outboxd_core::capture::external::admin::report::{TableVerification, count_captures};
-use outboxd_core::capture::external::emit::report::{EmitTableStatus, RejectedRow};
+use outboxd_capture::declared::SkippedTable;
+use outboxd_capture::external::admin::read_only;
+use outboxd_capture::external::admin::report::{TableVerification, count_captures};
+use outboxd_capture::external::emit::report::{EmitTableStatus, RejectedRow};
 use outboxd_store::schema::emit_table;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;

@@ -9,7 +9,7 @@ use crate::control::status::{Status, TenantProblem, TenantsStatus, WebhookStatus
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
-use outboxd_core::capture::external::admin::report::TableVerification;
+use outboxd_capture::external::admin::report::TableVerification;
 use outboxd_core::maintenance::check::Level;
 use outboxd_core::tenants::types::Condition;
 

@@ -2,7 +2,7 @@
 
 use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
-use outboxd_core::capture::declared::SkippedTable;
+use outboxd_capture::declared::SkippedTable;
 use outboxd_core::reports::statistics::{OutboxCounts, Retries, WebhookBacklog};
 use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_core::tenants::types::Condition;

@@ -4,8 +4,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::shared_status::CaptureLog;
-use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::declared::SkippedTable;
+use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_core::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_store::suggest;
 

@@ -8,9 +8,9 @@ use rusqlite::{Connection, Transaction};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use crate::telemetry::routine;
-use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
-use outboxd_core::capture::inline::declared::{self, Differences};
-use outboxd_core::capture::inline::sidecar;
+use outboxd_capture::declared::{Declarations, SkippedTable, Survey};
+use outboxd_capture::inline::declared::{self, Differences};
+use outboxd_capture::inline::sidecar;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 

@@ -6,9 +6,9 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
-use outboxd_core::capture::DeclaredExclusions;
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::exclusion::Exclusion;
+use outboxd_capture::DeclaredExclusions;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::exclusion::Exclusion;
 use outboxd_core::erase::columns;
 use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};

@@ -24,14 +24,12 @@ use crate::limits;
 use crate::platform::{FileNotifier, OpenWatcher, thread_cpu_time};
 use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::shared_status::{CaptureLog, RelayRole};
-use outboxd_core::capture::Captures;
-use outboxd_core::capture::external::admin::read_only::Unattended;
-use outboxd_core::capture::external::admin::report;
-use outboxd_core::capture::external::application;
-use outboxd_core::capture::external::reader::{
-    self, LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind,
-};
-use outboxd_core::capture::external::write::job::Job;
+use outboxd_capture::Captures;
+use outboxd_capture::external::admin::read_only::Unattended;
+use outboxd_capture::external::admin::report;
+use outboxd_capture::external::application;
+use outboxd_capture::external::reader::{self, LogReader, Next, Original, OverdueWrite, ReaderSettings, WriteKind};
+use outboxd_capture::external::write::job::Job;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_store::sqlite::error::{StoreError, chain};

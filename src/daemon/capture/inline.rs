@@ -22,11 +22,11 @@ use crate::database::writer::JobKind;
 use crate::telemetry::humanize::format_time;
 use crate::telemetry::routine;
 use debounce::{Debounce, Due};
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::inline::backfill::missed;
-use outboxd_core::capture::inline::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
-use outboxd_core::capture::inline::sidecar;
-use outboxd_core::capture::{self, CaptureResult};
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::inline::backfill::missed;
+use outboxd_capture::inline::health::{self, CaptureHealth, CaptureProblem, SchemaStamp, TableDefinition};
+use outboxd_capture::inline::sidecar;
+use outboxd_capture::{self as capture, CaptureResult};
 use outboxd_core::maintenance::dropped_tables;
 use outboxd_core::tenants::inspect::SettledSchema;
 use outboxd_event::Millis;
@@ -361,7 +361,7 @@ fn log_update(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::capture::{CaptureFault, CaptureOptions};
+    use outboxd_capture::{CaptureFault, CaptureOptions};
 
     /// Creates the captured tables `a` and `b`.
     fn set_up(tx: &Transaction<'_>) {

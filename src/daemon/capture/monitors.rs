@@ -13,7 +13,7 @@ use crate::config::keys::Capture;
 use crate::daemon::capture::inline;
 use crate::daemon::schema_repair;
 use crate::database::DatabaseContext;
-use outboxd_core::capture::declared::Declarations;
+use outboxd_capture::declared::Declarations;
 use outboxd_core::tenants::inspect::SettledSchema;
 use outboxd_store::suggestion::Target;
 

@@ -4,9 +4,9 @@ use axum::http::Method;
 
 use super::routes::Role;
 use super::*;
-use outboxd_core::capture::backfill::{BackfillKind, BackfillPosition};
-use outboxd_core::capture::inline::backfill;
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::backfill::{BackfillKind, BackfillPosition};
+use outboxd_capture::inline::backfill;
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_event::jetstream::subject::SubjectTemplate;
 
 impl TestServer {

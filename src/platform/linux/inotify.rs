@@ -13,7 +13,7 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 
-use outboxd_core::capture::external::reader::FileUse;
+use outboxd_capture::external::reader::FileUse;
 use outboxd_store::sqlite::connection::{parent_dir, sidecar};
 use outboxd_store::sqlite::guest::lock_directory;
 

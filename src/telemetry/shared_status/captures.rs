@@ -2,8 +2,8 @@
 
 use super::DatabaseProblems;
 use crate::telemetry::humanize::{abridged, format_time, shortlist};
-use outboxd_core::capture::inline::backfill::missed::MissedChanges;
-use outboxd_core::capture::inline::health::{CaptureHealth, CaptureProblem};
+use outboxd_capture::inline::backfill::missed::MissedChanges;
+use outboxd_capture::inline::health::{CaptureHealth, CaptureProblem};
 use outboxd_event::time;
 use outboxd_store::suggest;
 
@@ -80,7 +80,7 @@ fn list_drift(drifted: &[CaptureProblem]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::capture::inline::health::CaptureFault;
+    use outboxd_capture::inline::health::CaptureFault;
 
     #[test]
     fn gap_description_abbreviates_long_table_lists() {

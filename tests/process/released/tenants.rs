@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::capture::inline::backfill::missed;
+use outboxd_capture::inline::backfill::missed;
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_lab::receiver::{Receiver, Request};

@@ -1,7 +1,7 @@
 //! Finding things in the dashboard: captures, counts, previews and subjects.
 
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::inline::backfill;
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::inline::backfill;
 use outboxd_lab::application;
 use outboxd_lab::receiver::Response;
 use serde_json::Value;

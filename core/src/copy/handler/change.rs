@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use crate::capture::Image;
-use crate::capture::spec::contains;
+use outboxd_capture::Image;
+use outboxd_capture::spec::contains;
 use outboxd_event::envelope::json;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};
 use outboxd_event::{Millis, time};

@@ -9,7 +9,7 @@ use super::plan::WritePlan;
 use super::session::Effect;
 use super::state::{CopiedTable, Shape};
 use super::target::TargetTable;
-use crate::capture::spec::contains;
+use outboxd_capture::spec::contains;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_inbox::handlers::copier::CopyNotice;
 use outboxd_store::sqlite::sql_text::quote;

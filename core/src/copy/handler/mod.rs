@@ -61,12 +61,12 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction};
 
-use crate::capture::Image;
 use arrival::Arrival;
 use cache::PlanCache;
 use change::RowChange;
 pub use copier::TableCopier;
 pub(crate) use divergence::Divergence;
+use outboxd_capture::Image;
 use outboxd_event::headers::{AFTER_GAP, ERASED, RESYNC};
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_inbox::handlers::enforcement::Enforcement;

@@ -11,7 +11,7 @@ use super::change;
 use super::session::{CopySession, Effect};
 use super::state::{OWN_CHANGES, Origin};
 use super::target::TargetTable;
-use crate::capture::external::log;
+use outboxd_capture::external::log;
 use outboxd_event::headers::VIA;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;

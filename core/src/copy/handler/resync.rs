@@ -11,7 +11,7 @@ use super::divergence::Divergence;
 use super::session::Effect;
 use super::state::{CopiedTable, Phase, Resync, Shape, WRITE};
 use super::{routing, sweep};
-use crate::capture::markers::{End, STARTED, Start};
+use outboxd_capture::markers::{End, STARTED, Start};
 use outboxd_event::Millis;
 use outboxd_event::headers::RESYNC;
 use outboxd_event::inbound::identity::{EventBody, InboundEvent};

@@ -5,8 +5,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::divergence::Divergence;
-use crate::capture::markers::End;
-use crate::capture::spec::contains;
+use outboxd_capture::markers::End;
+use outboxd_capture::spec::contains;
 use outboxd_event::{Millis, Seq};
 use outboxd_store::schema::meta::{self, Json, Key};
 use outboxd_store::schema::{self, ddl};

@@ -15,7 +15,7 @@ use super::scan::KeyScan;
 use super::session::{CopySession, Effect};
 use super::state::{CopiedTable, OWN_CHANGES, Phase, Resync, WRITE};
 use super::versions::RowKey;
-use crate::capture::markers::End;
+use outboxd_capture::markers::End;
 use outboxd_event::{Millis, text};
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_inbox::handlers::copier::CopyNotice;

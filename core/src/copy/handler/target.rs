@@ -2,7 +2,7 @@
 
 use rusqlite::Connection;
 
-use crate::capture::table::unknown_owner;
+use outboxd_capture::table::unknown_owner;
 use outboxd_inbox::handlers::HandlerError;
 use outboxd_store::schema::captures::{CAPTURE_TRIGGER_PREFIX, LOG_TRIGGER_PREFIX, captures_inbound, is_outboxd_table};
 use outboxd_store::sqlite::affinity::Affinity;

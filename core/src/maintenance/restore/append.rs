@@ -6,9 +6,9 @@
 use rusqlite::{Connection, Transaction, params_from_iter};
 
 use super::salvage::{self, SalvagedEvent};
-use crate::capture::external::emit;
-use crate::capture::external::restore::restored;
-use crate::capture::external::restore::succession::{self, BackupRelation};
+use outboxd_capture::external::emit;
+use outboxd_capture::external::restore::restored;
+use outboxd_capture::external::restore::succession::{self, BackupRelation};
 use outboxd_store::outbox::{generation, status, versions};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::sql_value::OwnedValue;

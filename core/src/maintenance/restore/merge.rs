@@ -16,8 +16,8 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, params_from_iter};
 
 use super::salvage::{self, COLUMNS, IS_OWED, SalvagedEvent, WIDTH};
-use crate::capture::external::emit;
-use crate::capture::external::restore::{restored, succession};
+use outboxd_capture::external::emit;
+use outboxd_capture::external::restore::{restored, succession};
 use outboxd_event::{AggregateKey, Seq, limits};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::{store, summary};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 
-use crate::capture;
+use outboxd_capture as capture;
 use outboxd_event::{Millis, time};
 use outboxd_store::schema::{dependents, meta};
 use outboxd_store::sqlite::error::{Result, Step};
@@ -58,7 +58,8 @@ impl CaptureCoverage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{capture, maintenance};
+    use crate::maintenance;
+    use outboxd_capture as capture;
 
     #[test]
     fn table_whose_capture_was_removed_is_in_neither_list() {

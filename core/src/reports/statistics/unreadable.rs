@@ -2,10 +2,10 @@
 
 use rusqlite::Connection;
 
-use crate::capture::declared::Survey;
-use crate::capture::exclusion::EXCLUSIONS;
-use crate::capture::external::restore::returned::{self, tombstone::TOMBSTONES};
-use crate::capture::external::store::{CapturedFile, Cursor};
+use outboxd_capture::declared::Survey;
+use outboxd_capture::exclusion::EXCLUSIONS;
+use outboxd_capture::external::restore::returned::{self, tombstone::TOMBSTONES};
+use outboxd_capture::external::store::{CapturedFile, Cursor};
 use outboxd_inbox::store::replay::{INTERRUPTED, REPLAYS};
 use outboxd_relay::webhook;
 use outboxd_store::outbox::destinations;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::admin::report::ExternalCaptures;
 use serde_json::{Value, json};
 
 use super::comparison::select_all;

@@ -12,9 +12,9 @@ use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus,
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
-use outboxd_core::capture::declared::SkippedTable;
-use outboxd_core::capture::external::admin::report::{ExternalCaptures, TableVerification};
-use outboxd_core::capture::external::emit::report::EmitTableStatus;
+use outboxd_capture::declared::SkippedTable;
+use outboxd_capture::external::admin::report::{ExternalCaptures, TableVerification};
+use outboxd_capture::external::emit::report::EmitTableStatus;
 use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{

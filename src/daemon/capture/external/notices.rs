@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use outboxd_core::capture::external::admin::read_only::{self, Unattended};
-use outboxd_core::capture::external::admin::report::ExternalCaptures;
-use outboxd_core::capture::external::{Findings, Notice};
+use outboxd_capture::external::admin::read_only::{self, Unattended};
+use outboxd_capture::external::admin::report::ExternalCaptures;
+use outboxd_capture::external::{Findings, Notice};
 use outboxd_store::suggest;
 
 /// Logs the notices of one step. Tables share a line, because repeated messages are suppressed.

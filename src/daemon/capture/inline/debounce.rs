@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::inline::health::SchemaStamp;
+use outboxd_capture::inline::health::SchemaStamp;
 use outboxd_core::tenants::inspect::SettledSchema;
 
 /// How long the schema must be unchanged before it is checked. The steps of a migration are closer together than this.

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::FileExt;
 
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::inline::declared::Differences;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::inline::declared::Differences;
 use outboxd_lab::application;
 
 use super::{NOTES, Shop, TIMEOUT, await_status, eventually};

@@ -115,7 +115,7 @@ fn application_that_has_lost_its_locks_is_read_but_not_written() {
 #[cfg(target_os = "linux")]
 #[test]
 fn driver_with_a_lock_directory_is_read_but_written_only_after_a_maintenance() {
-    use outboxd_core::capture::Captures;
+    use outboxd_capture::Captures;
     use outboxd_core::maintenance::direct;
     use outboxd_store::sqlite::guest::Locking;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::backfill::{BackfillKind, BackfillProgress};
-use outboxd_core::capture::inline::backfill::{self, missed};
-use outboxd_core::capture::{self, CaptureOptions, Image};
+use outboxd_capture::backfill::{BackfillKind, BackfillProgress};
+use outboxd_capture::inline::backfill::{self, missed};
+use outboxd_capture::{self as capture, CaptureOptions, Image};
 use outboxd_core::reports::browse;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::StoreError;

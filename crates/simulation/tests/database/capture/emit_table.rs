@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::admin::prune;
-use outboxd_core::capture::external::emit::report::{EmitBacklog, EmitTableStatus};
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::admin::prune;
+use outboxd_capture::external::emit::report::{EmitBacklog, EmitTableStatus};
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, backup};
 use outboxd_core::reports::{diagnostics, statistics};

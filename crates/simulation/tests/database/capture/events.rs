@@ -1,6 +1,6 @@
 //! The contents of captured events, for both kinds of capture and every kind of table and value.
 
-use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
+use outboxd_capture::{self as capture, CaptureOptions, DriftState, Image};
 use outboxd_event::limits;
 use outboxd_store::schema::ddl;
 use proptest::strategy::{Strategy as _, ValueTree as _};

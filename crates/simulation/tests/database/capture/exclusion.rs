@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use outboxd_core::capture::exclusion::Exclusion;
-use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
-use outboxd_core::capture::{CaptureOptions, DeclaredExclusions, Image};
+use outboxd_capture::exclusion::Exclusion;
+use outboxd_capture::external::erase::logged_rows::LoggedRows;
+use outboxd_capture::{CaptureOptions, DeclaredExclusions, Image};
 use outboxd_core::erase::columns;
 use outboxd_event::AggregateKey;
 use outboxd_relay::webhook::settings::WebhookSettings;
@@ -140,7 +140,7 @@ fn excluded_column_leaves_the_unsent_events_under_its_former_names_too() {
 fn removal_of_a_capture_with_a_secret_key_says_how_to_drop_its_pending_events() {
     let mut file = TestDb::captured("CREATE TABLE t (token TEXT PRIMARY KEY)", &of("t"));
     file.run("INSERT INTO t VALUES ('secret')");
-    let removed = file.change(|tx| outboxd_core::capture::inline::remove(tx, "test", "t", false, false)).unwrap();
+    let removed = file.change(|tx| outboxd_capture::inline::remove(tx, "test", "t", false, false)).unwrap();
     assert!(removed.detail.contains("events discard --pending --type 't.*'"), "{}", removed.detail);
 }
 
@@ -208,6 +208,6 @@ fn table_that_takes_the_name_of_a_renamed_one_is_reported() {
         file.conn.execute_batch(sql).unwrap();
         file.settle();
     }
-    let skipped = outboxd_core::capture::declared::Survey::read(file.outbox()).unwrap().unwrap().skipped;
+    let skipped = outboxd_capture::declared::Survey::read(file.outbox()).unwrap().unwrap().skipped;
     assert!(matches!(&skipped[..], [only] if only.table == "t" && only.is_problem), "{skipped:?}");
 }

@@ -1,7 +1,7 @@
 //! An external capture repairs itself: after a gap, exactly the rows that differ get events.
 
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::external::Notice;
+use outboxd_capture::{CaptureOptions, Image};
 use serde_json::json;
 
 use super::kinds::{Gap, Kind, backup};
@@ -232,7 +232,7 @@ fn table_that_is_declared_again_is_compared_with_what_it_had() {
     file.run(CHANGES);
     file.settle();
     assert_eq!(file.history(), [""; 0]);
-    assert!(outboxd_core::capture::list(file.outbox()).unwrap().is_empty());
+    assert!(outboxd_capture::list(file.outbox()).unwrap().is_empty());
     file.capture(&of("t"));
     assert_eq!(file.history(), DIFFERENCES);
 }

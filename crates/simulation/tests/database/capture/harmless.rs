@@ -4,10 +4,10 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::admin::prune;
-use outboxd_core::capture::external::reader::FileUse;
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::admin::prune;
+use outboxd_capture::external::reader::FileUse;
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_core::maintenance::{direct, uninstall};
 use outboxd_store::sqlite::connection::sidecar;
 use serde_json::json;

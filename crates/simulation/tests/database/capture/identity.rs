@@ -1,9 +1,9 @@
 //! A captured table keeps its type and its restrictions under a new name, or is held back.
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::inline::declared;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::external::Notice;
+use outboxd_capture::inline::declared;
 use serde_json::json;
 
 use super::kinds::{Kind, backup};

@@ -1,7 +1,7 @@
 //! An external capture finds a key for every ordinary table.
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::external::Notice;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::external::Notice;
 use serde_json::json;
 
 use super::kinds::Kind;

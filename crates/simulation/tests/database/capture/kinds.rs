@@ -5,12 +5,12 @@ use std::cell::{Cell, RefCell};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use outboxd_core::capture::declared::{Declarations, SkippedTable, Survey};
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::admin::report;
-use outboxd_core::capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::write::job::Job;
-use outboxd_core::capture::{CaptureOptions, Captures, DriftState};
+use outboxd_capture::declared::{Declarations, SkippedTable, Survey};
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::admin::report;
+use outboxd_capture::external::reader::{FileUse, LogReader, Next, ReaderSettings};
+use outboxd_capture::external::write::job::Job;
+use outboxd_capture::{CaptureOptions, Captures, DriftState};
 use outboxd_core::maintenance::{self, direct};
 use outboxd_event::Millis;
 use outboxd_relay::webhook::{self, settings::WebhookSettings};
@@ -272,7 +272,7 @@ impl TestDb {
     pub(crate) fn remove_capture(&mut self, table: &str) {
         self.reconfigure(|settings| settings.declarations.options.retain(|known| known.table != table));
         if self.daemon.is_none() {
-            self.change(|tx| outboxd_core::capture::inline::remove(tx, "test", table, false, false)).unwrap();
+            self.change(|tx| outboxd_capture::inline::remove(tx, "test", table, false, false)).unwrap();
         }
         self.settle();
     }
@@ -292,8 +292,7 @@ impl TestDb {
         if self.daemon.is_none() {
             self.follow();
             for capture in self.list().into_iter().filter(|capture| capture.state != DriftState::Ok) {
-                self.change(|tx| outboxd_core::capture::inline::remove(tx, "test", &capture.table, false, false))
-                    .unwrap();
+                self.change(|tx| outboxd_capture::inline::remove(tx, "test", &capture.table, false, false)).unwrap();
                 self.capture(&super::of(&capture.table));
             }
         }

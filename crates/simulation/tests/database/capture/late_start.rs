@@ -1,7 +1,7 @@
 //! Rows that are written before a declared capture begins are reported as missed.
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::declared::Declarations;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::declared::Declarations;
 use outboxd_core::reports::statistics::CaptureStats;
 
 use super::kinds::Kind;

@@ -1,6 +1,6 @@
 //! The lifecycle of a capture: versions, drift, refresh and removal.
 
-use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
+use outboxd_capture::{self as capture, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
 use outboxd_core::maintenance::{check, uninstall};
 use outboxd_core::reports::browse;
 use outboxd_store::sqlite::error::StoreError;

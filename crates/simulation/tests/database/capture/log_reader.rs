@@ -1,8 +1,8 @@
 //! The log reader: its batches, its first comparison, and what happens to outboxd's own file.
 
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::reader::ReaderSettings;
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::reader::ReaderSettings;
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_store::sqlite::error::StoreError;
 use serde_json::json;
 

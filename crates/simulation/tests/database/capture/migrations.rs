@@ -1,6 +1,6 @@
 //! Migrations of a captured table: they succeed, and the capture follows them without publishing a secret.
 
-use outboxd_core::capture::{self, CaptureOptions, CaptureState, Image};
+use outboxd_capture::{self as capture, CaptureOptions, CaptureState, Image};
 use serde_json::json;
 
 use super::{TestDb, file, names, of, python};

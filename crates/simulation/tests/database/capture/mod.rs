@@ -35,7 +35,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use outboxd_core::capture::{self, CaptureInfo, CaptureOptions, Captures};
+use outboxd_capture::{self as capture, CaptureInfo, CaptureOptions, Captures};
 use outboxd_store::sqlite::error::StoreError;
 use rusqlite::Connection;
 use serde_json::{Value, json};

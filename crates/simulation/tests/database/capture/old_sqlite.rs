@@ -2,7 +2,7 @@
 //!
 //! `tests/system/oldest_sqlite.rs` tries every depth with version 3.35.
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::{CaptureOptions, Image};
 
 use super::kinds::{KINDS, Kind};
 use super::{TestDb, of};

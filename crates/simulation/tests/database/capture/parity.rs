@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::{CaptureOptions, Image};
 use serde_json::Value;
 
 use super::kinds::{JOURNAL_MODES, KINDS};

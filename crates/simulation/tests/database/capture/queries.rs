@@ -2,10 +2,10 @@
 
 mod plans;
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::declared::QueryDeclaration;
-use outboxd_core::capture::external::admin::report;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::declared::QueryDeclaration;
+use outboxd_capture::external::admin::report;
 use serde_json::{Value, json};
 
 use super::kinds::{Gap, Kind, backup};

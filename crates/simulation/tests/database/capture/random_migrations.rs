@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::{CaptureOptions, Image};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::Connection;

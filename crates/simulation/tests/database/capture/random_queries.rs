@@ -11,8 +11,8 @@ mod orders;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::capture::declared::QueryDeclaration;
-use outboxd_core::capture::external::reader::Next;
+use outboxd_capture::declared::QueryDeclaration;
+use outboxd_capture::external::reader::Next;
 use outboxd_store::sqlite::error::StoreError;
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode};

@@ -1,11 +1,11 @@
 //! A read-only capture finds every change by comparison, and leaves the application's file as it is (L10).
 
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::admin::report;
-use outboxd_core::capture::external::erase::logged_rows::LoggedRows;
-use outboxd_core::capture::external::reader::Next;
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::admin::report;
+use outboxd_capture::external::erase::logged_rows::LoggedRows;
+use outboxd_capture::external::reader::Next;
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_event::AggregateKey;
 use rusqlite::functions::FunctionFlags;
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Errors of `capture add`, and of application statements on captured tables.
 
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_store::schema;
 
 use super::{TestDb, file, names, of};

@@ -1,9 +1,9 @@
 //! Captures survive test tools that empty or drop tables, and those that a migration creates are registered.
 
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::inline::health::{self, CaptureFault};
-use outboxd_core::capture::inline::{backfill, declared, sidecar};
-use outboxd_core::capture::{self, CaptureOptions, CaptureState, DriftState};
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::inline::health::{self, CaptureFault};
+use outboxd_capture::inline::{backfill, declared, sidecar};
+use outboxd_capture::{self as capture, CaptureOptions, CaptureState, DriftState};
 use outboxd_core::maintenance::{self, InitReport, uninstall};
 use outboxd_store::schema::portable::migration_script;
 use rusqlite::Connection;

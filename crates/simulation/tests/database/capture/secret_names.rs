@@ -1,7 +1,7 @@
 //! Names that only sound like secrets are published, unless an earlier release has withheld them.
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::declared::{Declarations, QueryDeclaration};
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::declared::{Declarations, QueryDeclaration};
 
 use super::kinds::Kind;
 use super::secrets::{ALL_KINDS, apply, declare, declared, has_secret, sent};

@@ -1,6 +1,6 @@
 //! A row that has a secret decides only about its own events.
 
-use outboxd_core::capture::{CaptureOptions, DriftState, Image};
+use outboxd_capture::{CaptureOptions, DriftState, Image};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::admin::report::TableVerification;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::admin::report::TableVerification;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};

@@ -4,9 +4,9 @@
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::write::job::Job;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
+use outboxd_capture::external::write::job::Job;
 use outboxd_core::maintenance::{self, direct};
 use rusqlite::Connection;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_core::copy::resync::{self, ResyncProgress};
 use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceDatabase, SourceIdentity};
 use outboxd_event::jetstream::inbound::InboundMessage;

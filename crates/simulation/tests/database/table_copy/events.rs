@@ -1,6 +1,6 @@
 //! The `capture` member of events, and events that lack it.
 
-use outboxd_core::capture::{self, CaptureOptions, DriftState, Image};
+use outboxd_capture::{self as capture, CaptureOptions, DriftState, Image};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use serde_json::{Value, json};
 

@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::inline::backfill;
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::inline::backfill;
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_core::copy::TableCopier;
 use outboxd_core::copy::handler::status::CopyStatus;
 use outboxd_event::Millis;

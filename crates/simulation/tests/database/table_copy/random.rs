@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use rusqlite::ErrorCode;

@@ -1,6 +1,6 @@
 //! The receiver's unique constraints, foreign keys and triggers.
 
-use outboxd_core::capture::CaptureOptions;
+use outboxd_capture::CaptureOptions;
 use outboxd_inbox::types::{Disposition, HandlerAction, TableTarget};
 
 use super::{Receiver, Site};

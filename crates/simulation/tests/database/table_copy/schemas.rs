@@ -1,6 +1,6 @@
 //! Which table and columns an event goes to, and what happens if the receiver lacks them.
 
-use outboxd_core::capture::{CaptureOptions, Image};
+use outboxd_capture::{CaptureOptions, Image};
 use outboxd_inbox::types::{Disposition, TableTarget};
 use serde_json::json;
 

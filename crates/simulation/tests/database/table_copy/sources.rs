@@ -1,6 +1,6 @@
 //! Copies with several sources, and nodes that copy each other.
 
-use outboxd_core::capture::CaptureOptions;
+use outboxd_capture::CaptureOptions;
 use outboxd_core::copy::handler::sources::{self, SourceRows};
 use outboxd_core::copy::handler::status::SourceConflict;
 use outboxd_event::jetstream::inbound::InboundMessage;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_core::tenants::held::HeldFile;
 use outboxd_core::tenants::inspect::inspect_and_hold;
 use outboxd_core::tenants::types::{FileState, WithStats};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use outboxd_core::capture::{self, CaptureOptions};
+use outboxd_capture::{self as capture, CaptureOptions};
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::types::{Inspection, Task};
 use outboxd_event::limits::TENANT_BACKLOG;

@@ -1,8 +1,8 @@
 //! What each step of a plan does to the two files and to the daemon.
 
-use outboxd_core::capture;
-use outboxd_core::capture::backfill::BackfillKind;
-use outboxd_core::capture::external::admin::report;
+use outboxd_capture as capture;
+use outboxd_capture::backfill::BackfillKind;
+use outboxd_capture::external::admin::report;
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_store::schema::emit_table;
 use rusqlite::Connection;

@@ -1,6 +1,6 @@
 //! Deliberate bugs that the simulation must detect. They act on the reader's settings and on its files.
 
-use outboxd_core::capture::external::reader::ReaderSettings;
+use outboxd_capture::external::reader::ReaderSettings;
 
 use super::oracle::Invariant;
 use super::plan::Moment;

@@ -1,6 +1,6 @@
 //! Deterministic simulation of the reader of an external capture.
 //!
-//! The real [`LogReader`](outboxd_core::capture::external::reader::LogReader) runs on two real files, with the real triggers and a
+//! The real [`LogReader`](outboxd_capture::external::reader::LogReader) runs on two real files, with the real triggers and a
 //! simulated clock. A step of the plan happens while the reader waits, or just before or after one of its transactions.
 //! That includes the time between a snapshot and its commit, and between the two halves of a repair.
 //!

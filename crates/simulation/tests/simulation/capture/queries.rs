@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::capture::declared::QueryDeclaration;
+use outboxd_capture::declared::QueryDeclaration;
 use serde_json::Value;
 
 use super::super::rng::Rng;

@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use super::custom_events::CustomEvents;
-use outboxd_core::capture::CaptureOptions;
-use outboxd_core::capture::declared::Declarations;
-use outboxd_core::capture::external::Notice;
-use outboxd_core::capture::external::reader::{LogReader, Next, ReaderSettings};
-use outboxd_core::capture::external::write::job::Job;
+use outboxd_capture::CaptureOptions;
+use outboxd_capture::declared::Declarations;
+use outboxd_capture::external::Notice;
+use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
+use outboxd_capture::external::write::job::Job;
 use outboxd_core::maintenance::{self, direct};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{Result, StoreError};
