@@ -53,9 +53,6 @@ pub mod maintenance;
 
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
-pub mod copy;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
 pub mod dev;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]

@@ -19,7 +19,7 @@ use crate::control::operate::{self, Outcome, OutcomeKind};
 use crate::control::protocol::{Fault, Request, WebhookAction};
 use crate::limits;
 use outboxd_capture::inline::sidecar;
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_core::maintenance::upgrade;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inboxes;

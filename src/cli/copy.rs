@@ -21,7 +21,7 @@ use crate::cli::maintenance::reject_during_maintenance;
 use crate::cli::tenants::{FileUse, Scope};
 use crate::cli::{CliError, Exit};
 use crate::config::LoadOptions;
-use outboxd_core::copy::CopyOptions;
+use outboxd_copy::CopyOptions;
 use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};

@@ -20,7 +20,7 @@ use crate::telemetry::shared_status::{
     LiveStatus, NatsStatus, RelayRole, WebhookState,
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
-use outboxd_core::copy::handler::status::CopyStatus;
+use outboxd_copy::handler::status::CopyStatus;
 use outboxd_core::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };

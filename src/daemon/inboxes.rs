@@ -11,7 +11,7 @@ use crate::database::{ActorSlot, DatabaseContext, LeaderStatus};
 use crate::inbox::consumer::{ConsumerArgs, ConsumerMsg};
 use crate::nats::consume::{JetStreamSource, PullSettings};
 use crate::telemetry::shared_status::ConsumerStatus;
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::handlers::sql::{self, HandlerProblem};

@@ -47,10 +47,9 @@ const RELAY_LAYERS: Layers = &[
 #[rustfmt::skip]
 const CORE_LAYERS: Layers = &[
     ("enqueue", &[]),
-    ("copy", &[]),
-    ("erase", &["copy"]),
+    ("erase", &[]),
     ("refill", &["erase"]),
-    ("reports", &["copy"]),
+    ("reports", &[]),
     ("maintenance", &["erase"]),
     ("dev", &["maintenance"]),
     ("tenants", &["maintenance", "reports"]),

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::places::Eraser;
 use super::{Aggregates, ERASE, FIND, Inventory, Undelivered, deletions};
-use crate::copy::handler;
+use outboxd_copy::handler;
 use outboxd_event::AggregateKey;
 use outboxd_event::headers::percent_decode;
 use outboxd_event::inbound::identity::{InboundEvent, identify};

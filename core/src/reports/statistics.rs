@@ -18,10 +18,10 @@ use rusqlite::{Connection, Row};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::copy::handler::status::CopyStatus;
 pub use application_file::ApplicationFile;
 pub use captures::{CaptureStats, WithheldTable};
 pub use disks::Disk;
+use outboxd_copy::handler::status::CopyStatus;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::{self as waiting, WaitingTotals};
 use outboxd_inbox::store::messages;

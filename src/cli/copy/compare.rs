@@ -13,8 +13,8 @@ use crate::cli::render::{Listing, cells, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::handler::status::CopyStatus;
-use outboxd_core::copy::{
+use outboxd_copy::handler::status::CopyStatus;
+use outboxd_copy::{
     CopyBacklog, CopyOptions, CopyPlan, DifferenceKind, Omission, RowDifference, TableComparison, TableDifference,
     ValueDifference,
 };

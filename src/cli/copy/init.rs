@@ -13,7 +13,7 @@ use crate::cli::render::{self, escape_control};
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
+use outboxd_copy::{CopyOptions, CopySetup, SetupNote, SetupResult, TableDdl, TableDifference};
 use outboxd_core::maintenance::{self, direct, upgrade};
 use outboxd_store::outbox::audit;
 use outboxd_store::sqlite::{connection, separate_wal};

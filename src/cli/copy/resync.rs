@@ -20,7 +20,7 @@ use crate::control::status::Status;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::CaptureLog;
 use outboxd_capture::Captures;
-use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
+use outboxd_copy::resync::{self, ResyncProgress, StartState};
 use outboxd_core::maintenance::direct;
 use outboxd_event::backoff::doubled;
 use outboxd_store::sqlite::lock_file;

@@ -12,7 +12,7 @@ use crate::cli::render::{self, escape_control};
 use outboxd_capture as capture;
 use outboxd_capture::external::admin::report as external;
 use outboxd_capture::external::application;
-use outboxd_core::copy::{self, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
+use outboxd_copy::{self as copy, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
 use outboxd_core::tenants::identity;
 use outboxd_core::tenants::pattern::TenantPattern;

@@ -7,7 +7,7 @@ use crate::cli::CliError;
 use crate::cli::context::{self, Context};
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::handler::sources::{self, SourceRows};
+use outboxd_copy::handler::sources::{self, SourceRows};
 use outboxd_core::maintenance::direct;
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::captures;

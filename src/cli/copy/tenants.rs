@@ -12,7 +12,7 @@ use crate::cli::render::escape_control;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::copy::{Omission, TableCopy};
+use outboxd_copy::{Omission, TableCopy};
 use outboxd_store::suggest;
 
 /// The most tenants whose differences are printed.

@@ -13,7 +13,7 @@ use crate::cli::control::bulk::{BulkChange, RowsReport};
 use crate::cli::progress::Progress;
 use crate::control::operate::RowState;
 use crate::control::protocol::Request;
-use outboxd_core::copy::resync;
+use outboxd_copy::resync;
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::browse::{self, EventFilter, EventStatus, StatusFilter};
 use outboxd_event::Seq;

@@ -2,7 +2,7 @@
 
 use super::join;
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, ResyncStatus};
+use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, ResyncStatus};
 
 /// The most tables that get a line of their own.
 const TABLES_SHOWN: usize = 8;

@@ -17,7 +17,7 @@ use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 use crate::control::status::{Status, TenantState};
 use crate::telemetry::humanize::count;
-use outboxd_core::copy::resync;
+use outboxd_copy::resync;
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::{direct, session};
 use outboxd_core::tenants::removal::{TenantFiles, Undelivered};

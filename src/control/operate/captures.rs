@@ -9,7 +9,7 @@ use super::{BackfillStep, ResyncStep};
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::{self as capture, CaptureOptions, CaptureResult, CaptureState};
-use outboxd_core::copy::resync;
+use outboxd_copy::resync;
 use outboxd_core::erase::columns;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::Result;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::outcome::RowId;
 use super::{RowOutcome, RowState};
 use crate::control::protocol;
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::dead_letters;
 use outboxd_inbox::handlers::inboxes::Inboxes;

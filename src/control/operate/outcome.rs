@@ -11,7 +11,7 @@ use crate::exit::Exit;
 use outboxd_capture::backfill::BackfillProgress;
 use outboxd_capture::exclusion::Exclusion;
 use outboxd_capture::{CaptureResult, CaptureState};
-use outboxd_core::copy::resync::ResyncProgress;
+use outboxd_copy::resync::ResyncProgress;
 use outboxd_core::erase::EraseProgress;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::waiting::RetryState;

@@ -6,7 +6,7 @@ use rusqlite::{Connection, Transaction};
 
 use super::dead_letters::{audit_discard, audit_retry};
 use super::{RowOutcome, RowState};
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
 use outboxd_event::limits::INBOX_SHORT_TRANSACTION_TIME;
 use outboxd_inbox::commands::browse::WaitingId;

@@ -2,7 +2,7 @@
 
 use super::description::Description;
 use crate::telemetry::humanize::{count, count_with, shortlist};
-use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
+use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::reports::statistics::InboxCounts;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::suggest;

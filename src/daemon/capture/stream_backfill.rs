@@ -12,7 +12,7 @@ use crate::database::{DatabaseContext, LeaderStatus};
 use crate::limits;
 use crate::ports::ConnectionState;
 use outboxd_capture as capture;
-use outboxd_core::copy::resync::{self, ResyncProgress, StartState};
+use outboxd_copy::resync::{self, ResyncProgress, StartState};
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::writes::pacer::{Pacer, TIME_BUDGET};
 use outboxd_store::suggest;

@@ -27,7 +27,7 @@ use outboxd::nats::consume::{JetStreamSource, PullSettings};
 use outboxd::ports::MessageSource;
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_core::maintenance;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::Inbox;

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use rusqlite::Connection;
 use serde::Deserialize;
 
-use crate::copy::resync;
 use outboxd_capture::declared::{SkippedTable, Survey};
 use outboxd_capture::external::admin::report::ExternalCaptures;
 use outboxd_capture::inline::backfill::missed;
 use outboxd_capture::{CaptureOptions, Captures, Evidence, Image};
+use outboxd_copy::resync;
 use outboxd_relay::webhook;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_core::maintenance;
 use outboxd_core::reports::statistics;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};

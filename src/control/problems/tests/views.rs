@@ -15,7 +15,7 @@ use crate::telemetry::shared_status::{
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::report::{ExternalCaptures, TableVerification};
 use outboxd_capture::external::emit::report::EmitTableStatus;
-use outboxd_core::copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
+use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{
     CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,

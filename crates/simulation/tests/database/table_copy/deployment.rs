@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outboxd_capture::{self as capture, CaptureOptions};
-use outboxd_core::copy::resync::{self, ResyncProgress};
-use outboxd_core::copy::{self, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceDatabase, SourceIdentity};
+use outboxd_copy::resync::{self, ResyncProgress};
+use outboxd_copy::{self as copy, CopyOptions, CopyPlan, CopySetup, SetupResult, SourceDatabase, SourceIdentity};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_inbox::types::{Disposition, TableTarget};
 use outboxd_store::sqlite::error::Result;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outboxd_capture::CaptureOptions;
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::inline::backfill::{missed, write_chunk};
-use outboxd_core::copy::SchemaDifference;
+use outboxd_copy::SchemaDifference;
 use outboxd_inbox::types::TableTarget;
 use rusqlite::Transaction;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outboxd_core::copy::handler::status::ResyncStatus;
+use outboxd_copy::handler::status::ResyncStatus;
 use outboxd_event::inbound::identity::identify;
 use outboxd_inbox::types::TableTarget;
 

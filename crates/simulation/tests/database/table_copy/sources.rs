@@ -1,8 +1,8 @@
 //! Copies with several sources, and nodes that copy each other.
 
 use outboxd_capture::CaptureOptions;
-use outboxd_core::copy::handler::sources::{self, SourceRows};
-use outboxd_core::copy::handler::status::SourceConflict;
+use outboxd_copy::handler::sources::{self, SourceRows};
+use outboxd_copy::handler::status::SourceConflict;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_inbox::types::{HandlerAction, TableTarget};
 

@@ -1,6 +1,6 @@
 //! The operator's commands at the receiver, which mirror `src/control/operate`, and the receiver's retention.
 
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingRow};

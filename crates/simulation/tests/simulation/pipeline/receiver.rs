@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::copy::TableCopier;
+use outboxd_copy::TableCopier;
 use outboxd_event::Millis;
 use outboxd_inbox::apply::{InboundBatch, session};
 use outboxd_inbox::consumer::{

@@ -1,4 +1,4 @@
-//! The copy's side of a [resync](crate::copy::resync), up to the arrival of its last row.
+//! The copy's side of a [resync](crate::resync), up to the arrival of its last row.
 //!
 //! The first marker begins a new *generation*, and every later event stamps its row with it. Once all rows have arrived,
 //! a row of an earlier generation is one that the source does not have, and the [sweep](super::sweep) removes it.

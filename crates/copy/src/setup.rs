@@ -8,8 +8,8 @@ use serde::{Serialize, Serializer};
 
 use super::differences::SchemaDifference;
 use super::{CopyOptions, CopyPlan, SourceDatabase, TableDdl, rebuild};
-use crate::copy::handler::Divergence;
-use crate::copy::handler::registry::{self, Extent, KnownColumns, Registration};
+use crate::handler::Divergence;
+use crate::handler::registry::{self, Extent, KnownColumns, Registration};
 use outboxd_capture as capture;
 use outboxd_capture::spec::contains;
 use outboxd_event::Millis;

@@ -12,7 +12,11 @@
 //! | `compare`, `row_comparer` | Compare a copy with its source |
 //! | `backlog` | Counts the events that have not reached the copy |
 //!
-//! This file decides which tables a command copies, and where to.
+//! This file decides which tables a command copies, and where to. Start with [`handler`].
+//!
+//! This crate is internal to outboxd, and may change in any release.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 
 mod backlog;
 mod compare;

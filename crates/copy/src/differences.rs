@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::copy::handler::registry::KnownColumns;
+use crate::handler::registry::KnownColumns;
 use outboxd_store::sqlite::affinity::Affinity;
 use outboxd_store::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use outboxd_store::sqlite::sql_text::{mentions, normalize};

@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction};
 use super::SetupNote;
 use super::TableCopy;
 use super::differences::{self, SchemaDifference};
-use crate::copy::handler::registry::KnownColumns;
+use crate::handler::registry::KnownColumns;
 use outboxd_store::schema;
 use outboxd_store::sqlite::definition::{ColumnDefinition, IndexDefinition, TableDefinition};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::setup::TableDifference;
 use super::{CopyOptions, CopyPlan, TableCopy, TableDdl};
-use crate::copy::handler::registry::{self, KnownColumns};
+use crate::handler::registry::{self, KnownColumns};
 use outboxd_capture as capture;
 use outboxd_capture::spec::contains;
 use outboxd_store::sqlite::definition::TableDefinition;
