@@ -63,9 +63,6 @@ pub mod refill;
 #[cfg(feature = "daemon")]
 #[doc(hidden)]
 pub mod reports;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod tenants;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]

@@ -20,10 +20,10 @@ use outboxd_capture::external::admin::read_only;
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::{self, DirectoryLock, ExclusiveLock};
 use outboxd_core::maintenance::session::{Maintenance, Observer};
-use outboxd_core::tenants::{self, removal};
 use outboxd_store::sqlite::connection::{ConnectionSettings, parent_dir};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;
+use outboxd_tenants::{self as tenants, removal};
 
 /// The minimum time to wait for the application's lock. Giving up could leave the triggers missing.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);

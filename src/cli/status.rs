@@ -172,7 +172,7 @@ fn unread_log(outbox: &Connection) -> Result<Option<CaptureLog>, StoreError> {
 /// Checks that no maintenance is running on the file, or on all tenants.
 pub(super) fn check_maintenance(context: &Context) -> Result<(), StoreError> {
     lock::check(context.database())?;
-    outboxd_core::tenants::check_maintenance(context.config().configured_path())
+    outboxd_tenants::check_maintenance(context.config().configured_path())
 }
 
 /// Returns the status of a file that has no daemon and no running maintenance.

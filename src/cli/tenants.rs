@@ -27,12 +27,12 @@ use crate::cli::progress::Progress;
 use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, maintenance};
 use outboxd_core::maintenance::lock;
-use outboxd_core::tenants::inspect::{self, InspectCache, InspectSettings};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::inspect::{self, InspectCache, InspectSettings};
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::{Inspection, TenantName, WithStats};
 pub(super) use summary::{FileError, OfTenant, Summary};
 
 /// The number of files that are worked on at once. Most of the time is spent waiting for syncs and locks.

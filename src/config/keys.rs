@@ -19,7 +19,6 @@ use crate::config::{endpoint_url, normalize, tables, validate};
 use crate::limits;
 use outboxd_capture::Image;
 use outboxd_capture::external::admin::query_check;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_event::backoff::Jitter;
 use outboxd_event::wire::body::BodyFormat;
 use outboxd_inbox::types::{OwnEventsPolicy, UnmatchedPolicy};
@@ -27,6 +26,7 @@ use outboxd_relay::webhook::batch::BatchFormat;
 use outboxd_relay::webhook::expression;
 use outboxd_relay::webhook::settings::MethodStatuses;
 use outboxd_store::sqlite::connection::Synchronous;
+use outboxd_tenants::types::TenantName;
 
 /// How a reload applies a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

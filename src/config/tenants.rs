@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::config::keys::Config;
 use crate::config::load::exists;
-use outboxd_core::tenants::pattern::{PLACEHOLDER, TenantPattern};
+use outboxd_tenants::pattern::{PLACEHOLDER, TenantPattern};
 
 /// The default of `relay.subject` if `database.path` is a pattern.
 pub(super) const DEFAULT_SUBJECT: &str = "events.{tenant}.{aggregate_type}.{aggregate_id}.{event}";

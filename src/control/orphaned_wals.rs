@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use outboxd_core::reports::statistics::ApplicationFile;
-use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_store::sqlite::orphaned_wal;
+use outboxd_tenants::pattern::TenantPattern;
 
 /// Lists the WALs beside `database`, which is a file or a pattern, and beside the application's file. This blocks.
 pub(crate) fn list(database: &Path, application: Option<&ApplicationFile>) -> Box<[String]> {

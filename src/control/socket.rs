@@ -26,8 +26,8 @@ use crate::control::protocol::{self, Fault, Greeting, MAX_LINE_BYTES, Reply, Req
 use crate::exit::Exit;
 use crate::limits::SOCKET_PATH;
 use crate::platform;
-use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_event::fnv1a;
+use outboxd_tenants::pattern::TenantPattern;
 
 /// Further connections from the same user are rejected. Other users are not affected.
 const MAX_CONNECTIONS_PER_USER: usize = 64;

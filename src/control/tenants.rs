@@ -26,9 +26,9 @@ use crate::database::writer::Writer;
 use crate::ports::Clock;
 use crate::telemetry::shared_status::{LiveStatus, SharedDatabaseStatus};
 pub(crate) use entry::SETUP_TIME;
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::sqlite::error::StoreError;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::TenantName;
 pub(crate) use table::TenantTable;
 
 /// Opens a tenant's file. Fails with [`StoreError::NotFound`] for an unknown name, and with [`StoreError::Refused`] if

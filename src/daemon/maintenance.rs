@@ -27,10 +27,10 @@ use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
 use outboxd_core::maintenance::lock::{self, SharedLock};
 use outboxd_core::maintenance::session::{Maintenance, Observer};
 use outboxd_core::maintenance::{self};
-use outboxd_core::tenants;
 use outboxd_store::sqlite::connection::ConnectionSettings;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::permissions;
+use outboxd_tenants as tenants;
 
 /// Interval between two checks for a maintenance request.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);

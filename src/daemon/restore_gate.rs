@@ -36,8 +36,6 @@ use outboxd_capture as capture;
 use outboxd_capture::external::restore::restored;
 use outboxd_core::maintenance::direct;
 use outboxd_core::refill::state_machine::Obstacle;
-pub(crate) use outboxd_core::tenants::compared::ComparedMarker;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_event::jetstream::stored_event::StoredEventPage;
 use outboxd_event::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_event::rate_limiter::SharedRateLimiter;
@@ -45,6 +43,8 @@ use outboxd_store::outbox::lease::Epoch;
 use outboxd_store::outbox::reconcile::{LostEvents, Reconciliation};
 use outboxd_store::outbox::subjects;
 use outboxd_store::sqlite::error::{StoreError, chain};
+pub(crate) use outboxd_tenants::compared::ComparedMarker;
+use outboxd_tenants::types::TenantName;
 
 /// How long to scan the stream for evidence of a restore when nothing else suggests one.
 ///

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::tenants::inspect::SettledSchema;
 use outboxd_store::schema::{self, ddl::SchemaObject, repair};
 use outboxd_store::sqlite::error::{StoreError, chain};
+use outboxd_tenants::inspect::SettledSchema;
 
 /// How often the schema version is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,9 +9,9 @@ use crate::database::retention_worker::RetentionPeriods;
 use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
 use outboxd_core::maintenance::retention::RetentionClass;
-use outboxd_core::tenants::inspect::InspectSettings;
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
+use outboxd_tenants::inspect::InspectSettings;
 
 pub(super) fn durability(config: &Config) -> Durability {
     Durability { record_results: config.database.synchronous, barrier: config.relay.barrier }

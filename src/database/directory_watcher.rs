@@ -28,8 +28,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::limits;
 use crate::platform::{DirectoryNotifier, thread_cpu_time};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::{FileNotice, TenantName};
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::{FileNotice, TenantName};
 use tracker::Tracker;
 use watches::Watches;
 

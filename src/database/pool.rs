@@ -27,7 +27,6 @@ use crate::database::wal_watcher::WalWatcher;
 use idle::EmptyWal;
 use outboxd_core::maintenance::lock::SharedLock;
 use outboxd_core::maintenance::upgrade;
-use outboxd_core::tenants::held::{ClaimedConnection, HeldFile};
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
@@ -37,6 +36,7 @@ use outboxd_store::sqlite::wal::{self, TruncateResult};
 use outboxd_store::sqlite::writes::WriteTracker;
 use outboxd_store::sqlite::writes::yielder::Yielder;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::held::{ClaimedConnection, HeldFile};
 use wal_growth::WalGrowth;
 
 /// Monitoring connections, opened on first use. With two, one is available while the other runs a search.

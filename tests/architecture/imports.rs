@@ -52,7 +52,6 @@ const CORE_LAYERS: Layers = &[
     ("reports", &[]),
     ("maintenance", &["erase"]),
     ("dev", &["maintenance"]),
-    ("tenants", &["maintenance", "reports"]),
     ("lib", &["enqueue", "maintenance"]),
 ];
 

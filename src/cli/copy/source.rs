@@ -14,8 +14,6 @@ use outboxd_capture::external::admin::report as external;
 use outboxd_capture::external::application;
 use outboxd_copy::{self as copy, CopyOptions, CopyPlan, SourceDatabase, SourceIdentity};
 use outboxd_core::maintenance::{direct, lock};
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_store::outbox::reconcile;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::FileIdentity;
@@ -24,6 +22,8 @@ use outboxd_store::sqlite::guest::{GuestReader, Locking, Snapshot};
 use outboxd_store::sqlite::lock_file;
 use outboxd_store::suggestion::Target;
 use outboxd_store::{schema, suggest};
+use outboxd_tenants::identity;
+use outboxd_tenants::pattern::TenantPattern;
 
 /// Opens a database read-only. If it does not exist, `fix` replaces the usual advice to create it with `db init`.
 pub(super) fn open(path: &Path, fix: &str) -> Result<Connection, CliError> {

@@ -21,11 +21,11 @@ use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::maintenance::direct;
 use outboxd_core::reports::diagnostics::DatabaseDiagnostics;
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::{Ownership, TenantName};
 use outboxd_store::sqlite::locks;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::identity;
+use outboxd_tenants::types::{Ownership, TenantName};
 
 /// What the checks of one file have found.
 struct FileReport {

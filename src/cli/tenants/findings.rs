@@ -11,8 +11,8 @@ use crate::cli::findings::Format;
 use crate::cli::{CliError, Exit, findings, render};
 use crate::telemetry::humanize::count;
 use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::TenantName;
 
 /// The detail and the fix of a finding, with the pattern for the tenant's path, and commands that cover all tenants.
 type Texts = [String; 2];

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::cli::render::escape_control;
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::suggestion::{Command, Suggestion, Target, Tenants, shell};
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::TenantName;
 
 /// The number of different results that are printed. JSON output has all of them.
 const MAX_GROUPS: usize = 10;

@@ -12,10 +12,10 @@ use crate::cli::context::{self, Context};
 use crate::cli::report::{Output, Report};
 use outboxd_core::maintenance::direct;
 use outboxd_core::maintenance::lock::ExclusiveLock;
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::{Ownership, TenantName};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::lock_file;
+use outboxd_tenants::identity;
+use outboxd_tenants::types::{Ownership, TenantName};
 
 /// The tenants that have each source.
 #[derive(Default)]

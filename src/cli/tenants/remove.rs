@@ -20,9 +20,9 @@ use crate::telemetry::humanize::count;
 use outboxd_copy::resync;
 use outboxd_core::maintenance::lock::ExclusiveLock;
 use outboxd_core::maintenance::{direct, session};
-use outboxd_core::tenants::removal::{TenantFiles, Undelivered};
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::removal::{TenantFiles, Undelivered};
 
 /// How long the daemon may go without delivering one of the tenant's events.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);

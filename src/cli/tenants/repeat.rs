@@ -12,9 +12,9 @@ use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, Exit};
 use crate::control::protocol::to_json;
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::suggestion::{Target, Tenants};
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::TenantName;
 
 impl TenantSet {
     /// Runs `command` on each file. Text that several files have in common is printed once. With `json`, the result is

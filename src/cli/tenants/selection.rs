@@ -8,11 +8,11 @@ use std::path::Path;
 use crate::cli::CliError;
 use crate::config::Config;
 use crate::telemetry::humanize::abridged;
-use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_store::sqlite::connection::parent_dir;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
 use outboxd_store::suggestion::spelling::did_you_mean;
+use outboxd_tenants::pattern::TenantPattern;
 
 /// Whether the tenant's file must exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

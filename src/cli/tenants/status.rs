@@ -15,9 +15,9 @@ use crate::control::status::{Status, TenantList, TenantState, TenantSummary, Ten
 use crate::control::tenants::{SETUP_TIME, TenantTable};
 use outboxd_core::maintenance::session;
 use outboxd_core::reports::statistics::DatabaseStats;
-use outboxd_core::tenants::inspect::{Findings, InspectCache, InspectSettings, SchemaWarning, inspect_file};
-use outboxd_core::tenants::types::{Condition, Inspection, TenantName, WithStats};
 use outboxd_store::suggest;
+use outboxd_tenants::inspect::{Findings, InspectCache, InspectSettings, SchemaWarning, inspect_file};
+use outboxd_tenants::types::{Condition, Inspection, TenantName, WithStats};
 
 /// How many tenants with a backlog the text of `status` shows.
 const BACKLOGS_SHOWN: usize = 5;

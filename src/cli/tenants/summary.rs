@@ -8,9 +8,9 @@ use super::groups::{self, Groups};
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::{abridged, count};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::suggest;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::TenantName;
 
 /// An object of the JSON for all tenants.
 #[derive(Debug, Serialize)]

@@ -11,7 +11,7 @@ use crate::telemetry::shared_status::{
 };
 use outboxd_capture::external::admin::report::TableVerification;
 use outboxd_core::maintenance::check::Level;
-use outboxd_core::tenants::types::Condition;
+use outboxd_tenants::types::Condition;
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.
 pub(crate) const LATE_SECONDS: f64 = 60.0;

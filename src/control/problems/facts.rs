@@ -4,9 +4,9 @@ use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
 use outboxd_capture::declared::SkippedTable;
 use outboxd_core::reports::statistics::{OutboxCounts, Retries, WebhookBacklog};
-use outboxd_core::tenants::inspect::SchemaWarning;
-use outboxd_core::tenants::types::Condition;
 use outboxd_event::Millis;
+use outboxd_tenants::inspect::SchemaWarning;
+use outboxd_tenants::types::Condition;
 
 /// The parked aggregates that a problem names.
 const NAMED_PARKED: usize = 3;

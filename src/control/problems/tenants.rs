@@ -3,8 +3,8 @@
 use super::description::Description;
 use crate::control::status::{TenantProblem, TenantsStatus};
 use crate::telemetry::humanize::{abridged, bytes, count};
-use outboxd_core::tenants::inspect::SchemaWarning;
 use outboxd_store::suggest;
+use outboxd_tenants::inspect::SchemaWarning;
 
 pub(super) fn unusable(name: &str, why: &str) -> Description {
     let fix = format!("the daemon tries again when the file changes, and `{}` shows the fix", suggest!(Doctor));

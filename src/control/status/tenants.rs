@@ -9,7 +9,7 @@ use super::PauseEnd;
 use crate::control::problems::ProblemKind;
 use crate::telemetry::shared_status::{LiveTenants, TenantCounts};
 use outboxd_core::reports::statistics::{OutboxCounts, WebhookBacklog};
-use outboxd_core::tenants::types::Condition;
+use outboxd_tenants::types::Condition;
 
 /// The summary of all tenants.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

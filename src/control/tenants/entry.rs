@@ -8,11 +8,11 @@ use crate::control::status::{PauseEnd, Status, TenantProblem, TenantSummary, Ten
 use crate::telemetry::shared_status::{DatabaseProblems, LiveDatabaseStatus, ParkedAggregate, SharedDatabaseStatus};
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::{Damage, DatabaseStats, OutboxCounts, WebhookBacklog};
-use outboxd_core::tenants::departures;
-use outboxd_core::tenants::inspect::SchemaWarning;
-use outboxd_core::tenants::types::Condition;
 use outboxd_event::{Millis, time};
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::departures;
+use outboxd_tenants::inspect::SchemaWarning;
+use outboxd_tenants::types::Condition;
 
 /// The parked aggregates of a closed file that are remembered by name.
 const REMEMBERED_PARKED: usize = 3;

@@ -19,11 +19,11 @@ use crate::telemetry::shared_status::{
     SharedDatabaseStatus, TenantCounts,
 };
 use outboxd_core::reports::statistics::{DatabaseStats, WebhookCounts};
-use outboxd_core::tenants::inspect::SchemaWarning;
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::{Condition, TenantName};
 use outboxd_event::Millis;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::inspect::SchemaWarning;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::{Condition, TenantName};
 
 /// The length of `tenants.worst` in the status.
 const WORST: usize = 20;

@@ -11,9 +11,9 @@ use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };
 use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::Condition;
 use outboxd_event::Millis;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::Condition;
 
 fn pattern() -> TenantPattern {
     TenantPattern::parse(Path::new("/srv/tenants/{tenant}.db")).unwrap().unwrap()

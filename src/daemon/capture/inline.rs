@@ -28,10 +28,10 @@ use outboxd_capture::inline::health::{self, CaptureHealth, CaptureProblem, Schem
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult};
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::tenants::inspect::SettledSchema;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::{schema, suggest};
+use outboxd_tenants::inspect::SettledSchema;
 
 /// Interval between reads of the schema version.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

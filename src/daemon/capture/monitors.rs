@@ -14,8 +14,8 @@ use crate::daemon::capture::inline;
 use crate::daemon::schema_repair;
 use crate::database::DatabaseContext;
 use outboxd_capture::declared::Declarations;
-use outboxd_core::tenants::inspect::SettledSchema;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::inspect::SettledSchema;
 
 /// How long closing a file waits for an update of its captures, which may scan a table.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(20);

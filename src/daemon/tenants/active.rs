@@ -32,12 +32,12 @@ use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
 use outboxd_core::maintenance::lock::{self, SharedLock};
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::{FileState, Inspection, Ownership, TenantName};
 use outboxd_inbox::handlers::Handlers;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::wal;
+use outboxd_tenants::identity;
+use outboxd_tenants::types::{FileState, Inspection, Ownership, TenantName};
 
 /// How long a close waits for operators' requests in progress.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

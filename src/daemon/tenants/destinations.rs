@@ -21,12 +21,12 @@ use crate::ports::{
 };
 use crate::telemetry::shared_status::SharedDatabaseStatus;
 use dispatcher::{Dispatcher, Message};
-use outboxd_core::tenants::types::{Task, TenantName};
 use outboxd_event::Millis;
 use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_relay::webhook::sharing::TurnRequest;
 use outboxd_relay::webhook::state_machine::EndpointMemory;
 use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
+use outboxd_tenants::types::{Task, TenantName};
 
 mod dispatcher;
 

@@ -8,7 +8,7 @@ use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::limits;
-use outboxd_core::tenants::held::HeldFile;
+use outboxd_tenants::held::HeldFile;
 
 static PERMITS: Semaphore = Semaphore::const_new(limits::HELD_FILES);
 

@@ -11,12 +11,12 @@ use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
 use crate::database::pool::Store;
 use outboxd_core::maintenance::lock;
-use outboxd_core::tenants::inspect::{self, ConnectedStream, Findings, InspectCache, SettledSchema};
-use outboxd_core::tenants::setup::{self, Setup};
-use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::stamp::FileStamp;
+use outboxd_tenants::inspect::{self, ConnectedStream, Findings, InspectCache, SettledSchema};
+use outboxd_tenants::setup::{self, Setup};
+use outboxd_tenants::types::{Inspection, TenantName, WithStats};
 
 /// What one inspection of a file leaves for the next. Cheap to clone.
 #[derive(Clone, Default)]

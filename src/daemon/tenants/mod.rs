@@ -43,9 +43,9 @@ use crate::signals::Signal;
 use crate::telemetry::shared_status::{DatabasePhase, RelayRole};
 use active::Shutdown;
 use destinations::SharedDestinations;
-use outboxd_core::tenants::pattern::TenantPattern;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_store::sqlite::error::StoreError;
+use outboxd_tenants::pattern::TenantPattern;
 use runner::{Runner, RunnerArgs, RunnerMsg};
 use settings::TenantSettings;
 
@@ -93,7 +93,7 @@ impl Daemon<Tenants> {
         environment: Environment,
     ) -> Result<Self, StartError> {
         let pattern = moved_root::resolve(&configured);
-        outboxd_core::tenants::check_mount(&pattern).map_err(store_failure)?;
+        outboxd_tenants::check_mount(&pattern).map_err(store_failure)?;
         let startup = Startup::new(loaded, options, environment)?;
         let Startup { config, shared_status, clock, .. } = &startup;
         let table = TenantTable::default();

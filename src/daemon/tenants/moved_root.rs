@@ -19,10 +19,10 @@ use crate::ports::Clock;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::DatabasePhase;
 use outboxd_core::maintenance::lock;
-use outboxd_core::tenants::inspect::{Findings, InspectCache, InspectSettings, inspect_file};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::{Inspection, TenantName, WithStats};
 use outboxd_store::suggest;
+use outboxd_tenants::inspect::{Findings, InspectCache, InspectSettings, inspect_file};
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::{Inspection, TenantName, WithStats};
 
 /// Returns the pattern with the symbolic links in its root resolved. The root need not exist yet.
 pub(super) fn resolve(pattern: &TenantPattern) -> TenantPattern {

@@ -1,9 +1,9 @@
 //! Logs a tenant's problem once, however often its file is retried, and logs when it is over.
 
-use outboxd_core::tenants::types::Condition;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::types::Condition;
 
 #[derive(Default)]
 pub(super) struct ProblemLog {

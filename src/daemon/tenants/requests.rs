@@ -6,8 +6,8 @@ use tokio::sync::mpsc;
 
 use super::active::HandleReply;
 use super::runner::RunnerMsg;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::sqlite::error::StoreError;
+use outboxd_tenants::types::TenantName;
 
 /// One request. Dropping it tells the runner that the request has ended.
 pub(super) struct RequestGuard {

@@ -28,15 +28,15 @@ use crate::telemetry::heartbeat::Heartbeat;
 use crate::telemetry::log_repeats;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus};
-use outboxd_core::tenants::departures::{self, Departure, Departures};
-use outboxd_core::tenants::inspect::{ConnectedStream, Findings};
-use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
-use outboxd_core::tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::stamp::FileStamp;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;
+use outboxd_tenants::departures::{self, Departure, Departures};
+use outboxd_tenants::inspect::{ConnectedStream, Findings};
+use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_tenants::types::{Condition, FileNotice, FileState, Inspection, TenantName};
 
 /// How long after a failure a file is tried again even if it has not changed. The cause may lie elsewhere, for example
 /// in the permissions of its directory. This does not apply to a damaged file.

@@ -7,8 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::Config;
 use crate::limits;
-use outboxd_core::tenants::inspect::InspectSettings;
-use outboxd_core::tenants::pattern::TenantPattern;
+use outboxd_tenants::inspect::InspectSettings;
+use outboxd_tenants::pattern::TenantPattern;
 
 /// The longest wait of one statement for a lock. The writer retries indefinitely, and can be stopped only in between.
 const MAX_BUSY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,9 +13,9 @@ use super::watches::{Entry, PollReason, Watches};
 use crate::limits;
 use crate::platform::{DirectoryEvent, DirectoryNotifier, EntryChange};
 use crate::telemetry::recent_log::push_bounded;
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::{FileNotice, TenantName};
 use outboxd_store::sqlite::stamp::FileStamp;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::{FileNotice, TenantName};
 
 /// The state of a file when it was last reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

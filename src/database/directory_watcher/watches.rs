@@ -10,8 +10,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::platform::{DirectoryNotifier, WatchId};
-use outboxd_core::tenants::types::TenantName;
 use outboxd_store::sqlite::connection::parent_dir;
+use outboxd_tenants::types::TenantName;
 
 /// Symbolic links that are followed to a file, as many as Linux follows.
 const MAX_LINKS: usize = 40;

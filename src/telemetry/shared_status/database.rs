@@ -17,13 +17,13 @@ use outboxd_capture::inline::backfill::missed::MissedChanges;
 use outboxd_capture::inline::health::CaptureHealth;
 use outboxd_core::refill::state_machine::LossKind;
 use outboxd_core::reports::statistics::Retries;
-use outboxd_core::tenants::inspect::SchemaWarning;
-use outboxd_core::tenants::types::TenantName;
 use outboxd_event::Millis;
 use outboxd_event::jetstream::types::ConnectionState;
 use outboxd_relay::publisher::batch_tuner::PublishMode;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, Tenants};
+use outboxd_tenants::inspect::SchemaWarning;
+use outboxd_tenants::types::TenantName;
 
 /// The lifecycle phase of a database in the daemon.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

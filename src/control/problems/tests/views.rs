@@ -20,12 +20,12 @@ use outboxd_core::maintenance::check::{Finding, Level};
 use outboxd_core::reports::statistics::{
     CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
 };
-use outboxd_core::tenants::inspect::SchemaWarning;
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::types::Condition;
 use outboxd_event::Millis;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::sqlite::error::UnreadableRecord;
+use outboxd_tenants::inspect::SchemaWarning;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::types::Condition;
 
 const NOW: Millis = 100_000;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use outboxd_capture::inline::health::SchemaStamp;
-use outboxd_core::tenants::inspect::SettledSchema;
+use outboxd_tenants::inspect::SettledSchema;
 
 /// How long the schema must be unchanged before it is checked. The steps of a migration are closer together than this.
 const DEBOUNCE: Duration = Duration::from_secs(3);

@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use crate::ports::{Clock, ConnectionState};
 use crate::telemetry::shared_status::SharedDatabaseStatus;
-use outboxd_core::tenants::types::Task;
 use outboxd_event::Millis;
 use outboxd_event::text::sanitize_reason;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::sharing::{SharedEndpoint, Turn, TurnRequest};
 use outboxd_relay::webhook::types::{PostResult, ResultClass};
+use outboxd_tenants::types::Task;
 
 type Mailbox = mpsc::UnboundedSender<Message>;
 

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, direct};
-use outboxd_core::tenants::pattern::TenantPattern;
-use outboxd_core::tenants::removal::{self, TenantFiles};
-use outboxd_core::tenants::types::Inspection;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::orphaned_wal;
+use outboxd_tenants::pattern::TenantPattern;
+use outboxd_tenants::removal::{self, TenantFiles};
+use outboxd_tenants::types::Inspection;
 use rusqlite::Connection;
 
 use super::{TenantFile, events};

@@ -3,11 +3,11 @@
 use std::fs;
 
 use outboxd_capture::{self as capture, CaptureOptions};
-use outboxd_core::tenants::held::HeldFile;
-use outboxd_core::tenants::inspect::inspect_and_hold;
-use outboxd_core::tenants::types::{FileState, WithStats};
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::sidecar;
+use outboxd_tenants::held::HeldFile;
+use outboxd_tenants::inspect::inspect_and_hold;
+use outboxd_tenants::types::{FileState, WithStats};
 
 use super::{TenantFile, events, ready};
 

@@ -1,10 +1,10 @@
 //! Which source a file gets under a new name.
 
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::Ownership;
 use outboxd_store::outbox::{audit, lease};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::lock_file::LeaderLock;
+use outboxd_tenants::identity;
+use outboxd_tenants::types::Ownership;
 
 use super::{TenantFile, events};
 

@@ -3,8 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use outboxd_capture::{self as capture, CaptureOptions};
-use outboxd_core::tenants::identity;
-use outboxd_core::tenants::types::{Inspection, Task};
 use outboxd_event::limits::TENANT_BACKLOG;
 use outboxd_event::time;
 use outboxd_relay::webhook::store;
@@ -13,6 +11,8 @@ use outboxd_store::schema::ddl;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::sqlite::stamp::FileStamp;
+use outboxd_tenants::identity;
+use outboxd_tenants::types::{Inspection, Task};
 use rusqlite::Connection;
 
 use super::{HOUR, TenantFile, events, ready};

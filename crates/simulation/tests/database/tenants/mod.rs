@@ -14,12 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outboxd_core::maintenance::{self, retention::RetentionClass};
-use outboxd_core::tenants::inspect::{Findings, InspectCache, InspectSettings, inspect_file};
-use outboxd_core::tenants::types::{FileState, Inspection, Task, WithStats};
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::Result;
+use outboxd_tenants::inspect::{Findings, InspectCache, InspectSettings, inspect_file};
+use outboxd_tenants::types::{FileState, Inspection, Task, WithStats};
 use rusqlite::{Connection, Transaction};
 
 use crate::support::in_transaction;

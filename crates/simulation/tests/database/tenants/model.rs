@@ -5,8 +5,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use outboxd_core::tenants::inspect::inspect_open;
-use outboxd_core::tenants::types::{Task, WithStats};
 use outboxd_event::{Millis, time};
 use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_relay::publisher::state_machine::{PublisherEffect, PublisherEnv, PublisherInput, PublisherStateMachine};
@@ -16,6 +14,8 @@ use outboxd_relay::webhook::{operations, store};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::{self, Fenced};
 use outboxd_store::outbox::rows;
+use outboxd_tenants::inspect::inspect_open;
+use outboxd_tenants::types::{Task, WithStats};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rusqlite::{Connection, Transaction};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
-use outboxd_core::tenants::types::{FileNotice, FileState, Inspection, Ownership, Task, TenantName};
 use outboxd_event::Millis;
+use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_tenants::types::{FileNotice, FileState, Inspection, Ownership, Task, TenantName};
 
 const SLOTS: usize = 8;
 const REFUSED_TENANTS: usize = 40;

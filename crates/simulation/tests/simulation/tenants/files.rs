@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use outboxd_core::tenants::scheduler::{CloseOutcome, SchedulerInput};
-use outboxd_core::tenants::types::{FileNotice, FileState, Inspection, Ownership, Task, TenantName};
 use outboxd_event::Millis;
 use outboxd_event::limits::TENANT_BACKLOG;
+use outboxd_tenants::scheduler::{CloseOutcome, SchedulerInput};
+use outboxd_tenants::types::{FileNotice, FileState, Inspection, Ownership, Task, TenantName};
 
 use super::oracle::InjectedBug;
 use super::plan::{Action, Step};

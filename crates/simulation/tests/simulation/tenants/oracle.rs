@@ -1,8 +1,8 @@
 //! The invariants of the scheduler, and deliberate bugs that must violate them.
 
-use outboxd_core::tenants::scheduler::{INSPECTIONS, SchedulerEffect};
-use outboxd_core::tenants::types::{Condition, FileState, Inspection, Ownership};
 use outboxd_event::Millis;
+use outboxd_tenants::scheduler::{INSPECTIONS, SchedulerEffect};
+use outboxd_tenants::types::{Condition, FileState, Inspection, Ownership};
 
 use super::super::runner::Violation;
 use super::files::File;

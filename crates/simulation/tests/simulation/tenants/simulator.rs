@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use outboxd_core::tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
-use outboxd_core::tenants::types::{Condition, FileNotice, FileState, Inspection, Ownership};
 use outboxd_event::Millis;
+use outboxd_tenants::scheduler::{Clocks, CloseOutcome, Scheduler, SchedulerEffect, SchedulerInput};
+use outboxd_tenants::types::{Condition, FileNotice, FileState, Inspection, Ownership};
 
 use super::super::rng::Rng;
 use super::super::runner::{Scenario, Violation};

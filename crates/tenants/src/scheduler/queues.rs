@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slots::WorkClass;
-use crate::tenants::types::TenantName;
+use crate::types::TenantName;
 use outboxd_event::Millis;
 
 /// What a tenant waits for.

@@ -9,7 +9,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::{fmt, fs, io};
 
-use crate::tenants::types::TenantName;
+use crate::types::TenantName;
 use outboxd_store::sqlite::connection::parent_dir;
 use outboxd_store::sqlite::orphaned_wal;
 

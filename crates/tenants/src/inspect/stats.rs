@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use rusqlite::Connection;
 
 use super::Inspector;
-use crate::reports::statistics::DatabaseStats;
-use crate::tenants::types::{FileState, WithStats};
+use crate::types::{FileState, WithStats};
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

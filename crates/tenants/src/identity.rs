@@ -7,7 +7,7 @@ use std::path::Path;
 
 use rusqlite::{Connection, Transaction, TransactionBehavior};
 
-use crate::tenants::types::{FileState, Ownership};
+use crate::types::{FileState, Ownership};
 use outboxd_store::outbox::audit;
 use outboxd_store::outbox::destinations;
 use outboxd_store::outbox::origin::may_have_published;

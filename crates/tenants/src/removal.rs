@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rusqlite::Connection;
 
-use crate::maintenance::session;
-use crate::tenants::pattern::TenantPattern;
+use crate::pattern::TenantPattern;
+use outboxd_core::maintenance::session;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::{removal, store};
 use outboxd_store::schema::{self, ddl, webhooks};
@@ -108,7 +108,7 @@ impl TenantFiles {
     }
 
     /// Removes the files, and the tenant's own directories if that empties them. The caller holds the file's
-    /// [`ExclusiveLock`](crate::maintenance::lock::ExclusiveLock).
+    /// [`ExclusiveLock`](outboxd_core::maintenance::lock::ExclusiveLock).
     ///
     /// # Errors
     /// Returns [`StoreError::Refused`] if another process has the file open or, without `force`, if it has undelivered

@@ -7,7 +7,7 @@
 use super::queues::Queue;
 use super::tenant::Phase;
 use super::{Scheduler, SchedulerEffect};
-use crate::tenants::types::TenantName;
+use crate::types::TenantName;
 use outboxd_event::Millis;
 
 /// The number of files that may be starting at a time, and for how long one counts as starting. Opening a file mostly

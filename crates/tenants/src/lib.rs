@@ -2,6 +2,12 @@
 //!
 //! A file is closed unless it has work. Everything that must survive a restart is stored in the file itself, so there is
 //! no catalog, and a file can be moved to another daemon.
+//!
+//! Start with [`scheduler`], which decides when a file is opened, and [`inspect`], which finds what is due in a file.
+//!
+//! This crate is internal to outboxd, and may change in any release.
+
+#![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 
 pub mod compared;
 pub mod departures;
@@ -16,7 +22,7 @@ pub mod types;
 
 use std::path::Path;
 
-use crate::maintenance::lock;
+use outboxd_core::maintenance::lock;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
 

@@ -6,7 +6,7 @@
 
 use super::tenant::{Phase, Tenant};
 use super::{Scheduler, Stage};
-use crate::tenants::types::{FileState, Inspection, Ownership, TenantName};
+use crate::types::{FileState, Inspection, Ownership, TenantName};
 
 /// Whether a file may publish under its source.
 #[derive(Debug, PartialEq, Eq)]

@@ -7,12 +7,12 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use super::{InspectCache, Inspector, SettledSchema, last_write};
-use crate::maintenance::dropped_tables;
-use crate::tenants::types::WithStats;
+use crate::types::WithStats;
 use outboxd_capture as capture;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::{self, CaptureProblem, SchemaStamp};
 use outboxd_capture::inline::{declared, sidecar};
+use outboxd_core::maintenance::dropped_tables;
 use outboxd_event::Millis;
 use outboxd_store::schema::repair;
 use outboxd_store::sqlite::error::{Result, chain};

@@ -10,9 +10,9 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::{Findings, InspectCache, InspectSettings, Inspector};
-use crate::maintenance::lock;
-use crate::tenants::held::{ClaimedConnection, HeldFile};
-use crate::tenants::types::{Inspection, WithStats};
+use crate::held::{ClaimedConnection, HeldFile};
+use crate::types::{Inspection, WithStats};
+use outboxd_core::maintenance::lock;
 use outboxd_store::sqlite::claim::{FileClaim, WalState, has_frames};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use outboxd_store::sqlite::error::Result;

@@ -9,8 +9,8 @@ use super::queues::{Place, Queue};
 use super::slots::{START_TIME, WorkClass};
 use super::sources::SourceRight;
 use super::{Clocks, CloseOutcome};
-use crate::tenants::inspect::COPY_PAUSE;
-use crate::tenants::types::{Condition, FileState, Inspection, Task, WithStats};
+use crate::inspect::COPY_PAUSE;
+use crate::types::{Condition, FileState, Inspection, Task, WithStats};
 use outboxd_event::Millis;
 use outboxd_event::backoff::doubled_millis;
 

@@ -17,16 +17,16 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rusqlite::Connection;
 
-use crate::maintenance::retention::clock::ProcessTime;
-use crate::maintenance::retention::{RetentionClass, schedule};
-use crate::maintenance::{lock, session};
-use crate::reports::statistics::DatabaseStats;
-use crate::tenants::held::HeldFile;
-use crate::tenants::identity;
-use crate::tenants::types::{FileState, Inspection, Ownership, Task, WithStats};
+use crate::held::HeldFile;
+use crate::identity;
+use crate::types::{FileState, Inspection, Ownership, Task, WithStats};
 pub use last_ack::ConnectedStream;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::SchemaStamp;
+use outboxd_core::maintenance::retention::clock::ProcessTime;
+use outboxd_core::maintenance::retention::{RetentionClass, schedule};
+use outboxd_core::maintenance::{lock, session};
+use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_store::outbox::{generation, pause, reconcile};

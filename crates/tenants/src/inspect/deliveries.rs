@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use rusqlite::Connection;
 
 use super::{DueWork, InspectSettings, Inspector, add_task, insert_count};
-use crate::tenants::types::{FileState, Task};
+use crate::types::{FileState, Task};
 use outboxd_event::{Millis, limits};
 use outboxd_relay::webhook::store::{self, StoredWebhook};
 use outboxd_relay::webhook::sweep::{self, SweepCursor};

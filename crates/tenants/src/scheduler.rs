@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::tenants::types::{Condition, FileNotice, FileState, Inspection, Task, TenantName, WithStats};
+use crate::types::{Condition, FileNotice, FileState, Inspection, Task, TenantName, WithStats};
 use outboxd_event::Millis;
 
 mod queues;
