@@ -12,7 +12,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
-use outboxd_core::erase::related::{References, RelatedRows};
+use outboxd_admin::erase::related::{References, RelatedRows};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::rate_limiter::SharedRateLimiter;
 use outboxd_event::{AggregateKey, Millis, Seq};

@@ -4,9 +4,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use outboxd_admin::maintenance::migrate::{self, MigrateOptions};
+use outboxd_admin::maintenance::uninstall;
 use outboxd_core::maintenance;
-use outboxd_core::maintenance::migrate::{self, MigrateOptions};
-use outboxd_core::maintenance::uninstall;
 use rusqlite::Connection;
 
 const PRODUCING: &str = include_str!("../docs/producing.md");

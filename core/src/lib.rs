@@ -32,37 +32,21 @@
 //! # Feature flags
 //!
 //! - `rusqlite` (default): enables `init` and `Event::enqueue`, and re-exports `rusqlite`.
-//! - `daemon`: the rest of the daemon's logic, for the `outboxd` crate. It adds nothing to the documented API.
+//! - `daemon`: the same as `rusqlite`.
 //!
 //! # Stability
 //!
-//! Semantic versioning covers only the items documented here. The hidden modules contain the daemon's logic and SQL.
-//! They are public for the `outboxd` crate and the tests, and may change in any release. `ARCHITECTURE.md` in the
-//! repository describes them.
+//! Semantic versioning covers only the items documented here. The hidden module `maintenance`, and the `outboxd-*` crates
+//! on which this one depends, may change in any release. `ARCHITECTURE.md` in the repository describes them.
 
 #![warn(missing_docs)]
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
-// The modules that `init` needs also have code that only the daemon calls.
-#![cfg_attr(not(feature = "daemon"), allow(dead_code, unreachable_pub, unused_imports))]
 
 mod enqueue;
 
 #[cfg(feature = "rusqlite")]
 #[doc(hidden)]
 pub mod maintenance;
-
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod dev;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod erase;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod refill;
-#[cfg(feature = "daemon")]
-#[doc(hidden)]
-pub mod reports;
 
 pub use enqueue::{EnqueueError, Event, Receipt, Statement, Value};
 #[cfg(feature = "rusqlite")]

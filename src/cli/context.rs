@@ -16,7 +16,7 @@ use crate::control::protocol::{Fault, Reply, Request};
 use crate::control::{socket, starting};
 use crate::daemon::SystemClock;
 use crate::ports::Clock;
-use outboxd_core::dev::DevDirectory;
+use outboxd_admin::dev::DevDirectory;
 use outboxd_event::Millis;
 use outboxd_store::schema;
 use outboxd_store::sqlite::connection;

@@ -20,9 +20,9 @@ use crate::config::LoadOptions;
 use crate::control::client::RequestOutcome;
 use crate::control::protocol::Request;
 pub(super) use args::DbCommand;
-use outboxd_core::maintenance::check::{self, Level};
-use outboxd_core::maintenance::lock::ExclusiveLock;
-use outboxd_core::maintenance::migrate::MigrateOptions;
+use outboxd_admin::maintenance::check::{self, Level};
+use outboxd_admin::maintenance::lock::ExclusiveLock;
+use outboxd_admin::maintenance::migrate::MigrateOptions;
 use outboxd_store::schema;
 use outboxd_store::suggestion::Target;
 

@@ -19,7 +19,7 @@ use crate::control::erase::{self, CHANGE_LOG, EMIT_TABLE, EraseFrontEnd, EraseOr
 use crate::control::protocol::Request;
 use crate::nats::erase::Eraser;
 use crate::telemetry::humanize::{abridged, count_with};
-use outboxd_core::erase::{AggregateName, PLACES, empty_wal};
+use outboxd_admin::erase::{AggregateName, PLACES, empty_wal};
 use outboxd_core::maintenance::direct;
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::sqlite::error::StoreError;

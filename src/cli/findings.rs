@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::cli::render::{self, escape_control};
 use crate::cli::{CliError, Exit};
-use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_admin::maintenance::check::{Finding, Level};
 
 /// This check always passes, but its advice is shown like a warning.
 pub(super) const CONNECTION_COST: &str = "connection cost";

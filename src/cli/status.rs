@@ -24,12 +24,13 @@ use crate::control::status::{DurableStatus, Status};
 use crate::control::{Health, stats};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{CaptureLog, ConsumerStatus, DaemonState, ListenerStatus};
+use outboxd_admin::maintenance::{lock, session};
+use outboxd_admin::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
 use outboxd_capture::Captures;
 use outboxd_capture::external::admin::report::describe_failure;
 use outboxd_capture::external::emit::report::EmitBacklog;
 use outboxd_capture::inline::health;
-use outboxd_core::maintenance::{direct, lock, session};
-use outboxd_core::reports::statistics::{DatabaseStats, DurableCounts, InboxCounts, OutboxCounts};
+use outboxd_core::maintenance::direct;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::separate_wal;
@@ -446,7 +447,7 @@ mod tests {
     use super::*;
     use crate::control::status::ParkedStatus;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-    use outboxd_core::reports::statistics::{DatabaseStats, OutboxCounts};
+    use outboxd_admin::reports::statistics::{DatabaseStats, OutboxCounts};
     use outboxd_relay::publisher::batch_tuner::PublishMode;
 
     #[test]

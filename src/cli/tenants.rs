@@ -26,7 +26,7 @@ use crate::cli::context::{self, Context};
 use crate::cli::progress::Progress;
 use crate::cli::report::Report;
 use crate::cli::{CliError, Exit, maintenance};
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;

@@ -18,14 +18,14 @@ use crate::control::operate::series::{FrontEnd, Series};
 use crate::control::protocol::Request;
 use crate::limits;
 use crate::ports::{FoundMessages, MessageSearch, StreamEraser};
+use outboxd_admin::dev;
+use outboxd_admin::erase::reassigned::ReassignedRow;
+use outboxd_admin::erase::{
+    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered, empty_wal_beside_capture,
+};
 use outboxd_capture as capture;
 use outboxd_capture::external::erase::emitted_rows::EmittedRows;
 use outboxd_capture::external::erase::logged_rows::LoggedRows;
-use outboxd_core::dev;
-use outboxd_core::erase::reassigned::ReassignedRow;
-use outboxd_core::erase::{
-    AggregateName, Aggregates, EraseProgress, EraseStep, Inventory, Publications, Undelivered, empty_wal_beside_capture,
-};
 use outboxd_event::Seq;
 use outboxd_store::outbox::generation;
 use outboxd_store::outbox::submit::SubjectRule;

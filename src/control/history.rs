@@ -18,7 +18,7 @@ use crate::database::current_store::CurrentStore;
 use crate::limits;
 use crate::telemetry::metrics::{LatencyCounts, Totals};
 use crate::telemetry::recent_log;
-use outboxd_core::reports::statistics::{self, WebhookCounts};
+use outboxd_admin::reports::statistics::{self, WebhookCounts};
 use outboxd_event::Millis;
 
 /// The interval between samples is at least this multiple of the time that a sample takes.

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use outboxd_core::reports::statistics::ApplicationFile;
+use outboxd_admin::reports::statistics::ApplicationFile;
 use outboxd_store::sqlite::orphaned_wal;
 use outboxd_tenants::pattern::TenantPattern;
 

@@ -36,7 +36,7 @@ pub(crate) use diagnosis::{Diagnosis, merge};
 pub(super) use facts::{Facts, ParkedFacts, TenantFacts, WebhookFacts};
 pub(crate) use inbox::{unread_history, unread_history_advice};
 pub(crate) use outbox::backlog;
-use outboxd_core::reports::statistics::DatabaseStats;
+use outboxd_admin::reports::statistics::DatabaseStats;
 
 /// The severity of a problem, with the same names as in `doctor`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::control::{ReadCheck, StatsReader};
 use crate::database::current_store::CurrentStore;
 use crate::ports::Clock;
+use outboxd_admin::reports::statistics::{self, DatabaseStats};
 use outboxd_core::maintenance::direct;
-use outboxd_core::reports::statistics::{self, DatabaseStats};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::Result;
 

@@ -20,10 +20,10 @@ use crate::telemetry::shared_status::{
     LiveStatus, NatsStatus, RelayRole, WebhookState,
 };
 pub(crate) use capture::{CaptureStatus, WithheldColumns};
-use outboxd_copy::handler::status::CopyStatus;
-use outboxd_core::reports::statistics::{
+use outboxd_admin::reports::statistics::{
     ApplicationFile, Damage, DatabaseStats, Disk, DurableCounts, FileSizes, InboxCounts, OutboxCounts, Retries,
 };
+use outboxd_copy::handler::status::CopyStatus;
 use outboxd_event::{Millis, time};
 use outboxd_inbox::commands::browse::WaitingTotals;
 use outboxd_relay::publisher::batch_tuner::PublishMode;
@@ -440,7 +440,7 @@ pub(crate) fn skipped_hint(counts: &InboxCounts, waiting: u64) -> Option<String>
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, LastReload, ParkedAggregate};
-    use outboxd_core::reports::statistics::Counts;
+    use outboxd_admin::reports::statistics::Counts;
     use serde_json::Value;
 
     /// The fields that external programs rely on.

@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::telemetry::attempts::{FailedAttempt, NextStep};
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::{DaemonState, LiveStatus, RelayRole};
-use outboxd_core::reports::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
+use outboxd_admin::reports::browse::{BlockingEvent, EventOverview, EventStatus, EventSummary};
 use outboxd_event::{Millis, time};
 
 const COMMITTED: &str = "by the application, in its own transaction";
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, ParkedAggregate};
 
-    use outboxd_core::reports::browse::EventStatus::{Failed, Pending, Published};
+    use outboxd_admin::reports::browse::EventStatus::{Failed, Pending, Published};
     use outboxd_store::outbox::audit::AuditEntry;
 
     const NOW: Millis = 1_800_000_000_000;

@@ -65,7 +65,7 @@ use crate::telemetry::{log_repeats, trace};
 use broker::BrokerLink;
 pub(crate) use capture::external::check_flags as check_capture_flags;
 use database::Database;
-use outboxd_core::maintenance::lock::{self, SharedLock};
+use outboxd_admin::maintenance::lock::{self, SharedLock};
 use outboxd_event::Millis;
 use outboxd_inbox::handlers::Handlers;
 use outboxd_store::sqlite::error::{StoreError, chain};

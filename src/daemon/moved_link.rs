@@ -23,7 +23,7 @@ use crate::database::pool::Store;
 use crate::exit::Exit;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::DatabasePhase;
-use outboxd_core::reports::statistics::{self, Counts};
+use outboxd_admin::reports::statistics::{self, Counts};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::connection::{FileIdentity, sidecar};
 use outboxd_store::sqlite::error::{StoreError, chain};

@@ -32,10 +32,10 @@ use crate::ports::{
     Broker, CompletionSink, ConnectionState, LookupError, LookupRequest, LookupResponse, PublishSender, SharedTuning,
 };
 use crate::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_admin::refill::state_machine::Obstacle;
 use outboxd_capture as capture;
 use outboxd_capture::external::restore::restored;
 use outboxd_core::maintenance::direct;
-use outboxd_core::refill::state_machine::Obstacle;
 use outboxd_event::jetstream::stored_event::StoredEventPage;
 use outboxd_event::jetstream::subject::{SubjectTemplate, encode_token};
 use outboxd_event::rate_limiter::SharedRateLimiter;

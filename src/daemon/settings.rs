@@ -8,7 +8,7 @@ use crate::config::{Checkpoint, Config, Http, OnFailed, Ordering};
 use crate::database::retention_worker::RetentionPeriods;
 use crate::database::writer::Durability;
 use crate::nats::PublishSettings;
-use outboxd_core::maintenance::retention::RetentionClass;
+use outboxd_admin::maintenance::retention::RetentionClass;
 use outboxd_event::rate_limiter::MaxRate;
 use outboxd_relay::publisher::settings::{Partitioning, RelaySettings};
 use outboxd_tenants::inspect::InspectSettings;

@@ -34,7 +34,7 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::sd_notify::Notifier;
 use crate::telemetry::shared_status::SharedStatus;
 use crate::{http, limits};
-use outboxd_core::maintenance::lock::SharedLock;
+use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::suggestion::spelling::advise_similar_file;
 

@@ -15,8 +15,8 @@ use crate::nats::inspector::StreamReadError;
 use crate::nats::read::lost_acks::AckChecker;
 use crate::ports::{Broker, ConnectionState, StreamCapabilities};
 use crate::telemetry::shared_status::{SharedDatabaseStatus, loss_remedy};
-use outboxd_core::refill::jobs::WriteJob;
-use outboxd_core::refill::state_machine::{
+use outboxd_admin::refill::jobs::WriteJob;
+use outboxd_admin::refill::state_machine::{
     CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind, Obstacle,
 };
 use outboxd_event::time;

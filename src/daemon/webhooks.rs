@@ -20,7 +20,7 @@ use crate::http_client::{ClientOptions, HttpClient};
 use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedStatus;
 use logged::LoggedEndpoint;
-use outboxd_core::reports::statistics::WebhookBacklog;
+use outboxd_admin::reports::statistics::WebhookBacklog;
 use outboxd_relay::webhook::store::is_summarizing;
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;

@@ -21,7 +21,7 @@ use crate::database::writer::JobKind;
 use crate::database::{ActorResult, DatabaseContext};
 use crate::limits;
 use crate::telemetry::log_repeats;
-use outboxd_core::reports::statistics;
+use outboxd_admin::reports::statistics;
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::sqlite::wal::TruncateResult;
 use outboxd_store::sqlite::wal::idle::{Commits, IdleDetector};

@@ -9,8 +9,8 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use crate::telemetry::humanize::file_sizes;
+use outboxd_admin::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
 use outboxd_capture as capture;
-use outboxd_core::reports::statistics::{self, ApplicationFile, Disk, FileSizes};
 use outboxd_event::Millis;
 use outboxd_store::sqlite::disk_forecast::{DiskForecast, DiskUsage};
 use outboxd_store::sqlite::error::StoreError;

@@ -25,7 +25,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, SetOnce};
 use crate::database::pinned_snapshot::PinnedSnapshot;
 use crate::database::wal_watcher::WalWatcher;
 use idle::EmptyWal;
-use outboxd_core::maintenance::lock::SharedLock;
+use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_core::maintenance::upgrade;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};

@@ -10,10 +10,10 @@ use crate::control::status::{CaptureStatus, WithheldColumns};
 use crate::http::AppState;
 use crate::http::queries::read;
 use crate::http::response::JsonResult;
+use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_capture::backfill::{BackfillKind, BackfillPosition};
 use outboxd_capture::overview::CaptureOverview;
 use outboxd_capture::overviews;
-use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_store::suggest;
 
 /// The time limit for counting the rows of tables with an unfinished backfill.

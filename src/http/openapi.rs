@@ -18,7 +18,7 @@ use crate::http::response::Json;
 use crate::http::{assets, captures, events, health, ndjson, operate, problem, queries};
 use crate::telemetry::recent_log::LogLine;
 use crate::telemetry::request_log::LoggedRequest;
-use outboxd_core::reports::browse::{EventCounts, EventPayload};
+use outboxd_admin::reports::browse::{EventCounts, EventPayload};
 use outboxd_inbox::commands::browse::{WaitingGroups, WaitingRow};
 use outboxd_inbox::store::messages::MessageSummary;
 use outboxd_store::outbox::audit::AuditEntry;

@@ -17,11 +17,11 @@ use crate::http::response::{Json, JsonResult};
 use crate::http::routes::Caller;
 use crate::limits;
 use crate::telemetry::recent_log::{self, LogLine};
-use outboxd_capture::external::admin::waiting::WaitingRow;
-use outboxd_core::reports::browse::{
+use outboxd_admin::reports::browse::{
     self, EventCounts, EventFilter, EventOverview, EventPayload, EventRef, EventStatus, ListedEvent, PayloadPreview,
     SearchCursor, StatusFilter,
 };
+use outboxd_capture::external::admin::waiting::WaitingRow;
 use outboxd_event::jetstream::subject::SubjectFields;
 use outboxd_event::{Millis, Seq, time};
 use outboxd_inbox::store::messages::{self, MessageSummary};

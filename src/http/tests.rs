@@ -25,8 +25,8 @@ use crate::database::writer::{Durability, Writer, WriterActor, WriterArgs};
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{DatabasePhase, SharedDatabaseStatus, SharedProcessStatus};
+use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_core::maintenance;
-use outboxd_core::reports::statistics::DatabaseStats;
 use outboxd_store::sqlite::connection::Synchronous;
 use outboxd_store::sqlite::error::StoreError;
 

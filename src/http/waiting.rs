@@ -8,7 +8,7 @@ use crate::http::AppState;
 use crate::http::problem::bad_request;
 use crate::http::queries::{path_param, query_params, read, row_limit};
 use crate::http::response::JsonResult;
-use outboxd_core::reports::browse::EventPayload;
+use outboxd_admin::reports::browse::EventPayload;
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingGroups, WaitingId, WaitingRow};
 use outboxd_inbox::handlers::inboxes::Inboxes;

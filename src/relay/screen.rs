@@ -4,8 +4,8 @@ use rusqlite::{Connection, Transaction};
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use outboxd_admin::erase::secrets::FlaggedEvents;
 use outboxd_capture::inline::screen::SecretColumns;
-use outboxd_core::erase::secrets::FlaggedEvents;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::HasEvents;
 use outboxd_store::sqlite::error::Result;

@@ -23,8 +23,8 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::telemetry::shared_status::SharedStatus;
-use outboxd_core::maintenance::retention;
-use outboxd_core::reports::statistics::DatabaseStats;
+use outboxd_admin::maintenance::retention;
+use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::DeadLetterCause;
 use outboxd_event::jetstream::types::{DuplicateStatus, ErrorClass, PublishResult};

@@ -257,7 +257,7 @@ fn keys_of_outboxd_meta_come_from_their_list() {
     // Text that is stored or printed as SQL, or is put together at compile time, has no parameters.
     const ALLOWED: &[&str] = &[
         "crates/capture/src/inline/triggers.rs",
-        "core/src/maintenance/check.rs",
+        "crates/admin/src/maintenance/check.rs",
         "crates/store/src/outbox/commit_times.rs",
         "crates/store/src/schema/mod.rs",
         "crates/store/src/schema/portable/migration.rs",

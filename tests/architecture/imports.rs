@@ -45,13 +45,19 @@ const RELAY_LAYERS: Layers = &[
 ];
 
 #[rustfmt::skip]
-const CORE_LAYERS: Layers = &[
-    ("enqueue", &[]),
+const ADMIN_LAYERS: Layers = &[
     ("erase", &[]),
     ("refill", &["erase"]),
     ("reports", &[]),
     ("maintenance", &["erase"]),
     ("dev", &["maintenance"]),
+    ("lib", &[]),
+];
+
+#[rustfmt::skip]
+const CORE_LAYERS: Layers = &[
+    ("enqueue", &[]),
+    ("maintenance", &[]),
     ("lib", &["enqueue", "maintenance"]),
 ];
 
@@ -85,6 +91,7 @@ const LAYERED_CRATES: &[(&str, Layers)] = &[
     ("crates/event/src", EVENT_LAYERS),
     ("crates/store/src", STORE_LAYERS),
     ("crates/relay/src", RELAY_LAYERS),
+    ("crates/admin/src", ADMIN_LAYERS),
     ("core/src", CORE_LAYERS),
     ("src", DAEMON_LAYERS),
 ];

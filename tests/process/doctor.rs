@@ -638,7 +638,7 @@ fn every_check_has_a_failing_case() {
     let modules = list(&source.join("cli/doctor")).into_iter();
     let doctor = modules.flat_map(|path| if path.is_dir() { list(&path) } else { vec![path] });
     let mut checks = std::collections::BTreeSet::new();
-    for file in doctor.chain([source.join("../core/src/maintenance/check.rs")]) {
+    for file in doctor.chain([source.join("../crates/admin/src/maintenance/check.rs")]) {
         let code = strip_whitespace(
             std::fs::read_to_string(&file).expect("read file").split("#[cfg(test)]").next().expect("non-test code"),
         );

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use crate::types::{FileState, Inspection, Ownership, Task, TenantName};
-use outboxd_core::reports::statistics::DatabaseStats;
+use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_event::{Millis, Seq};
 
 /// How far apart the two names of a renamed file may be inspected.

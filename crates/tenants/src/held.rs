@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use outboxd_core::maintenance::lock::SharedLock;
+use outboxd_admin::maintenance::lock::SharedLock;
 use outboxd_store::sqlite::claim::{FileClaim, WalState, has_frames};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity};
 use outboxd_store::sqlite::error::Result;

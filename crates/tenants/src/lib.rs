@@ -22,7 +22,7 @@ pub mod types;
 
 use std::path::Path;
 
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 use outboxd_store::sqlite::error::{Result, StoreError};
 use outboxd_store::sqlite::permissions::{explain_read_only_mount, is_mounted_read_only};
 

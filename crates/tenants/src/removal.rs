@@ -7,7 +7,7 @@ use std::time::Duration;
 use rusqlite::Connection;
 
 use crate::pattern::TenantPattern;
-use outboxd_core::maintenance::session;
+use outboxd_admin::maintenance::session;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::{removal, store};
 use outboxd_store::schema::{self, ddl, webhooks};
@@ -108,7 +108,7 @@ impl TenantFiles {
     }
 
     /// Removes the files, and the tenant's own directories if that empties them. The caller holds the file's
-    /// [`ExclusiveLock`](outboxd_core::maintenance::lock::ExclusiveLock).
+    /// [`ExclusiveLock`](outboxd_admin::maintenance::lock::ExclusiveLock).
     ///
     /// # Errors
     /// Returns [`StoreError::Refused`] if another process has the file open or, without `force`, if it has undelivered

@@ -16,9 +16,9 @@ use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::daemon::restore_gate;
 use crate::telemetry::humanize::count;
+use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::backup::{self, BackupReport};
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_store::sqlite::separate_wal;
 use outboxd_store::suggest;
 

@@ -11,8 +11,8 @@ use crate::cli::progress::Progress;
 use crate::cli::report::{Output, Report};
 use crate::cli::{CliError, render};
 use crate::telemetry::humanize::{count, count_with};
-use outboxd_core::maintenance::classic::ConversionPlan;
-use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_admin::maintenance::classic::ConversionPlan;
+use outboxd_admin::maintenance::migrate::{self, MigrateOptions, MigrationReport};
 use outboxd_store::schema::{self, SchemaLayout, ddl};
 use outboxd_store::sqlite::connection;
 

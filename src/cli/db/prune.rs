@@ -7,9 +7,10 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cells};
 use crate::cli::report::{Output, Report};
 use crate::daemon;
+use outboxd_admin::maintenance::retention;
 use outboxd_capture::external;
 use outboxd_capture::external::admin::prune;
-use outboxd_core::maintenance::{direct, retention};
+use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
 use outboxd_store::schema::emit_table;
 

@@ -8,7 +8,7 @@ use crate::cli::CliError;
 use crate::cli::context::Context;
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
-use outboxd_core::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
+use outboxd_admin::maintenance::uninstall::{self, UnappliedEvents, UninstallPlan};
 use outboxd_event::text::count_with;
 use outboxd_store::schema::ddl;
 use outboxd_store::suggest;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use outboxd_core::dev::Additions;
+use outboxd_admin::dev::Additions;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::shell;
 

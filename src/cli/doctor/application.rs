@@ -5,7 +5,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use crate::config::{Config, Handler};
-use outboxd_core::maintenance::check::Finding;
+use outboxd_admin::maintenance::check::Finding;
 
 /// A local listener accepts immediately unless its backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ fn check_listener(authority: &str) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance::check::Level;
+    use outboxd_admin::maintenance::check::Level;
 
     #[test]
     fn application_that_is_down_is_a_warning() {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use super::database::DISK;
 use crate::telemetry::humanize::{abridged, bytes, duration, file_sizes};
+use outboxd_admin::maintenance::check::Finding;
+use outboxd_admin::reports::statistics::{ApplicationFile, Disk};
 use outboxd_capture::external::admin::inspection::{self, Integrity};
 use outboxd_capture::external::admin::report;
-use outboxd_core::maintenance::check::Finding;
-use outboxd_core::reports::statistics::{ApplicationFile, Disk};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::guest::{GuestReader, Locking};
 use outboxd_store::sqlite::journal::Journal;

@@ -13,8 +13,8 @@ use crate::control::problems;
 use crate::control::starting::STARTING;
 use crate::control::status::{Status, WebhookStatus};
 use crate::telemetry::shared_status::RelayRole;
+use outboxd_admin::maintenance::check::Finding;
 use outboxd_capture::external::admin::report::ExternalCaptures;
-use outboxd_core::maintenance::check::Finding;
 use outboxd_store::suggest;
 
 /// The daemon's status. `None` if no daemon is running, and an error if one does not respond or denies access.

@@ -12,11 +12,12 @@ use crate::config::{Apply, Checkpoint, Config};
 use crate::control::problems;
 use crate::limits::WAL_WARN_BYTES;
 use crate::telemetry::humanize::file_sizes;
+use outboxd_admin::maintenance::check::{self, Finding, Level};
+use outboxd_admin::maintenance::{lock, session};
+use outboxd_admin::reports::diagnostics::{self, DatabaseDiagnostics};
+use outboxd_admin::reports::statistics::Disk;
 use outboxd_capture as capture;
-use outboxd_core::maintenance::check::{self, Finding, Level};
-use outboxd_core::maintenance::{direct, lock, session};
-use outboxd_core::reports::diagnostics::{self, DatabaseDiagnostics};
-use outboxd_core::reports::statistics::Disk;
+use outboxd_core::maintenance::direct;
 use outboxd_event::time;
 use outboxd_inbox::handlers::sql;
 use outboxd_inbox::store::dedupe_table;
@@ -278,8 +279,8 @@ fn check_clock(diagnostics: &DatabaseDiagnostics) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::reports::diagnostics::WalUsage;
-    use outboxd_core::reports::statistics::{Counts, FileSizes};
+    use outboxd_admin::reports::diagnostics::WalUsage;
+    use outboxd_admin::reports::statistics::{Counts, FileSizes};
     use outboxd_store::outbox::replay::OutboxRecord;
 
     fn diagnostics(free: u64, growth: Option<f64>, log: WalUsage) -> DatabaseDiagnostics {

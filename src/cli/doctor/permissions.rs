@@ -13,7 +13,7 @@ use super::daemon::{self, StatusResult};
 use super::service::Service;
 use crate::config::{EndpointFiles, LoadedConfig};
 use crate::platform::{self, Credentials};
-use outboxd_core::maintenance::check::Finding;
+use outboxd_admin::maintenance::check::Finding;
 use outboxd_store::sqlite::accounts::{Accounts, SystemAccounts};
 use outboxd_store::sqlite::connection::sidecar;
 use outboxd_store::suggest;
@@ -333,7 +333,7 @@ mod tests {
     fn owner_and_group_member_have_access() {
         let member = Credentials { uid: 990, groups: vec![990, 1001] };
         let owner = Credentials { uid: 1001, groups: vec![1001] };
-        use outboxd_core::maintenance::check::Level::{Ok, Warn};
+        use outboxd_admin::maintenance::check::Level::{Ok, Warn};
         assert_eq!(check_modes(0o2770, 0o660, &[], &member).level, Ok);
         assert_eq!(check_modes(0o755, 0o644, &[], &owner).level, Ok);
         let half = check_modes(0o2755, 0o660, &[], &owner);

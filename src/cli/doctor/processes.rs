@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use memchr::memmem;
 
 use crate::platform;
-use outboxd_core::maintenance::check::Finding;
+use outboxd_admin::maintenance::check::Finding;
 use outboxd_store::sqlite::connection::FileIdentity;
 use outboxd_store::sqlite::journal::Journal;
 
@@ -271,7 +271,7 @@ fn check_sqlite_versions(processes: &[OtherProcess]) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use outboxd_core::maintenance::check::Level;
+    use outboxd_admin::maintenance::check::Level;
 
     #[test]
     fn affected_versions_match_the_sqlite_advisory() {

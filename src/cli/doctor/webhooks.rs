@@ -10,7 +10,7 @@ use crate::config::{Config, EndpointFiles, Webhook};
 use crate::control::problems::Diagnosis;
 use crate::control::status::{Status, WebhookStatus};
 use crate::http_client::{ClientOptions, HttpClient};
-use outboxd_core::maintenance::check::Finding;
+use outboxd_admin::maintenance::check::Finding;
 use outboxd_store::suggest;
 
 const NAME: &str = "webhook";

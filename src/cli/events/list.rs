@@ -11,7 +11,7 @@ use crate::cli::report::{Output, Report};
 use crate::cli::tenants::{FileUse, Scope, TenantSet};
 use crate::cli::{CliError, Exit};
 use crate::telemetry::humanize::count;
-use outboxd_core::reports::browse::{self, EventFilter, EventSummary, StatusFilter};
+use outboxd_admin::reports::browse::{self, EventFilter, EventSummary, StatusFilter};
 
 #[derive(Serialize)]
 struct ListedEvent {

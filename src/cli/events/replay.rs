@@ -14,7 +14,7 @@ use crate::cli::{CliError, Exit, render, verify};
 use crate::config::Webhook;
 use crate::control::protocol::Request;
 use crate::nats::inspector::Inspector;
-use outboxd_core::reports::browse::EventFilter;
+use outboxd_admin::reports::browse::EventFilter;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::matches_event_type;
 use outboxd_relay::webhook::{operations, store};

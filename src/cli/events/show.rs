@@ -8,9 +8,9 @@ use crate::cli::context::{self, Context};
 use crate::cli::render::{Listing, cell, cells};
 use crate::cli::report::{Output, Report};
 use crate::telemetry::humanize::count;
+use outboxd_admin::reports::browse::{self, EventDetails, EventRef, EventStatus, WebhookDelivery};
 use outboxd_capture::external::admin::waiting::WaitingRow;
 use outboxd_core::maintenance::direct;
-use outboxd_core::reports::browse::{self, EventDetails, EventRef, EventStatus, WebhookDelivery};
 use outboxd_store::sqlite::error::chain;
 use outboxd_store::suggest;
 

@@ -10,7 +10,7 @@ use crate::cli::context::{self, Context};
 use crate::cli::{CliError, Exit, event_data, render};
 use crate::control::protocol;
 use crate::telemetry::humanize::count;
-use outboxd_core::reports::browse::{self, EventFilter, EventSummary};
+use outboxd_admin::reports::browse::{self, EventFilter, EventSummary};
 use outboxd_event::Seq;
 
 /// The polling interval. It feels immediate and puts little load on the database.

@@ -9,8 +9,8 @@ use crate::cli::{CliError, Exit};
 use crate::control::protocol::Request;
 use crate::control::status::Status;
 use crate::telemetry::shared_status::DaemonState;
-use outboxd_core::maintenance::lock::{DirectoryLock, ExclusiveLock};
-use outboxd_core::maintenance::session::Observer;
+use outboxd_admin::maintenance::lock::{DirectoryLock, ExclusiveLock};
+use outboxd_admin::maintenance::session::Observer;
 use outboxd_store::sqlite::error::{StoreError, chain};
 
 /// How long a daemon may take to notice the lock, and how often it is asked.

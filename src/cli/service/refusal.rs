@@ -7,7 +7,7 @@ use super::account::DEFAULT_ACCOUNT;
 use super::shared_files::EXECUTABLE;
 use super::unit::{CONFIG_DIRECTORY, Unit};
 use crate::cli::{CliError, Exit};
-use outboxd_core::maintenance::configured::ConfiguredWork;
+use outboxd_admin::maintenance::configured::ConfiguredWork;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::{Target, shell};
 

@@ -6,7 +6,7 @@ use crate::cli::context::Context;
 use crate::cli::db::prune::{self, PruneReport};
 use crate::cli::findings::Format;
 use crate::cli::{CliError, Exit, render, report};
-use outboxd_core::maintenance::check::{self, Level};
+use outboxd_admin::maintenance::check::{self, Level};
 
 /// Runs `db check`. Exits with 1 if a check fails or a file cannot be read.
 pub(in crate::cli) fn check(tenants: &TenantSet, json: bool) -> Result<Exit, CliError> {

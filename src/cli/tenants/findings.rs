@@ -10,7 +10,7 @@ use super::groups::{self, Groups};
 use crate::cli::findings::Format;
 use crate::cli::{CliError, Exit, findings, render};
 use crate::telemetry::humanize::count;
-use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_tenants::pattern::TenantPattern;
 use outboxd_tenants::types::TenantName;
 

@@ -1,12 +1,12 @@
-//! The steps that keep the deletions of captured rows, as [`outboxd_core::erase::deletions`] describes.
+//! The steps that keep the deletions of captured rows, as [`outboxd_admin::erase::deletions`] describes.
 
 use rusqlite::Connection;
 
 use super::report::{Failure, Remainder};
 use super::{AGGREGATES_PER_REQUEST, ATTEMPTS, EraseFrontEnd, RETRY_DELAY, ROWS_PER_REQUEST, Run};
 use crate::ports::FoundMessages;
-use outboxd_core::erase::deletions::{self, LastMessage};
-use outboxd_core::erase::{EraseStep, Inventory};
+use outboxd_admin::erase::deletions::{self, LastMessage};
+use outboxd_admin::erase::{EraseStep, Inventory};
 use outboxd_event::Seq;
 use outboxd_store::sqlite::lock_file;
 

@@ -7,11 +7,11 @@ use rusqlite::Connection;
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseFrontEnd, EraseOrder, Publishing};
 use crate::ports::{EraserError, MessageSearch};
+use outboxd_admin::erase::custom::CustomAggregates;
+use outboxd_admin::erase::reassigned::{self, ReassignedRow};
+use outboxd_admin::erase::related::{Parents, References, RelatedRow, RelatedRows};
+use outboxd_admin::erase::{Aggregates, Publications};
 use outboxd_capture::external::erase::documents::QuotingDocuments;
-use outboxd_core::erase::custom::CustomAggregates;
-use outboxd_core::erase::reassigned::{self, ReassignedRow};
-use outboxd_core::erase::related::{Parents, References, RelatedRow, RelatedRows};
-use outboxd_core::erase::{Aggregates, Publications};
 use outboxd_event::AggregateKey;
 use outboxd_store::sqlite::error::{StoreError, chain};
 

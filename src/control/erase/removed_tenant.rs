@@ -3,7 +3,7 @@
 use super::report::{Erasure, Failure, Remainder};
 use super::{EraseOrder, STREAM, add_unread};
 use crate::ports::{MessageSearch, StreamEraser};
-use outboxd_core::erase::Inventory;
+use outboxd_admin::erase::Inventory;
 
 /// Returns `None` if the stream has no message of the aggregates from a tenant of this name.
 pub(crate) async fn erase_removed_tenant(

@@ -6,11 +6,11 @@ use std::time::Duration;
 use rusqlite::Transaction;
 
 use super::{BackfillStep, ResyncStep};
+use outboxd_admin::erase::columns;
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::{self as capture, CaptureOptions, CaptureResult, CaptureState};
 use outboxd_copy::resync;
-use outboxd_core::erase::columns;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::Result;
 use outboxd_store::sqlite::locks;

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::status::PauseEnd;
 use crate::exit::Exit;
+use outboxd_admin::erase::EraseProgress;
 use outboxd_capture::backfill::BackfillProgress;
 use outboxd_capture::exclusion::Exclusion;
 use outboxd_capture::{CaptureResult, CaptureState};
 use outboxd_copy::resync::ResyncProgress;
-use outboxd_core::erase::EraseProgress;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::waiting::RetryState;
 use outboxd_inbox::store::replay::ReplayStatus;

@@ -6,7 +6,7 @@ use rusqlite::{Connection, Transaction};
 use super::outcome::RemovalProgress;
 use super::{Outcome, Resumed, RowOutcome, RowState, millis, paused};
 use crate::control::protocol::WebhookAction;
-use outboxd_core::erase::excluded;
+use outboxd_admin::erase::excluded;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::{operations, removal};
 use outboxd_store::outbox::pause;

@@ -5,7 +5,7 @@
 
 use super::{ProblemLevel, ProblemTopic};
 use crate::control::status::TenantProblem;
-use outboxd_core::maintenance::check::Level::{self, Fail, Warn};
+use outboxd_admin::maintenance::check::Level::{self, Fail, Warn};
 
 /// How the views treat a kind of problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,8 +9,8 @@ use crate::control::status::{Status, TenantProblem, TenantsStatus, WebhookStatus
 use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DaemonState, LastReload, RelayRole, WebhookState,
 };
+use outboxd_admin::maintenance::check::Level;
 use outboxd_capture::external::admin::report::TableVerification;
-use outboxd_core::maintenance::check::Level;
 use outboxd_tenants::types::Condition;
 
 /// An event is late if it has been due for longer than this while nothing prevents publishing.

@@ -2,7 +2,7 @@
 
 use super::{Check, Facts, Problem, ProblemKind, ProblemLevel, StatusProblem, find};
 use crate::control::status::{Status, TenantProblem, TenantSummary};
-use outboxd_core::maintenance::check::{Finding, Level};
+use outboxd_admin::maintenance::check::{Finding, Level};
 use outboxd_store::suggest;
 
 /// A problem as a finding of `doctor`.

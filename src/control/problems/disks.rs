@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::description::Description;
 use crate::telemetry::humanize::{bytes, duration, file_sizes};
-use outboxd_core::reports::statistics::Disk;
+use outboxd_admin::reports::statistics::Disk;
 use outboxd_store::sqlite::connection::parent_dir;
 use outboxd_store::suggest;
 

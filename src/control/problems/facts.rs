@@ -2,8 +2,8 @@
 
 use crate::control::status::{PauseEnd, Status, WebhookStatus};
 use crate::telemetry::shared_status::{DatabaseProblems, WebhookState};
+use outboxd_admin::reports::statistics::{OutboxCounts, Retries, WebhookBacklog};
 use outboxd_capture::declared::SkippedTable;
-use outboxd_core::reports::statistics::{OutboxCounts, Retries, WebhookBacklog};
 use outboxd_event::Millis;
 use outboxd_tenants::inspect::SchemaWarning;
 use outboxd_tenants::types::Condition;

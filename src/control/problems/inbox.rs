@@ -2,8 +2,8 @@
 
 use super::description::Description;
 use crate::telemetry::humanize::{count, count_with, shortlist};
+use outboxd_admin::reports::statistics::InboxCounts;
 use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
-use outboxd_core::reports::statistics::InboxCounts;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::suggest;
 use outboxd_store::suggestion::Target;

@@ -6,8 +6,8 @@ use crate::control::status::PauseEnd;
 use crate::control::status::RelayStatus;
 use crate::telemetry::humanize::{count, count_with, duration};
 use crate::telemetry::shared_status::{NatsStatus, loss_remedy};
-use outboxd_core::refill::state_machine::LossKind;
-use outboxd_core::reports::statistics::{OutboxCounts, Retries};
+use outboxd_admin::refill::state_machine::LossKind;
+use outboxd_admin::reports::statistics::{OutboxCounts, Retries};
 use outboxd_event::Millis;
 use outboxd_store::suggest;
 

@@ -5,8 +5,8 @@ mod webhooks;
 
 use super::*;
 use crate::telemetry::shared_status::{DatabasePhase, LastReload, LiveStatus, RelayRole};
-use outboxd_core::maintenance::check::Level;
-use outboxd_core::reports::statistics::{ApplicationFile, Damage, DatabaseStats, FileSizes};
+use outboxd_admin::maintenance::check::Level;
+use outboxd_admin::reports::statistics::{ApplicationFile, Damage, DatabaseStats, FileSizes};
 
 const GIB: u64 = 1 << 30;
 

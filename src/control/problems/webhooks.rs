@@ -4,7 +4,7 @@ use super::description::Description;
 use super::outbox::{blocked, since, waiting_for_retry};
 use crate::control::status::{PauseEnd, WebhookStatus};
 use crate::telemetry::humanize::{count, count_with, duration};
-use outboxd_core::reports::statistics::{Retries, WebhookBacklog};
+use outboxd_admin::reports::statistics::{Retries, WebhookBacklog};
 use outboxd_event::Millis;
 use outboxd_store::suggest;
 

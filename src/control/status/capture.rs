@@ -4,9 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::telemetry::shared_status::CaptureLog;
+use outboxd_admin::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::report::ExternalCaptures;
-use outboxd_core::reports::statistics::{CaptureStats, WithheldTable};
 use outboxd_store::suggest;
 
 /// The captured tables that need an operator's attention.

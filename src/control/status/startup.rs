@@ -17,7 +17,7 @@ mod tests {
     use super::*;
     use crate::control::status::Status;
     use crate::telemetry::shared_status::{ConsumerState, ConsumerStatus};
-    use outboxd_core::reports::statistics::DatabaseStats;
+    use outboxd_admin::reports::statistics::DatabaseStats;
     use outboxd_event::jetstream::types::ConnectionState;
 
     const GRACE_MILLIS: Millis = 10_000;

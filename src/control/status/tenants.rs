@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::PauseEnd;
 use crate::control::problems::ProblemKind;
 use crate::telemetry::shared_status::{LiveTenants, TenantCounts};
-use outboxd_core::reports::statistics::{OutboxCounts, WebhookBacklog};
+use outboxd_admin::reports::statistics::{OutboxCounts, WebhookBacklog};
 use outboxd_tenants::types::Condition;
 
 /// The summary of all tenants.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PauseEnd;
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
-use outboxd_core::reports::statistics::{Counts, Retries, WebhookBacklog, WebhookCounts};
+use outboxd_admin::reports::statistics::{Counts, Retries, WebhookBacklog, WebhookCounts};
 use outboxd_event::{Millis, time};
 
 /// The stored statistics and the live state of one webhook. Times are RFC 3339 timestamps.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use outboxd_core::reports::statistics::{CaptureCoverage, TableSets};
+use outboxd_admin::reports::statistics::{CaptureCoverage, TableSets};
 use outboxd_event::Millis;
 
 /// A capture is the rule if more than this many tenants have it for each older one that does not.

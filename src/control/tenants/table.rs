@@ -18,7 +18,7 @@ use crate::telemetry::shared_status::{
     DatabasePhase, LiveDatabaseStatus, LiveStatus, LiveTenants, LiveWebhookStatus, ParkedAggregate,
     SharedDatabaseStatus, TenantCounts,
 };
-use outboxd_core::reports::statistics::{DatabaseStats, WebhookCounts};
+use outboxd_admin::reports::statistics::{DatabaseStats, WebhookCounts};
 use outboxd_event::Millis;
 use outboxd_store::suggestion::Target;
 use outboxd_tenants::inspect::SchemaWarning;

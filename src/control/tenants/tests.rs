@@ -10,7 +10,7 @@ use crate::control::status::{Status, TenantProblem, TenantState};
 use crate::telemetry::shared_status::{
     DaemonState, LiveStatus, LiveWebhookStatus, ParkedAggregate, SharedDatabaseStatus, WebhookState,
 };
-use outboxd_core::reports::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
+use outboxd_admin::reports::statistics::{CaptureCoverage, DatabaseStats, TableSets, WebhookCounts};
 use outboxd_event::Millis;
 use outboxd_tenants::pattern::TenantPattern;
 use outboxd_tenants::types::Condition;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::entry::Reading;
 use crate::telemetry::shared_status::LiveWebhookStatus;
-use outboxd_core::reports::statistics::{self, DatabaseStats, FileSizes, Retries, WebhookCounts};
+use outboxd_admin::reports::statistics::{self, DatabaseStats, FileSizes, Retries, WebhookCounts};
 use outboxd_event::Millis;
 
 /// Sums the counts and sizes, and takes the maximum of the ages. A pause counts only if every file has it.

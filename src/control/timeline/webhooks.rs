@@ -3,7 +3,7 @@
 use super::TimelineEntry;
 use crate::telemetry::humanize::count;
 use crate::telemetry::shared_status::LiveStatus;
-use outboxd_core::reports::browse::{DeliveryOutcome, EventOverview, EventStatus, WebhookDelivery};
+use outboxd_admin::reports::browse::{DeliveryOutcome, EventOverview, EventStatus, WebhookDelivery};
 use outboxd_event::{Millis, time};
 
 /// Returns the timeline of an event at the webhooks in `event.webhooks`, leaving out the stream.
@@ -87,7 +87,7 @@ pub(crate) fn waits_for(delivery: &WebhookDelivery, status: &LiveStatus) -> Stri
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{DatabasePhase, LiveWebhookStatus, RelayRole};
-    use outboxd_core::reports::browse::BlockingEvent;
+    use outboxd_admin::reports::browse::BlockingEvent;
 
     #[test]
     fn reason_that_an_operator_can_act_on_comes_first() {

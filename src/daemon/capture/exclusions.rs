@@ -6,10 +6,10 @@ use rusqlite::Connection;
 
 use crate::database::DatabaseContext;
 use crate::database::writer::JobKind;
+use outboxd_admin::erase::columns;
 use outboxd_capture::DeclaredExclusions;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::exclusion::Exclusion;
-use outboxd_core::erase::columns;
 use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::writes::pacer::Pacer;

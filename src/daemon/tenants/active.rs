@@ -31,7 +31,7 @@ use crate::limits;
 use crate::ports::Clock;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::shared_status::{RelayRole, SharedDatabaseStatus};
-use outboxd_core::maintenance::lock::{self, SharedLock};
+use outboxd_admin::maintenance::lock::{self, SharedLock};
 use outboxd_inbox::handlers::Handlers;
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::error::{StoreError, chain};

@@ -10,7 +10,7 @@ use super::handover::Handover;
 use super::runner::RunnerMsg;
 use super::settings::TenantSettings;
 use crate::database::pool::Store;
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 use outboxd_event::Millis;
 use outboxd_store::sqlite::error::{StoreError, chain};
 use outboxd_store::sqlite::stamp::FileStamp;

@@ -18,7 +18,7 @@ use crate::exit::Exit;
 use crate::ports::Clock;
 use crate::signals::Signal;
 use crate::telemetry::shared_status::DatabasePhase;
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 use outboxd_store::suggest;
 use outboxd_tenants::inspect::{Findings, InspectCache, InspectSettings, inspect_file};
 use outboxd_tenants::pattern::TenantPattern;

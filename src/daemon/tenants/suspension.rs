@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 
 use super::runner::RunnerMsg;
 use crate::daemon::maintenance::POLL_INTERVAL;
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 
 /// Runs until the runner has ended.
 pub(super) async fn follow_maintenance(root: PathBuf, runner: mpsc::UnboundedSender<RunnerMsg>) {

@@ -73,14 +73,15 @@ async fn counts_of_a_large_outbox_are_bounded_and_say_so() {
     server.insert_events(10_100, "'type.' || (i % 60)");
     server.execute("UPDATE outbox_events SET status = 'failed', last_error = 'too large' WHERE seq = 1");
     // The route's time limit would make the result depend on the load of the machine.
-    let counts = outboxd_core::reports::browse::counts(&server.database(), &Default::default(), Duration::MAX).unwrap();
+    let counts =
+        outboxd_admin::reports::browse::counts(&server.database(), &Default::default(), Duration::MAX).unwrap();
     let counts = json!(counts);
     assert_eq!(counts["states"]["pending"], json!({"count": 10_000, "complete": false}));
     assert_eq!(counts["states"]["published"], json!({"count": 0, "complete": false}));
     assert_eq!(counts["states"]["failed"], json!({"count": 1, "complete": true}));
     assert_eq!((&counts["types_complete"], &counts["other_types"]), (&json!(false), &json!(10)));
     let hurried =
-        outboxd_core::reports::browse::counts(&server.database(), &Default::default(), Duration::ZERO).unwrap();
+        outboxd_admin::reports::browse::counts(&server.database(), &Default::default(), Duration::ZERO).unwrap();
     assert!(!hurried.states.pending.complete && hurried.states.pending.count < 10_000, "{hurried:?}");
 }
 

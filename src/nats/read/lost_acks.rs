@@ -10,7 +10,7 @@ use crate::nats::JetStream;
 use crate::nats::api::RequestError;
 use crate::nats::inspector::StreamReadError;
 use crate::nats::read::{CONCURRENCY, StreamEntry, StreamReader, msg_id};
-use outboxd_core::refill::stream::{MessageIds, StreamHead};
+use outboxd_admin::refill::stream::{MessageIds, StreamHead};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::time;
 

@@ -11,7 +11,7 @@ use crate::telemetry::heartbeat::LoopStatus;
 use crate::telemetry::logging;
 use crate::telemetry::metrics::{FloatGauge, LabelFamily, register_metric};
 use crate::telemetry::shared_status::{DaemonState, LastReload, LiveStatus, RelayRole, TenantCounts};
-use outboxd_core::reports::statistics::{ApplicationFile, DatabaseStats};
+use outboxd_admin::reports::statistics::{ApplicationFile, DatabaseStats};
 use outboxd_event::Millis;
 
 /// Rows of metric name, help text and a function that reads the value.

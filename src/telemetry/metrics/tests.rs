@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::telemetry::shared_status::LastReload;
-use outboxd_core::reports::statistics::{OutboxCounts, WebhookCounts};
+use outboxd_admin::reports::statistics::{OutboxCounts, WebhookCounts};
 
 const NOW: Millis = 1_800_000_000_000;
 

@@ -14,7 +14,7 @@ use super::{
     DELIVERY_BUCKETS, FloatGauge, LabelFamily, LatencyBuckets, LatencyCounts, Metrics, PUBLISH_BUCKETS, register_metric,
 };
 use crate::telemetry::shared_status::{LiveDatabaseStatus, WebhookState};
-use outboxd_core::reports::statistics::{Counts, WebhookCounts};
+use outboxd_admin::reports::statistics::{Counts, WebhookCounts};
 use outboxd_event::Millis;
 use outboxd_relay::webhook::types::ResultClass;
 
@@ -198,7 +198,7 @@ impl Metrics {
 mod tests {
     use super::*;
     use crate::telemetry::shared_status::{RelayRole, SharedStatus};
-    use outboxd_core::reports::statistics::{DatabaseStats, WebhookBacklog};
+    use outboxd_admin::reports::statistics::{DatabaseStats, WebhookBacklog};
 
     fn assert_lines(text: &str, lines: &[&str]) {
         for line in lines {

@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{LiveDatabaseStatus, RelayRole};
-use outboxd_core::reports::statistics::{Counts, WebhookCounts};
+use outboxd_admin::reports::statistics::{Counts, WebhookCounts};
 
 /// Whether events are sent to a webhook, or why they are not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -18,8 +18,8 @@ use outboxd::ports::{
 use outboxd::relay::{RelayArgs, RelayMsg};
 use outboxd::telemetry::metrics::Metrics;
 use outboxd::telemetry::shared_status::SharedDatabaseStatus;
+use outboxd_admin::maintenance::retention::RetentionClass;
 use outboxd_core::maintenance;
-use outboxd_core::maintenance::retention::RetentionClass;
 use outboxd_event::Millis;
 use outboxd_event::backoff::{Backoff, Jitter};
 use outboxd_event::jetstream::subject::SubjectTemplate;

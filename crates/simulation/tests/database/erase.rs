@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use outboxd_core::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
+use outboxd_admin::erase::{self, AggregateName, Aggregates, EraseStep, Inventory, PLACES, Undelivered};
+use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::direct;
-use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_event::AggregateKey;
 use outboxd_inbox::example::idempotency::{self, StoredResponse};
 use outboxd_relay::webhook::settings::WebhookSettings;

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind};
-use outboxd_core::refill::stream::{MessageIds, StreamHead};
+use outboxd_admin::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, LossKind};
+use outboxd_admin::refill::stream::{MessageIds, StreamHead};
 use outboxd_event::jetstream::message::msg_id;
 use outboxd_event::{Millis, time};
 use outboxd_store::outbox::checked_stream::CheckedStream;

@@ -14,9 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rusqlite::{Connection, Transaction};
 
+use outboxd_admin::reports::statistics;
 use outboxd_copy::TableCopier;
 use outboxd_core::maintenance;
-use outboxd_core::reports::statistics;
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, limits, time};

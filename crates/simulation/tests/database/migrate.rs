@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use outboxd_admin::maintenance::migrate::{self, MigrateOptions, MigrationReport};
+use outboxd_admin::maintenance::uninstall;
 use outboxd_core::maintenance;
 use outboxd_core::maintenance::dropped_tables;
-use outboxd_core::maintenance::migrate::{self, MigrateOptions, MigrationReport};
-use outboxd_core::maintenance::uninstall;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::error::StoreError;
 use proptest::prelude::*;

@@ -4,11 +4,12 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outboxd_core::maintenance::check::{self, Level};
-use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::maintenance::{backup, migrate, uninstall};
-use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
-use outboxd_core::reports::statistics;
+use outboxd_admin::maintenance::check::{self, Level};
+use outboxd_admin::maintenance::retention::{self, RetentionClass};
+use outboxd_admin::maintenance::{migrate, uninstall};
+use outboxd_admin::reports::browse::{self, EventFilter, StatusFilter};
+use outboxd_admin::reports::statistics;
+use outboxd_core::maintenance::backup;
 use outboxd_event::time;
 use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::{lease, operations, pause};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use outboxd_core::maintenance::retention::clock::ProcessTime;
-use outboxd_core::maintenance::retention::{self, RetentionClass, schedule};
+use outboxd_admin::maintenance::retention::clock::ProcessTime;
+use outboxd_admin::maintenance::retention::{self, RetentionClass, schedule};
 use outboxd_event::{Millis, time};
 use rusqlite::Connection;
 

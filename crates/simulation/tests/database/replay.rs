@@ -1,10 +1,10 @@
 //! Republishing events: the database side of `events replay` and `verify --repair`.
 
 use bytes::Bytes;
-use outboxd_core::refill::jobs::{StreamChange, WriteJob};
-use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle};
-use outboxd_core::refill::stream::StreamHead;
-use outboxd_core::reports::browse;
+use outboxd_admin::refill::jobs::{StreamChange, WriteJob};
+use outboxd_admin::refill::state_machine::{CheckEffect, CheckInput, CheckSettings, LossCheck, Obstacle};
+use outboxd_admin::refill::stream::StreamHead;
+use outboxd_admin::reports::browse;
 use outboxd_event::{SearchLimit, Seq, time};
 use outboxd_store::outbox::checked_stream::CheckedStream;
 use outboxd_store::outbox::lease::{self, Fenced, LeaseRequest, LeasedUpdate, RecordRequest, RowUpdate};

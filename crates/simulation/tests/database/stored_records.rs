@@ -4,6 +4,7 @@ use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::Value;
 
+use outboxd_admin::dev;
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::declared::SURVEY;
 use outboxd_capture::exclusion::EXCLUSIONS;
@@ -14,7 +15,6 @@ use outboxd_capture::inline::backfill::{cursor_key, missed};
 use outboxd_capture::inline::redefined::DEFINITIONS;
 use outboxd_copy as copy;
 use outboxd_copy::handler::{divergence::Divergence, sweep::SWEEPS};
-use outboxd_core::dev;
 use outboxd_inbox as inbox;
 use outboxd_relay::webhook;
 use outboxd_store::outbox::destinations::{self, DESTINATIONS, Destination};

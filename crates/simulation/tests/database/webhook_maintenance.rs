@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use outboxd_core::maintenance::check::{self, Level};
-use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::maintenance::retention::{self, RetentionClass};
-use outboxd_core::maintenance::{self, backup, direct, dropped_tables, uninstall};
-use outboxd_core::reports::diagnostics;
+use outboxd_admin::maintenance::check::{self, Level};
+use outboxd_admin::maintenance::restore::PreparedRestore;
+use outboxd_admin::maintenance::retention::{self, RetentionClass};
+use outboxd_admin::maintenance::uninstall;
+use outboxd_admin::reports::diagnostics;
+use outboxd_core::maintenance::{self, backup, direct, dropped_tables};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::settings::WebhookSettings;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outboxd_core::reports::browse::{self, EventFilter, StatusFilter};
+use outboxd_admin::reports::browse::{self, EventFilter, StatusFilter};
 use outboxd_event::{AggregateKey, Millis, Seq, time};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::removal::{self, RemovalStep, UnfinishedCounts};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::{Findings, InspectCache, InspectSettings, Inspector};
 use crate::held::{ClaimedConnection, HeldFile};
 use crate::types::{Inspection, WithStats};
-use outboxd_core::maintenance::lock;
+use outboxd_admin::maintenance::lock;
 use outboxd_store::sqlite::claim::{FileClaim, WalState, has_frames};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
 use outboxd_store::sqlite::error::Result;

@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::Inspector;
 use crate::types::{FileState, WithStats};
-use outboxd_core::reports::statistics::DatabaseStats;
+use outboxd_admin::reports::statistics::DatabaseStats;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 

@@ -12,14 +12,14 @@ use crate::telemetry::shared_status::{
     CaptureLog, ConsumerState, ConsumerStatus, DatabasePhase, LastReload, LiveStatus, LiveWebhookStatus,
     ParkedAggregate, RelayRole, SharedDatabaseStatus,
 };
+use outboxd_admin::maintenance::check::{Finding, Level};
+use outboxd_admin::reports::statistics::{
+    CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
+};
 use outboxd_capture::declared::SkippedTable;
 use outboxd_capture::external::admin::report::{ExternalCaptures, TableVerification};
 use outboxd_capture::external::emit::report::EmitTableStatus;
 use outboxd_copy::handler::status::{CopiedTableStatus, CopyStatus, SourceConflict};
-use outboxd_core::maintenance::check::{Finding, Level};
-use outboxd_core::reports::statistics::{
-    CaptureCoverage, DatabaseStats, DurableCounts, Retries, TableSets, WebhookCounts,
-};
 use outboxd_event::Millis;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_store::sqlite::error::UnreadableRecord;

@@ -2,7 +2,7 @@
 
 use crate::control::status::Status;
 use crate::telemetry::shared_status::{LiveStatus, LiveWebhookStatus};
-use outboxd_core::reports::statistics::{DatabaseStats, Retries, WebhookCounts};
+use outboxd_admin::reports::statistics::{DatabaseStats, Retries, WebhookCounts};
 use outboxd_event::Millis;
 
 /// Returns a healthy leader with one webhook and no broker.

@@ -1,6 +1,6 @@
 //! Work for which an idle file is opened although it has no new event.
 
-use outboxd_core::maintenance::session::{self, Maintenance, Observer};
+use outboxd_admin::maintenance::session::{self, Maintenance, Observer};
 use outboxd_lab::application;
 use outboxd_lab::node::Node;
 use outboxd_store::outbox::pause;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use outboxd_admin::reports::browse;
 use outboxd_capture::backfill::{BackfillKind, BackfillProgress};
 use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::{self as capture, CaptureOptions, Image};
-use outboxd_core::reports::browse;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
+use outboxd_admin::maintenance::restore::PreparedRestore;
+use outboxd_admin::reports::{diagnostics, statistics};
 use outboxd_capture::external::Notice;
 use outboxd_capture::external::admin::prune;
 use outboxd_capture::external::emit::report::{EmitBacklog, EmitTableStatus};
-use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, backup};
-use outboxd_core::reports::{diagnostics, statistics};
 use outboxd_core::{EnqueueError, Event};
 use outboxd_store::schema::emit_table;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outboxd_core::erase;
+use outboxd_admin::erase;
 use outboxd_store::sqlite::wal::TruncateResult;
 use rusqlite::Connection;
 

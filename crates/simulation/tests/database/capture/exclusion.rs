@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use outboxd_admin::erase::columns;
 use outboxd_capture::exclusion::Exclusion;
 use outboxd_capture::external::erase::logged_rows::LoggedRows;
 use outboxd_capture::{CaptureOptions, DeclaredExclusions, Image};
-use outboxd_core::erase::columns;
 use outboxd_event::AggregateKey;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::store;

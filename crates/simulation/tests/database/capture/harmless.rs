@@ -4,11 +4,12 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
+use outboxd_admin::maintenance::uninstall;
 use outboxd_capture::external::Notice;
 use outboxd_capture::external::admin::prune;
 use outboxd_capture::external::reader::FileUse;
 use outboxd_capture::{CaptureOptions, Image};
-use outboxd_core::maintenance::{direct, uninstall};
+use outboxd_core::maintenance::direct;
 use outboxd_store::sqlite::connection::sidecar;
 use serde_json::json;
 

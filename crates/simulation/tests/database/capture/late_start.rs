@@ -1,8 +1,8 @@
 //! Rows that are written before a declared capture begins are reported as missed.
 
+use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_capture::CaptureOptions;
 use outboxd_capture::declared::Declarations;
-use outboxd_core::reports::statistics::CaptureStats;
 
 use super::kinds::Kind;
 use super::secret_names::all_tables;

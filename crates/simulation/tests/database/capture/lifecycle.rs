@@ -1,8 +1,8 @@
 //! The lifecycle of a capture: versions, drift, refresh and removal.
 
+use outboxd_admin::maintenance::{check, uninstall};
+use outboxd_admin::reports::browse;
 use outboxd_capture::{self as capture, CaptureInfo, CaptureOptions, CaptureState, DriftState, Image};
-use outboxd_core::maintenance::{check, uninstall};
-use outboxd_core::reports::browse;
 use outboxd_store::sqlite::error::StoreError;
 use serde_json::json;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use outboxd_admin::maintenance::restore::PreparedRestore;
+use outboxd_admin::reports::statistics::CaptureStats;
 use outboxd_core::maintenance::backup;
-use outboxd_core::maintenance::restore::PreparedRestore;
-use outboxd_core::reports::statistics::CaptureStats;
 use outboxd_relay::webhook::store;
 use outboxd_store::schema::emit_table;
 use serde_json::Value;

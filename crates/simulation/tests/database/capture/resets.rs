@@ -1,10 +1,11 @@
 //! Captures survive test tools that empty or drop tables, and those that a migration creates are registered.
 
+use outboxd_admin::maintenance::uninstall;
 use outboxd_capture::declared::Declarations;
 use outboxd_capture::inline::health::{self, CaptureFault};
 use outboxd_capture::inline::{backfill, declared, sidecar};
 use outboxd_capture::{self as capture, CaptureOptions, CaptureState, DriftState};
-use outboxd_core::maintenance::{self, InitReport, uninstall};
+use outboxd_core::maintenance::{self, InitReport};
 use outboxd_store::schema::portable::migration_script;
 use rusqlite::Connection;
 use serde_json::json;

@@ -1,9 +1,9 @@
 //! Secrets that only the table's name or its rows reveal: a declared capture withholds them, and `capture add` warns.
 
+use outboxd_admin::erase::secrets::FlaggedEvents;
 use outboxd_capture::declared::{Declarations, Survey};
 use outboxd_capture::inline::declared;
 use outboxd_capture::{CaptureOptions, Image};
-use outboxd_core::erase::secrets::FlaggedEvents;
 use outboxd_event::PendingEvent;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents, RowLookup};

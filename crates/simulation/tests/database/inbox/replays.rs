@@ -4,7 +4,7 @@ mod advice;
 mod waiting;
 
 use super::*;
-use outboxd_core::maintenance::retention::{self, RetentionClass};
+use outboxd_admin::maintenance::retention::{self, RetentionClass};
 use outboxd_event::jetstream::first_stored;
 use outboxd_inbox::commands::browse::WaitingId;
 use outboxd_inbox::commands::replay::preview::{Preview, PreviewSettings, ReplayPlan, SideEffect, StreamHead};

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use outboxd_core::maintenance::restore::PreparedRestore;
+use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_core::maintenance::{self, direct};
 use outboxd_store::sqlite::claim::FileClaim;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, sidecar};

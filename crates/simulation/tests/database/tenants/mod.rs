@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use outboxd_core::maintenance::{self, retention::RetentionClass};
+use outboxd_admin::maintenance::retention::RetentionClass;
+use outboxd_core::maintenance;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};

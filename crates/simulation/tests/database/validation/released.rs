@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use outboxd_core::maintenance::migrate::{self, MigrateOptions};
+use outboxd_admin::maintenance::migrate::{self, MigrateOptions};
 use outboxd_core::maintenance::{self, dropped_tables};
 use outboxd_store::schema::{self, ddl};
 use proptest::prelude::*;

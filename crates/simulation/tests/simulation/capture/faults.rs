@@ -1,9 +1,9 @@
 //! What each step of a plan does to the two files and to the daemon.
 
+use outboxd_admin::maintenance::restore::PreparedRestore;
 use outboxd_capture as capture;
 use outboxd_capture::backfill::BackfillKind;
 use outboxd_capture::external::admin::report;
-use outboxd_core::maintenance::restore::PreparedRestore;
 use outboxd_store::schema::emit_table;
 use rusqlite::Connection;
 

@@ -2,9 +2,9 @@
 //!
 //! This mirrors `restore_gate.rs`, `reported_connection.rs` and `stream_loss.rs` in `src/daemon`.
 
-use outboxd_core::refill::jobs::WriteJob;
-use outboxd_core::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, Obstacle};
-use outboxd_core::refill::stream::StreamHead;
+use outboxd_admin::refill::jobs::WriteJob;
+use outboxd_admin::refill::state_machine::{CheckEffect, CheckInput, CheckReport, CheckSettings, LossCheck, Obstacle};
+use outboxd_admin::refill::stream::StreamHead;
 use outboxd_event::jetstream::types::ConnectionState;
 use outboxd_relay::publisher::state_machine::PublisherInput;
 use outboxd_store::outbox::lost_events::Ack;

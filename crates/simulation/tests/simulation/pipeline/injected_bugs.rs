@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use outboxd_core::refill::state_machine::CheckInput;
-use outboxd_core::refill::stream::StreamHead;
+use outboxd_admin::refill::state_machine::CheckInput;
+use outboxd_admin::refill::stream::StreamHead;
 use outboxd_event::jetstream::first_stored;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::types::{LookupRequest, LookupResult};

@@ -1,7 +1,7 @@
 //! The operator's commands at the receiver, which mirror `src/control/operate`, and the receiver's retention.
 
+use outboxd_admin::maintenance::retention::{self, RetentionClass};
 use outboxd_copy::TableCopier;
-use outboxd_core::maintenance::retention::{self, RetentionClass};
 use outboxd_event::Millis;
 use outboxd_inbox::commands::browse::{self, WaitingFilter, WaitingRow};
 use outboxd_inbox::commands::waiting::RetryState;

@@ -1,6 +1,6 @@
 //! What the application, operators, retention and the stream do to the database.
 
-use outboxd_core::maintenance::retention::{self, RetentionClass};
+use outboxd_admin::maintenance::retention::{self, RetentionClass};
 use outboxd_event::{Millis, Seq, time};
 use outboxd_relay::webhook::removal::{self, RemovalStep};
 use outboxd_relay::webhook::{operations, store};

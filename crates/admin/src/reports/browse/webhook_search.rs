@@ -128,8 +128,8 @@ pub(super) fn add_errors(conn: &Connection, lines: &mut [EventSummary]) -> Resul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use crate::reports::browse::summary::COLUMNS;
+    use outboxd_core::maintenance;
     use outboxd_store::schema::webhooks;
 
     #[test]

@@ -25,9 +25,9 @@ use rusqlite::config::DbConfig;
 use rustix::fs::OFlags;
 
 use crate::erase;
-use crate::maintenance::{backup, direct, upgrade};
 use later_events::LaterEvents;
 use outboxd_capture::external::emit;
+use outboxd_core::maintenance::{backup, direct, upgrade};
 use outboxd_event::{Millis, time};
 use outboxd_store::outbox::{origin, pause};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings, FileIdentity, sidecar};
@@ -266,7 +266,7 @@ fn copy_ownership(file: &Path, original: &std::fs::Metadata) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
+    use outboxd_core::maintenance;
     use outboxd_store::outbox::pause::Pause;
     use outboxd_store::sqlite::lock_file;
 

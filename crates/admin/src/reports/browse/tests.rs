@@ -1,7 +1,7 @@
 //! Tests the dashboard's queries against a database file.
 
 use super::*;
-use crate::maintenance;
+use outboxd_core::maintenance;
 use outboxd_relay::webhook::operations::discard_everywhere;
 use outboxd_store::outbox::operations;
 

@@ -11,9 +11,9 @@ use std::path::Path;
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 
-use crate::maintenance::{self, direct, upgrade};
 pub use directory::DevDirectory;
 use outboxd_capture::{self as capture, CaptureOptions};
+use outboxd_core::maintenance::{self, direct, upgrade};
 use outboxd_relay::webhook::store;
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 use rusqlite::{CachedStatement, Connection, ErrorCode, Transaction};
 
 use self::kept_prefix::{Extension, KeptPrefix};
-use crate::maintenance::direct;
+use outboxd_core::maintenance::direct;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::store::outcomes;
 use outboxd_store::outbox::audit;

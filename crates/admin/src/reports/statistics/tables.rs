@@ -58,8 +58,8 @@ impl CaptureCoverage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::maintenance;
     use outboxd_capture as capture;
+    use outboxd_core::maintenance;
 
     #[test]
     fn table_whose_capture_was_removed_is_in_neither_list() {

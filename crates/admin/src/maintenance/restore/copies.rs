@@ -8,7 +8,7 @@ use std::path::Path;
 
 use rusqlite::Connection;
 
-use crate::maintenance::direct;
+use outboxd_core::maintenance::direct;
 use outboxd_event::Seq;
 use outboxd_relay::webhook::store;
 use outboxd_store::outbox::generation;

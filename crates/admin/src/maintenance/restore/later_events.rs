@@ -6,9 +6,9 @@ use rusqlite::Connection;
 
 use super::merge::{self, Merged};
 use super::{append, salvage};
-use crate::maintenance::direct;
 use outboxd_capture as capture;
 use outboxd_capture::external::restore::succession::BackupRelation;
+use outboxd_core::maintenance::direct;
 use outboxd_event::text::{count, count_with};
 use outboxd_store::outbox::generation;
 use outboxd_store::schema::{ddl, meta};

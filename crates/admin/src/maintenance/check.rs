@@ -8,9 +8,9 @@ use std::time::Duration;
 use rusqlite::Connection;
 use serde::Serialize;
 
-use crate::maintenance::direct;
 use outboxd_capture::inline::health::{self, CaptureFault};
 use outboxd_capture::{self as capture, Captures};
+use outboxd_core::maintenance::direct;
 use outboxd_event::text::count_with;
 use outboxd_store::outbox::replay::is_erased;
 use outboxd_store::schema::{self, SchemaLayout, ddl, dependents, migration_tools, webhooks};

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, Transaction};
 
-use crate::maintenance::direct;
 use outboxd_capture as capture;
 use outboxd_capture::external::restore::restored::{self, Restored};
+use outboxd_core::maintenance::direct;
 use outboxd_event::text::{count, count_with};
 use outboxd_event::{Millis, limits};
 use outboxd_relay::webhook::removal::{self, UnfinishedCounts};

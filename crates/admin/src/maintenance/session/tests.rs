@@ -2,8 +2,8 @@ use std::cell::{Cell, RefCell};
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::maintenance;
 use outboxd_capture::{CaptureOptions, Image};
+use outboxd_core::maintenance;
 use outboxd_store::sqlite::statements::CachedStatements;
 
 /// Keeps the messages, and runs a hook at each check.

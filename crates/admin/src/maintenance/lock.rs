@@ -22,7 +22,8 @@ use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
-use crate::maintenance::{session, upgrade};
+use crate::maintenance::session;
+use outboxd_core::maintenance::upgrade;
 use outboxd_store::platform;
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, sidecar};
 use outboxd_store::sqlite::error::{Result, StoreError};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::maintenance;
 use crate::reports::statistics;
+use outboxd_core::maintenance;
 use outboxd_event::{AggregateKey, time};
 use outboxd_relay::webhook::deliveries::{self, Queue};
 use outboxd_relay::webhook::settings::WebhookSettings;

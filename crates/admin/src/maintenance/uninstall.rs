@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
+use crate::maintenance;
 use crate::maintenance::retention::own_records;
-use crate::maintenance::{self, upgrade};
 use outboxd_capture::Captures;
 use outboxd_capture::external::admin::{prune, read_only, report};
 use outboxd_capture::external::{LOG_TABLE, application};
+use outboxd_core::maintenance::upgrade;
 use outboxd_event::text::count_with;
 use outboxd_inbox::store::replay::{self, Replay};
 use outboxd_relay::webhook::{removal, store};

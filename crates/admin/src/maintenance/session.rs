@@ -11,7 +11,6 @@ use std::time::Instant;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction};
 
-use crate::maintenance;
 use outboxd_capture::external::admin::{prune, read_only, report};
 use outboxd_capture::external::application;
 use outboxd_capture::external::reader::{LogReader, Next, ReaderSettings};
@@ -21,6 +20,7 @@ use outboxd_capture::inline::backfill::missed;
 use outboxd_capture::inline::reconcile::{self, baseline};
 use outboxd_capture::inline::sidecar;
 use outboxd_capture::{self as capture, CaptureResult, Captures, Difference};
+use outboxd_core::maintenance;
 use outboxd_store::outbox::audit;
 use outboxd_store::schema::{self, SchemaLayout};
 use outboxd_store::sqlite::connection::{self, ConnectionSettings, OpenedConnection};
