@@ -64,7 +64,7 @@ const SQL_KEYWORDS: &[&str] = &[
     "WITH RECURSIVE ",
 ];
 
-/// The only SQL allowed outside the core crate, and only in `src/database`. None of it names a table.
+/// The only SQL allowed in the daemon's crate, and only in `src/database`. None of it names a table.
 const TRANSACTION_CONTROL: &[&str] = &[
     "BEGIN",
     "BEGIN IMMEDIATE; ROLLBACK",
@@ -84,7 +84,7 @@ fn sql_statements(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn only_core_contains_sql() {
+fn daemon_contains_no_sql() {
     assert_none(sources("src").iter().flat_map(sql_statements));
     let count = |path: &str, text: &str| sql_statements(&Source::new(path, text)).len();
     assert_eq!(count("src/cli/x.rs", "const Q: &str = \"\\\n  SELECT 1\";"), 1);
@@ -96,7 +96,7 @@ const OPEN_DATABASE: &[&str] =
     &["Connection::open", "Connection::open_with_flags", "Connection::open_with_flags_and_vfs", "Manager::new"];
 
 #[test]
-fn only_core_opens_a_database() {
+fn daemon_opens_no_database_itself() {
     assert_none(sources("src").iter().flat_map(|source| source.mentions(OPEN_DATABASE)));
     let source = Source::new("src/cli/x.rs", "fn f() { rusqlite::Connection::open(p) }");
     assert_eq!(source.mentions(OPEN_DATABASE).len(), 1);

@@ -4,6 +4,7 @@
 
 mod boundaries;
 mod conventions;
+mod crates;
 mod documentation;
 mod imports;
 mod public_api;

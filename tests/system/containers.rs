@@ -37,7 +37,8 @@ if sys.argv[1] in listings:
     print(listings[sys.argv[1]])
     sys.exit()
 assert sys.argv[1:-1] == ["install", "--locked", "--profile", "dist", "--path", ".", "--root"], sys.argv
-for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "lab/nats.txt", "docs/reference/codes.md"]:
+for needed in ["Cargo.lock", ".cargo/config.toml", "src/main.rs", "core/src", "crates/store/src",
+               "lab/nats.txt", "docs/reference/codes.md"]:
     assert os.path.exists(needed), needed
 assert not os.path.exists("target")
 os.makedirs(sys.argv[-1] + "/bin", exist_ok=True)

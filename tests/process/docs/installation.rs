@@ -6,8 +6,6 @@
 use super::text_files;
 use crate::support::page;
 
-const PACKAGES: [&str; 3] = ["outboxd", "outboxd-core", "outboxd-lab"];
-
 /// Programs that fetch their argument without a subcommand.
 const RUNNERS: [&str; 3] = ["uvx", "npx", "bunx"];
 
@@ -23,7 +21,9 @@ const REGISTRIES: [&str; 7] =
 
 /// Returns whether `word` names one of the project's packages, with or without a version, tag or extra.
 fn is_own_package(word: &str) -> bool {
-    word.split(['[', '=', '@', ':', '>', '~']).next().is_some_and(|name| PACKAGES.contains(&name))
+    let name = word.split(['[', '=', '@', ':', '>', '~']).next().unwrap_or_default();
+    let is_crate = |suffix: &str| suffix.chars().all(|c| c.is_ascii_lowercase());
+    name == "outboxd" || name.strip_prefix("outboxd-").is_some_and(is_crate)
 }
 
 fn command_fetches_by_name(words: &[&str]) -> bool {
@@ -50,7 +50,7 @@ fn fetches_by_name(line: &str) -> bool {
         let name = name.rsplit([' ', '`']).next().unwrap_or(name);
         let has_version =
             value.contains("version") || value.trim_start_matches(['"', '^', '~']).starts_with(['0', '1', '*']);
-        PACKAGES.contains(&name) && has_version && !value.contains("path") && !value.contains("git")
+        is_own_package(name) && has_version && !value.contains("path") && !value.contains("git")
     });
     let in_registry =
         |word: &&str| REGISTRIES.iter().any(|host| word.contains(host)) && word.split('/').any(is_own_package);

@@ -1,4 +1,4 @@
-//! Tells whether other processes write often, in which case an inbox keeps its transactions short.
+//! Detects whether other processes write often, in which case an inbox keeps its transactions short.
 //!
 //! Writes are frequent from the second commit within [`WINDOW`], until that much time passes without one. Commits that
 //! are less than [`BURST`] apart count as one, because a single request often makes several.
