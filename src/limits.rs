@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The limits defined by the core crate.
+/// The limits that the other crates share.
 pub(crate) use outboxd_event::limits::*;
 
 /// HTTP requests that may wait for the writer at once. Further ones get a 429. Internal callers limit themselves.

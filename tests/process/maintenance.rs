@@ -1,4 +1,4 @@
-//! `outboxd maintenance` with running daemons. Row reconciliation is tested in the core crate.
+//! `outboxd maintenance` with running daemons. Row reconciliation is tested in `outboxd-admin`.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! A daemon's simulated connection to the server: in-flight requests, replies and connection state.
 //!
 //! This mirrors the real publishing session in `src/nats`. Both leave the interpretation of acks, errors and stored
-//! messages to the core crate. A *probe* is a `STREAM.INFO` request.
+//! messages to the relay. A *probe* is a `STREAM.INFO` request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

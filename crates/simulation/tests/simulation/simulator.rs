@@ -326,7 +326,7 @@ impl Simulator {
         self.now + self.clock_offset
     }
 
-    /// Returns the monotonic clock as an `Instant`, for the core APIs that take one.
+    /// Returns the monotonic clock as an `Instant`, for the functions that take one.
     pub(crate) fn instant(&self) -> Instant {
         self.started + Duration::from_millis(self.now.unsigned_abs())
     }
