@@ -17,8 +17,8 @@
 //!
 //! # Shutdown
 //!
-//! For [`DRAIN_TIME`], work goes on as usual. After that, or at once if too many events are waiting, the consumer stops
-//! at the end of its running transaction, even inside a batch. It then only records the results of HTTP deliveries.
+//! For [`DRAIN_TIME`], work goes on as usual. After that, or at once if it takes no batches, the consumer stops at the
+//! end of its running transaction, even inside a batch. It then only records the results of HTTP deliveries.
 
 mod active_batch;
 pub mod deliveries;
@@ -207,7 +207,7 @@ impl<R> ConsumerStateMachine<R> {
     /// Ends a drain, unless a part of a batch is with the writer.
     fn stop_if_drained(&mut self, environment: ConsumerEnv) {
         let Phase::Draining(deadline) = self.phase else { return };
-        let is_over = self.is_full() || deadline <= environment.monotonic;
+        let is_over = self.is_full() || environment.is_replay_waiting || deadline <= environment.monotonic;
         if !is_over || matches!(self.activity, Activity::Applying(_)) {
             return;
         }

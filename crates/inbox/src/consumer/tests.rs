@@ -16,6 +16,7 @@ type Input = ConsumerInput<char>;
 struct Fixture {
     machine: ConsumerStateMachine<char>,
     monotonic: Duration,
+    is_replay_waiting: bool,
 }
 
 impl Fixture {
@@ -29,8 +30,12 @@ impl Fixture {
 
     /// Handles an input, and describes the effects.
     fn step(&mut self, input: Input) -> String {
-        let environment =
-            ConsumerEnv { now: NOW, monotonic: self.monotonic, has_http_handler: false, is_replay_waiting: false };
+        let environment = ConsumerEnv {
+            now: NOW,
+            monotonic: self.monotonic,
+            has_http_handler: false,
+            is_replay_waiting: self.is_replay_waiting,
+        };
         let effects = self.machine.step(input, environment);
         Vec::from_iter(effects.iter().map(describe)).join(", ")
     }
@@ -195,6 +200,20 @@ fn only_a_full_inbox_gives_up_its_batches_at_once_at_shutdown() {
     consumer.step(committed(1, limits::INBOX_WAITING));
     assert_eq!(consumer.step(Drain), "unsubscribe");
     assert_eq!(consumer.step(delivered(1)), "retry 1 with 1");
+}
+
+#[test]
+fn waiting_replay_holds_batches_back_but_neither_deliveries_nor_a_shutdown() {
+    let mut consumer = Fixture { is_replay_waiting: true, ..Fixture::started() };
+    assert_eq!(consumer.step(batch('a', 1)), "");
+    assert_eq!(consumer.step(delivered(1)), "retry 256 with 1");
+    assert_eq!(consumer.step(committed(1, 0)), "committed");
+    consumer.is_replay_waiting = false;
+    assert_eq!(consumer.step(Tick), "apply 0..1");
+
+    let mut consumer = Fixture { is_replay_waiting: true, ..Fixture::started() };
+    consumer.step(batch('a', 1));
+    assert_eq!(consumer.step(Drain), "unsubscribe");
 }
 
 #[test]
