@@ -20,8 +20,7 @@ use crate::inline::drift::Drift;
 use crate::inline::installed::InstalledTriggers;
 use crate::inline::{backfill, capture_of, install, record};
 use outboxd_store::outbox::audit;
-use outboxd_store::schema;
-use outboxd_store::schema::meta;
+use outboxd_store::schema::{self, meta};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 
 const STEP: &str = "apply the declared captures";
@@ -93,7 +92,7 @@ impl Differences {
     /// the stored survey needs no change. `Some(None)` means that the stored survey should be deleted.
     pub fn changed_survey(&self, conn: &Connection, declarations: &Declarations) -> Result<Option<Option<Survey>>> {
         // In the external setup, the log reader maintains the survey.
-        if crate::application_path(conn)?.is_some() {
+        if meta::CAPTURE_SOURCE.exists(conn)? {
             return Ok(None);
         }
         let stored = Survey::read(conn)?;
