@@ -382,7 +382,7 @@ fn receiver_recognizes_a_derived_id_that_is_emitted_again() {
         execute(&node, if must_wait { "ALTER TABLE effects RENAME TO away" } else { "DELETE FROM effects" });
         assert_eq!(run_json(&node, "inbox replay --type order.* --again")["handlers"][0]["side_effect"], "emits");
         node.start().expect("start daemon");
-        await_log(&node, COMPLETE, s(60));
+        await_eq("the completed replays", round + 1, s(60), || node.log().matches(COMPLETE).count());
         if must_wait {
             execute(&node, "DELETE FROM away; ALTER TABLE away RENAME TO effects");
         }
