@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn backup_from_before_the_first_ack_records_the_stream() {
         use outboxd_store::outbox::reconcile::{Reconciliation, mark_as_backup};
-        const EVENT: &str =
-            "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type) VALUES ('o', 'a', 'o.made');
+        const EVENT: &str = "INSERT INTO outboxd_emit (aggregate_type, aggregate_id, event_type, data)
+            VALUES ('o', 'a', 'o.made', '{}');
             UPDATE outbox_events SET status = 'published', stream_seq = 10, stream = NULL";
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
