@@ -67,8 +67,6 @@ pub enum ConsumerMsg {
     ReadReplay(RpcReplyPort<Result<Option<Replay>, SinkError>>),
     /// See [`DeliverySink::resume_replay`].
     ResumeReplay(Option<Interruption>, RpcReplyPort<Result<Option<Replay>, SinkError>>),
-    /// A session is about to deliver the batches of a replay.
-    ReplayResumed,
     /// See [`DeliverySink::report_loss`].
     StreamLoss,
     /// Replaces the settings and handlers for subsequent batches.
@@ -140,7 +138,7 @@ impl Actor for Consumer {
         match message {
             ConsumerMsg::Leadership(status) => state.set_leadership(status),
             ConsumerMsg::Inbound(delivery) => state.on_inbound(*delivery),
-            ConsumerMsg::Written(result) => state.step(ConsumerInput::Written(*result)),
+            ConsumerMsg::Written(result) => state.on_written(*result),
             ConsumerMsg::Wake => state.step(ConsumerInput::Tick),
             ConsumerMsg::WaitingChanged => state.on_operator_change(),
             ConsumerMsg::Prefetched(result) => state.on_prefetched(result),
@@ -149,12 +147,10 @@ impl Actor for Consumer {
             ConsumerMsg::ResetPosition(progress, reply) => state.reset_position(*progress, reply),
             ConsumerMsg::ReadReplay(reply) => state.read_replay(reply),
             ConsumerMsg::ResumeReplay(obstacle, reply) => state.resume_replay(obstacle, reply),
-            ConsumerMsg::ReplayResumed => state.hold_replay(),
             ConsumerMsg::StreamLoss => state.record_loss(),
             ConsumerMsg::Reconfigure(inbox) => state.reconfigure(inbox),
             ConsumerMsg::Quiesce(reply) => state.quiesce(reply),
         }
-        state.release_replay();
         state.start_deliveries();
         state.notify_if_drained();
         state.heartbeat.set_idle();
@@ -175,7 +171,6 @@ impl ConsumerState {
             now: self.args.context.clock.now(),
             monotonic: self.started.elapsed(),
             has_http_handler: self.args.inbox.has_http_handler(),
-            is_replay_waiting: self.http.is_replay_waiting(),
         };
         for effect in self.machine.step(input, environment) {
             match effect {
@@ -199,6 +194,13 @@ impl ConsumerState {
         if let Some(previous) = self.timer.replace(timer) {
             previous.abort();
         }
+    }
+
+    fn on_written(&mut self, result: Result<ApplyResult>) {
+        if result.as_ref().is_ok_and(|result| result.awaits_request) {
+            self.report_waiting_replay();
+        }
+        self.step(ConsumerInput::Written(result));
     }
 
     fn on_inbound(&mut self, delivery: Delivery) {
@@ -306,6 +308,7 @@ impl ConsumerState {
         };
         let inbox = Arc::clone(&self.args.inbox);
         let clock = Arc::clone(&self.args.context.clock);
+        let posted = self.posted_rows();
         let store = self.args.context.store.clone();
         let writer = self.args.context.writer.clone();
         let myself = self.myself.clone();
@@ -314,6 +317,9 @@ impl ConsumerState {
             let work = move |tx: &rusqlite::Transaction<'_>| {
                 if std::mem::replace(&mut has_run, true) {
                     inbox.on_rollback();
+                }
+                if job.awaits_request(tx, &inbox, &posted)? {
+                    return Ok(ApplyResult { awaits_request: true, ..ApplyResult::default() });
                 }
                 let budget = store.writes().contention().inbox_time_budget();
                 job.run(tx, &inbox, clock.now(), budget)

@@ -77,6 +77,8 @@ pub struct InboundBatch {
 pub struct ApplyResult {
     /// One per message, in order. There are fewer if the transaction ran out of its time budget, or ended a replay.
     pub dispositions: Vec<Disposition>,
+    /// Nothing was done, because the batch [has to wait](crate::consumer::ConsumerJob::awaits_request) for an HTTP request.
+    pub awaits_request: bool,
     /// The number of messages without a handler, regardless of the `unmatched` setting.
     pub unmatched: u64,
     /// The types of those messages, up to [`outboxd_event::limits::INBOX_UNMATCHED_TYPES`].

@@ -48,6 +48,9 @@ use retries::RetrySchedule;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
+/// The delay before a batch of a replay is tried again, if it waits for an HTTP request.
+const REQUEST_POLL: Duration = Duration::from_millis(100);
+
 /// How long a consumer that shuts down continues with the batches that it has pulled.
 pub const DRAIN_TIME: Duration = Duration::from_secs(2);
 
@@ -103,8 +106,6 @@ pub struct ConsumerEnv {
     /// A monotonic clock with any origin.
     pub monotonic: Duration,
     pub has_http_handler: bool,
-    /// Whether a replay waits for HTTP requests that began before it. No batch is begun until their results are committed.
-    pub is_replay_waiting: bool,
 }
 
 /// What the consumer is doing.
@@ -142,6 +143,8 @@ pub struct ConsumerStateMachine<R> {
     activity: Activity<R>,
     /// The source limits the number of batches that it hands over.
     queue: VecDeque<(InboundBatch, R)>,
+    /// When the first batch of the queue is tried again, if it [waits for a request](ApplyResult::awaits_request).
+    paused_until: Option<Duration>,
     /// The results of HTTP deliveries that are not committed yet.
     completed: Vec<CompletedDelivery>,
     retries: RetrySchedule,
@@ -159,6 +162,7 @@ impl<R> Default for ConsumerStateMachine<R> {
             latest: PreviousSummary::default(),
             activity: Activity::Idle,
             queue: VecDeque::new(),
+            paused_until: None,
             completed: Vec::new(),
             retries: RetrySchedule::default(),
             backoff: INITIAL_BACKOFF,
@@ -190,7 +194,7 @@ impl<R> ConsumerStateMachine<R> {
         }
         self.stop_if_drained(environment);
         self.start_due_work(environment);
-        self.request_tick();
+        self.request_tick(environment);
         std::mem::take(&mut self.effects)
     }
 
@@ -204,10 +208,14 @@ impl<R> ConsumerStateMachine<R> {
         &self.completed
     }
 
+    fn is_paused(&self, environment: ConsumerEnv) -> bool {
+        self.paused_until.is_some_and(|until| environment.monotonic < until)
+    }
+
     /// Ends a drain, unless a part of a batch is with the writer.
     fn stop_if_drained(&mut self, environment: ConsumerEnv) {
         let Phase::Draining(deadline) = self.phase else { return };
-        let is_over = self.is_full() || environment.is_replay_waiting || deadline <= environment.monotonic;
+        let is_over = self.is_full() || self.is_paused(environment) || deadline <= environment.monotonic;
         if !is_over || matches!(self.activity, Activity::Applying(_)) {
             return;
         }
@@ -233,7 +241,7 @@ impl<R> ConsumerStateMachine<R> {
         if is_stopped && self.completed.is_empty() {
             return;
         }
-        let takes_batches = !self.is_full() && !is_stopped && !environment.is_replay_waiting;
+        let takes_batches = !self.is_full() && !is_stopped && !self.is_paused(environment);
         let has_batch = takes_batches && !self.queue.is_empty();
         let can_record = !self.completed.is_empty() && self.retries.can_record_deliveries(has_batch, environment);
         if self.retries.is_due(environment) || can_record {
@@ -256,12 +264,15 @@ impl<R> ConsumerStateMachine<R> {
         self.activity = Activity::Applying(batch);
     }
 
-    fn request_tick(&mut self) {
+    fn request_tick(&mut self, environment: ConsumerEnv) {
         let has_retries = self.is_active && (self.phase != Phase::Stopped || !self.completed.is_empty());
         let deadline = match (&self.activity, self.phase) {
             (Activity::Between(_, until), Phase::Draining(deadline)) => Some(deadline.min(*until)),
             (Activity::Between(_, until), _) => Some(*until),
-            (Activity::Idle, _) if has_retries => self.retries.next_at(),
+            (Activity::Idle, _) if has_retries => {
+                let resume_at = self.paused_until.filter(|_| self.is_paused(environment));
+                self.retries.next_at().into_iter().chain(resume_at).min()
+            }
             (Activity::Idle | Activity::Applying(_) | Activity::Retrying { .. }, _) => None,
         };
         if let Some(at) = deadline
@@ -274,6 +285,7 @@ impl<R> ConsumerStateMachine<R> {
 
     fn on_written(&mut self, result: Result<ApplyResult>, environment: ConsumerEnv) {
         match (std::mem::replace(&mut self.activity, Activity::Idle), result) {
+            (Activity::Applying(batch), Ok(result)) if result.awaits_request => self.postpone(batch, environment),
             (Activity::Applying(batch), Ok(result)) => self.on_batch_committed(batch, result, environment),
             (Activity::Applying(batch), Err(error)) => self.on_batch_failed(batch, error, environment),
             (Activity::Retrying { deliveries }, Ok(result)) => {
@@ -285,6 +297,14 @@ impl<R> ConsumerStateMachine<R> {
                 self.retries.on_failed(&error, deliveries > 0, environment)
             }
             (unchanged @ (Activity::Idle | Activity::Between(..)), _) => self.activity = unchanged,
+        }
+    }
+
+    /// Puts a batch back, so that the result of the request for which it waits can be recorded first.
+    fn postpone(&mut self, batch: ActiveBatch<R>, environment: ConsumerEnv) {
+        if self.is_active {
+            self.queue.push_front(batch.into_parts());
+            self.paused_until = Some(environment.monotonic + REQUEST_POLL);
         }
     }
 

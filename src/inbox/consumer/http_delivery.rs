@@ -3,9 +3,6 @@
 //! Only the oldest waiting event of an aggregate is eligible for delivery, so events of different aggregates can be
 //! delivered concurrently without reordering. An event's row stays in the database until its result is committed, so it
 //! is delivered again after a crash. No transaction is open during a request.
-//!
-//! A replay can put an event before a row, and give that row another id. Such a row is not posted once the replay is
-//! stored, but its request may have begun earlier. The replay's batches therefore wait for the results of those requests.
 
 use std::sync::Arc;
 
@@ -52,8 +49,8 @@ pub(super) struct HttpDeliveries {
     tasks: JoinSet<()>,
     /// When the timer that ends the current backoff fires.
     wake_at: Option<Instant>,
-    /// The rows whose requests a replay waits for.
-    awaited_by_replay: Vec<i64>,
+    /// Whether the log has said that a replay waits for a request, and no request has ended since.
+    has_reported_replay: bool,
     /// Set during shutdown, when no new delivery starts. Notified once all results are committed.
     drained: Option<Arc<Notify>>,
 }
@@ -73,10 +70,6 @@ impl HttpDeliveries {
     /// Stops starting deliveries. The returned `Notify` fires when the last result is committed.
     pub(super) fn start_draining(&mut self) -> Arc<Notify> {
         self.drained.get_or_insert_default().clone()
-    }
-
-    pub(super) fn is_replay_waiting(&self) -> bool {
-        !self.awaited_by_replay.is_empty()
     }
 
     fn is_draining(&self) -> bool {
@@ -105,22 +98,16 @@ impl ConsumerState {
         }
     }
 
-    /// Holds the batches back until the requests that have begun so far have ended, and their results are committed.
-    pub(super) fn hold_replay(&mut self) {
+    /// Returns the rows whose requests have begun, and whose results are not committed.
+    pub(super) fn posted_rows(&self) -> Vec<i64> {
         let unrecorded = self.machine.unrecorded_deliveries().iter().map(|delivery| delivery.id);
-        self.http.awaited_by_replay.extend(self.http.endpoint.in_flight().chain(unrecorded));
+        self.http.endpoint.in_flight().chain(unrecorded).collect()
     }
 
-    /// Lets the batches continue if the replay has nothing left to wait for.
-    pub(super) fn release_replay(&mut self) {
-        if !self.http.is_replay_waiting() {
-            return;
-        }
-        let HttpDeliveries { awaited_by_replay, endpoint, .. } = &mut self.http;
-        let is_unrecorded = |id: i64| self.machine.unrecorded_deliveries().iter().any(|delivery| delivery.id == id);
-        awaited_by_replay.retain(|id| endpoint.is_in_flight(*id) || is_unrecorded(*id));
-        if awaited_by_replay.is_empty() {
-            self.step(ConsumerInput::Tick);
+    pub(super) fn report_waiting_replay(&mut self) {
+        if !std::mem::replace(&mut self.http.has_reported_replay, true) {
+            let durable = &self.args.inbox.settings.durable;
+            tracing::info!(durable, "inbox: the replay waits for an HTTP request of a selected aggregate");
         }
     }
 
@@ -198,6 +185,7 @@ impl ConsumerState {
             // The delivery started before this daemon lost leadership.
             return;
         }
+        self.http.has_reported_replay = false;
         let (event, outcome) = match attempt {
             DeliveryAttempt::NotPending => return self.http.endpoint.cancel(id),
             DeliveryAttempt::NoHttpHandler(event) => {

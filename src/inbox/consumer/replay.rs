@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use ractor::RpcReplyPort;
 
-use super::{ConsumerMsg, ConsumerState};
+use super::ConsumerState;
 use crate::database::writer::JobKind;
 use crate::ports::SinkError;
 use outboxd_inbox::store::replay::{self, Interruption, Replay, ReplayCounts};
@@ -47,13 +47,8 @@ impl ConsumerState {
                 resumed => Ok(resumed),
             }
         };
-        let myself = self.myself.clone();
         tokio::spawn(async move {
             let resumed: Result<Option<Replay>> = resume.await;
-            if matches!(resumed, Ok(Some(_))) {
-                // This precedes the reply, and therefore the session's first batch.
-                let _ = myself.cast(ConsumerMsg::ReplayResumed);
-            }
             let _ = reply.send(resumed.map_err(SinkError::Store));
         });
     }

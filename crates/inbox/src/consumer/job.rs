@@ -8,9 +8,12 @@ use rusqlite::Transaction;
 use crate::apply::retries::{self, RetryRequest};
 use crate::apply::{self, ApplyResult, InboundBatch, Obstacles};
 use crate::handlers::inboxes::Inbox;
+use crate::rules::fingerprint::aggregate_key;
 use crate::store::waiting::summary::{self, PreviousSummary};
 use crate::store::{replay, waiting};
 use outboxd_event::Millis;
+use outboxd_event::inbound::identity::identify;
+use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_store::schema::{self, captures};
 use outboxd_store::sqlite::error::Result;
 
@@ -56,6 +59,31 @@ impl ConsumerJob {
         let changes = &result.waiting_changes;
         result.waiting = summary::read(tx, inbox.name(), self.previous.as_ref(), changes, exempt.unwrap_or_default())?;
         Ok(result)
+    }
+
+    /// Returns whether the job begins a batch of a replay that has to wait for the result of an HTTP request. The
+    /// `posted` rows are those whose results are not committed yet.
+    ///
+    /// A replayed event can go before a row of its aggregate, and give that row another id. Such a row is not posted once
+    /// the replay is stored, but its request may have begun earlier. Its result would be lost, and its event posted again.
+    pub fn awaits_request(&self, tx: &Transaction<'_>, inbox: &Inbox, posted: &[i64]) -> Result<bool> {
+        let ConsumerWork::Apply { batch, range, .. } = &self.work else { return Ok(false) };
+        if range.start > 0 || posted.is_empty() {
+            return Ok(false);
+        }
+        let Some(replay) = replay::read_running(tx, &inbox.settings)? else { return Ok(false) };
+        let Some(unreached) = replay.unreached() else { return Ok(false) };
+        let mut aggregates = Vec::new();
+        for id in posted {
+            let row = waiting::get(tx, *id)?.filter(|row| unreached.contains(row.message.stream_seq));
+            aggregates.extend(row.and_then(|row| aggregate_key(&identify(&row.message).ok()?)));
+        }
+        let is_affected = |message: &InboundMessage| {
+            let Ok(event) = identify(message) else { return false };
+            let is_selected = unreached.contains(message.stream_seq) && replay.selection.contains(message, &event);
+            is_selected && aggregate_key(&event).is_some_and(|aggregate| aggregates.contains(&aggregate))
+        };
+        Ok(!aggregates.is_empty() && batch.messages.iter().any(is_affected))
     }
 
     fn retry(

@@ -16,7 +16,6 @@ type Input = ConsumerInput<char>;
 struct Fixture {
     machine: ConsumerStateMachine<char>,
     monotonic: Duration,
-    is_replay_waiting: bool,
 }
 
 impl Fixture {
@@ -30,12 +29,7 @@ impl Fixture {
 
     /// Handles an input, and describes the effects.
     fn step(&mut self, input: Input) -> String {
-        let environment = ConsumerEnv {
-            now: NOW,
-            monotonic: self.monotonic,
-            has_http_handler: false,
-            is_replay_waiting: self.is_replay_waiting,
-        };
+        let environment = ConsumerEnv { now: NOW, monotonic: self.monotonic, has_http_handler: false };
         let effects = self.machine.step(input, environment);
         Vec::from_iter(effects.iter().map(describe)).join(", ")
     }
@@ -203,16 +197,16 @@ fn only_a_full_inbox_gives_up_its_batches_at_once_at_shutdown() {
 }
 
 #[test]
-fn waiting_replay_holds_batches_back_but_neither_deliveries_nor_a_shutdown() {
-    let mut consumer = Fixture { is_replay_waiting: true, ..Fixture::started() };
-    assert_eq!(consumer.step(batch('a', 1)), "");
+fn batch_that_waits_for_a_request_keeps_its_turn_and_delays_neither_deliveries_nor_a_shutdown() {
+    let awaiting = || Written(Ok(ApplyResult { awaits_request: true, ..ApplyResult::default() }));
+    let mut consumer = Fixture::started();
+    consumer.step(batch('a', 2));
+    consumer.step(batch('b', 1));
+    assert_eq!(consumer.step(awaiting()), "wake at 100");
     assert_eq!(consumer.step(delivered(1)), "retry 256 with 1");
     assert_eq!(consumer.step(committed(1, 0)), "committed");
-    consumer.is_replay_waiting = false;
-    assert_eq!(consumer.step(Tick), "apply 0..1");
-
-    let mut consumer = Fixture { is_replay_waiting: true, ..Fixture::started() };
-    consumer.step(batch('a', 1));
+    assert_eq!(consumer.tick_at(100), "apply 0..2");
+    assert_eq!(consumer.step(awaiting()), "wake at 200");
     assert_eq!(consumer.step(Drain), "unsubscribe");
 }
 

@@ -62,3 +62,28 @@ fn replayed_sql_event_that_has_to_wait_does_not_repeat_the_request_in_flight() {
     await_effects(&node, "placed");
     await_posted(&node, &application, &["paid", "shipped"]);
 }
+
+#[test]
+fn hanging_request_holds_up_only_a_replay_of_its_aggregate_and_only_until_that_is_cancelled() {
+    let world = World::new();
+    let mut node = billing(&world, |_| ());
+    let application = Receiver::start().expect("start the application");
+    application.always(Response::never());
+    let sql = format!("event_type = 'order.placed'\napply = 'sql'\nsql = '{RECORD}'");
+    let handlers = vec![toml::Value::Table(sql.parse().expect("TOML")), http_handler(&node, &application)];
+    node.set("inbox.enabled", true).set("inbox.handler", handlers);
+    node.start().expect("start daemon");
+    publish(&world, &["a1", "b1"]);
+    publish_type(&world, "paid");
+    application.wait_for_requests(1, s(60)).expect("the request begins");
+
+    run(&node, "inbox replay --aggregate order/b --again");
+    await_effects(&node, "a1 b1 b1");
+    await_log(&node, COMPLETE, s(60));
+    run(&node, "inbox replay --type order.placed --again");
+    await_log(&node, "the replay waits for an HTTP request", s(60));
+    run(&node, "inbox replay --cancel");
+    publish(&world, &["b2"]);
+    await_effects(&node, "a1 b1 b1 b2");
+    assert_eq!(application.requests().len(), 1, "the first request has not timed out");
+}

@@ -40,12 +40,7 @@ impl Rig {
 
     /// Handles an input, and runs the jobs that follow without a delay.
     fn step(&mut self, input: ConsumerInput<()>) {
-        let environment = ConsumerEnv {
-            now: self.db.now,
-            monotonic: self.monotonic(),
-            has_http_handler: false,
-            is_replay_waiting: false,
-        };
+        let environment = ConsumerEnv { now: self.db.now, monotonic: self.monotonic(), has_http_handler: false };
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
             for effect in self.machine.step(input, environment) {

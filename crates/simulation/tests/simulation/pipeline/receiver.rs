@@ -246,7 +246,7 @@ impl Simulator {
 
     fn step_consumer(&mut self, input: ConsumerInput<Receipt>) {
         let monotonic = Duration::from_millis(self.now.unsigned_abs());
-        let env = ConsumerEnv { now: self.system_time(), monotonic, has_http_handler: false, is_replay_waiting: false };
+        let env = ConsumerEnv { now: self.system_time(), monotonic, has_http_handler: false };
         let process = self.receiver.process;
         for effect in self.receiver.machine.step(input, env) {
             match effect {
