@@ -147,11 +147,9 @@ impl WriteTracker {
     }
 
     /// Records whether another process has committed between our transactions. The writer calls this once it has the
-    /// lock, before [`Self::begin`]. `commits` is the counter of the WAL index.
+    /// lock, before [`Self::begin`]. `commits` is the counter of the WAL index. The first transaction assumes a commit.
     pub fn observe_commits(&self, commits: u32) {
-        // The commits before our first transaction may be of any age.
-        let has_written = self.state.lock().commits_after_own.is_some();
-        if has_written && self.is_external_commit(commits) {
+        if self.is_external_commit(commits) {
             self.state.lock().recent_commits.record(Instant::now());
         }
     }
@@ -282,14 +280,16 @@ mod tests {
     }
 
     #[test]
-    fn only_commits_between_our_transactions_are_observed() {
+    fn first_transaction_and_commits_between_ours_are_observed() {
         let writes = WriteTracker::default();
+        let start = Instant::now();
         let transact = |before, after| {
+            writes.state.lock().recent_commits = RecentCommits::default();
             writes.observe_commits(before);
             writes.begin(false).finish(after);
-            writes.state.lock().recent_commits != RecentCommits::default()
+            writes.state.lock().recent_commits.contention(start) == Contention::Frequent
         };
-        assert_eq!([transact(7, 8), transact(8, 9), transact(10, 11)], [false, false, true]);
+        assert_eq!([transact(7, 8), transact(8, 9), transact(10, 11)], [true, false, true]);
     }
 
     #[test]

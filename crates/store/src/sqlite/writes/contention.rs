@@ -1,7 +1,7 @@
 //! Detects whether other processes write often, in which case an inbox keeps its transactions short.
 //!
-//! Writes are frequent from the second commit within [`WINDOW`], until that much time passes without one. Commits that
-//! are less than [`BURST`] apart count as one, because a single request often makes several.
+//! One commit counts as frequent writes for [`BURST`], which gives the next ones a chance to get through. If they go on for
+//! longer, or return within [`WINDOW`], writes count as frequent until that much time passes without one.
 
 use std::time::{Duration, Instant};
 
@@ -31,10 +31,11 @@ impl Contention {
 }
 
 /// The recent commits of other processes.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct RecentCommits {
-    /// When the latest burst began.
     latest: Option<Instant>,
+    /// The first commit of the latest burst.
+    burst_began: Option<Instant>,
     /// Whether that burst closely followed another one.
     is_repeated: bool,
 }
@@ -42,21 +43,21 @@ pub(super) struct RecentCommits {
 impl RecentCommits {
     /// Records a commit. Each must be reported at most once.
     pub(super) fn record(&mut self, now: Instant) {
-        let interval = self.since_latest(now);
-        if interval >= BURST {
-            self.is_repeated = interval < WINDOW;
-            self.latest = Some(now);
+        if age(self.burst_began, now) >= BURST {
+            self.is_repeated = age(self.burst_began, now) < WINDOW;
+            self.burst_began = Some(now);
         }
+        self.latest = Some(now);
     }
 
     pub(super) fn contention(&self, now: Instant) -> Contention {
-        let is_frequent = self.is_repeated && self.since_latest(now) < WINDOW;
-        if is_frequent { Contention::Frequent } else { Contention::Occasional }
+        let lasts_for = if self.is_repeated { WINDOW } else { BURST };
+        if age(self.latest, now) < lasts_for { Contention::Frequent } else { Contention::Occasional }
     }
+}
 
-    fn since_latest(&self, now: Instant) -> Duration {
-        self.latest.map_or(Duration::MAX, |latest| now.saturating_duration_since(latest))
-    }
+fn age(time: Option<Instant>, now: Instant) -> Duration {
+    time.map_or(Duration::MAX, |time| now.saturating_duration_since(time))
 }
 
 #[cfg(test)]
@@ -65,16 +66,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_are_frequent_from_the_second_burst_within_a_second() {
+    fn one_burst_is_soon_forgotten_but_a_second_one_within_a_second_is_not() {
         for (commits, now, expected) in [
             (&[][..], 0, Occasional),
-            (&[0], 1, Occasional),
-            (&[0, 1_500, 3_000], 3_001, Occasional),
-            (&[0, 5, 40, 1_500, 1_505, 1_600], 1_601, Occasional),
-            (&[0, 50, 100, 150], 151, Frequent),
+            (&[0], 119, Frequent),
+            (&[0], 120, Occasional),
+            (&[0, 1_500, 3_000], 3_120, Occasional),
+            (&[0, 5, 40, 1_500, 1_505, 1_600], 1_720, Occasional),
+            (&[0, 50, 100], 149, Frequent),
+            (&[0, 50, 100, 150], 1_100, Frequent),
             (&[0, 620], 1_600, Frequent),
             (&[0, 620], 1_620, Occasional),
-            (&[0, 620, 1_700], 1_701, Occasional),
+            (&[0, 620, 1_700], 1_820, Occasional),
         ] {
             let origin = Instant::now();
             let at = |millis| origin + Duration::from_millis(millis);
