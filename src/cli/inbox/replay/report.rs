@@ -84,17 +84,12 @@ fn selection_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
         warnings.push("several sources have an aggregate of this type and id; select one of them with --source".into());
     }
     if *late_events > 0 && selection.is_again {
-        warnings.push(format!(
-            "--from leaves out {} that arrived later, because their own time is earlier; keep their effects, or run one \
-             replay per --source, in which only the late senders begin earlier: {}",
-            count(*late_events, "applied event"),
-            describe_late_sources(plan)
-        ));
+        warnings.push(describe_late_events(*late_events, plan));
     }
     if let Some(from) = plan.after_beginning {
         warnings.push(format!(
             "--from includes {} that may be from before the inbox began, so another program may have applied them; to \
-             leave them out, use --from {}, or one replay per --source",
+             leave them out, use --from {}, or repair each --source separately",
             count(*before_inbox_events, "event"),
             time::rfc3339(from)
         ));
@@ -102,11 +97,21 @@ fn selection_warnings(selection: &Selection, plan: &ReplayPlan) -> Vec<String> {
     warnings
 }
 
-fn describe_late_sources(plan: &ReplayPlan) -> String {
+fn describe_late_events(events: u64, plan: &ReplayPlan) -> String {
+    let events = count(events, "applied event");
+    let warning =
+        format!("--from leaves out {events} that arrived later, because their own time is earlier; keep their effects");
+    if plan.late_sources.is_empty() {
+        return warning;
+    }
     let describe = |(source, from): (&String, &Millis)| {
         format!("{} --from {}", shell::option("--source", source), time::rfc3339(*from))
     };
-    Vec::from_iter(plan.late_sources.iter().map(describe)).join(", ")
+    let options = Vec::from_iter(plan.late_sources.iter().map(describe)).join(", ");
+    format!(
+        "{warning}, or repair each --source separately, and remove only that source's effects before its replay. Only the \
+         late senders then begin earlier: {options}"
+    )
 }
 
 fn order_warnings(forecast: &Forecast) -> Vec<String> {
@@ -121,7 +126,7 @@ fn order_warnings(forecast: &Forecast) -> Vec<String> {
     }
     if forecast.held_aggregates > 0 {
         warnings.push(format!(
-            "dead letters that are not selected hold {}, whose later events go on waiting; select their types too, or \
+            "dead letters that are not selected hold {}, whose later events go on waiting; select them too, or \
              retry them after the replay",
             count(forecast.held_aggregates, "selected aggregate")
         ));

@@ -72,7 +72,7 @@ pub struct ReplayPlan {
     pub safe_from: Millis,
     /// Set if the stream has lost messages with selected events, and the records cannot show that they are back.
     pub lost_period: Option<LostPeriod>,
-    /// The time of the earliest late event of a few sources.
+    /// The time of the earliest late event of a few sources, unless the stream may lack events since then.
     pub late_sources: BTreeMap<String, Millis>,
     /// The sources of the tenants whose name was given as `--source`.
     pub tenant_sources: BTreeSet<String>,
@@ -353,6 +353,8 @@ impl<'a> Preview<'a> {
         }
         let forecast = self.complete_forecast()?;
         let lost_period = self.lost_period();
+        let mut late_sources = self.coverage.late_sources;
+        late_sources.retain(|_, earliest| self.lost_until.is_none_or(|until| until < *earliest));
         let handlers = digest_for(self.inbox, &self.selection);
         let position = self.progress.position;
         let may_lack_history = self.selection.from.is_some_and(|from| head.may_have_removed(from));
@@ -381,7 +383,7 @@ impl<'a> Preview<'a> {
             is_expiring: self.first_run_at.is_some_and(|stored_at| head.removes_soon(stored_at)),
             safe_from: head.safe_from(),
             lost_period,
-            late_sources: self.coverage.late_sources,
+            late_sources,
             tenant_sources: self.coverage.tenant_sources,
             after_beginning: self.before_inbox.times().map(|times| times.end() + 1),
             unmatched_patterns: self.coverage.unmatched_patterns,

@@ -45,6 +45,18 @@ fn time_that_is_suggested_after_a_loss_ends_the_warning() {
 }
 
 #[test]
+fn late_sender_gets_no_time_for_which_the_stream_may_lack_events() {
+    let mut stream = [at(1, "a1", "x", "a"), at(70, "b1", "x", "b")];
+    stream[1].headers.push("ce-time", &time::rfc3339(NOW));
+    let mut fixture = having_read(&stream[..1], "*", RECORD);
+    fixture.now += 20 * MINUTE;
+    fixture.apply(stream[1..].to_vec());
+    fixture.change_passed(|passed| passed.add_range("t0", MessageMarker::of(&stream[0])));
+    let plan = fixture.preview(&stream, again_from(NOW + 65 * MINUTE)).unwrap();
+    assert_eq!((plan.forecast.late_events, plan.late_sources.len(), plan.lost_period), (1, 0, None));
+}
+
+#[test]
 fn name_of_a_tenant_leads_to_its_source() {
     let mut stream = stream_of(&["a1", "b1"]);
     stream[1] = from_source("0199-7f", stream[1].clone());
