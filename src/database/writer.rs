@@ -445,7 +445,7 @@ fn is_alone(store: &Store) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::transaction::checkpoint_if_needed;
+    use super::transaction::checkpoint;
     use super::*;
     use crate::daemon::SystemClock;
     use crate::database::commit_watcher::{self, CommitSource};
@@ -575,7 +575,7 @@ mod tests {
         store.writes().record_progress(100, 0);
         for is_relay_internal in [true, false] {
             store.writes().record_external_commit();
-            checkpoint_if_needed(&conn, &store, wal::CHECKPOINT_PAGES_UNCONTENDED, is_relay_internal);
+            checkpoint(&conn, &store, wal::CHECKPOINT_PAGES_UNCONTENDED, is_relay_internal);
             let is_busy: bool = conn.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)).unwrap();
             assert_eq!(is_busy, is_relay_internal);
         }

@@ -20,6 +20,7 @@ use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::wal::{self, WalCommit};
 use outboxd_store::sqlite::writes::WriteGuard;
+use outboxd_store::sqlite::writes::contention::Contention;
 use outboxd_store::sqlite::writes::inbox_gaps::InboxLoad;
 
 /// The result of one transaction.
@@ -33,7 +34,7 @@ pub(super) struct TransactionResult {
     pub(super) holder: Option<WriteLockHolder>,
     /// When the lock was held, if that was for an inbox.
     pub(super) inbox_work: Option<(Range<Instant>, InboxLoad)>,
-    /// The hold time plus the time returned by [`checkpoint_if_needed`].
+    /// The hold time plus the time returned by [`checkpoint`].
     pub(super) cost: Duration,
     /// Whether changed rows were committed.
     pub(super) wrote: bool,
@@ -89,8 +90,10 @@ pub(super) fn run_transaction(
             result.wrote = synced.is_ok() && changes > 0;
             result.reply(store, ran, synced);
             // Checkpoint after replying, so that the relay can publish its rows and read the next ones in the meantime.
-            if let Some(logged) = logged.filter(|_| result.fault.is_none()) {
-                result.cost += checkpoint_if_needed(conn, store, logged.pages, is_relay_internal);
+            if let Some(logged) = logged.filter(|_| result.fault.is_none())
+                && logged.pages >= checkpoint_threshold(store, result.inbox_work.is_some())
+            {
+                result.cost += checkpoint(conn, store, logged.pages, is_relay_internal);
             }
         }
     }
@@ -218,15 +221,22 @@ impl TransactionResult {
     }
 }
 
-/// Checkpoints the WAL if `pages` has reached the threshold. Returns the time that counts towards the next gap.
+/// Returns the size of the WAL, in pages, at which a commit is followed by a checkpoint.
+fn checkpoint_threshold(store: &Store, is_inbox: bool) -> i32 {
+    let writes = store.writes();
+    let is_contended =
+        if is_inbox { writes.contention() == Contention::Frequent } else { writes.has_external_writer() };
+    if is_contended { wal::CHECKPOINT_PAGES } else { wal::CHECKPOINT_PAGES_UNCONTENDED }
+}
+
+/// Checkpoints a WAL of this many `pages`, unless checkpoints are off. Returns the time that counts towards the next
+/// gap.
 ///
 /// A relay that drains a backlog fills the WAL faster than the application does. It therefore pins a snapshot to keep
 /// the application from checkpointing, syncs the checkpointed pages itself, and slows down on a slow disk. A relay that
 /// barely keeps up with the application only checkpoints.
-pub(super) fn checkpoint_if_needed(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
-    let threshold =
-        if store.writes().has_external_writer() { wal::CHECKPOINT_PAGES } else { wal::CHECKPOINT_PAGES_UNCONTENDED };
-    if pages < threshold || !store.checkpoints_enabled() {
+pub(super) fn checkpoint(conn: &Connection, store: &Store, pages: i32, is_relay_internal: bool) -> Duration {
+    if !store.checkpoints_enabled() {
         return Duration::ZERO;
     }
     if !(is_relay_internal && store.writes().outruns_external_writer()) {
