@@ -220,7 +220,9 @@ impl WebhookStateMachine {
 
     /// Queues the events of a failed batch for two requests of half its size.
     fn split(&mut self, events: Vec<SentEvent>, result: &PostResult) {
-        let batch_limit = self.sender.batch_limits.split(events.iter().map(|sent| sent.delivery.seq), result);
+        let half = self.sender.batch_limits.split(events.iter().map(|sent| sent.delivery.seq), result);
+        // An inherited request may have been sent before a reload made the batches smaller.
+        let batch_limit = half.min(self.settings.batch.unwrap_or(1));
         for sent in events.into_iter().rev() {
             if sent.ownership == Ownership::Own && !sent.is_outdated {
                 self.window.push_front(Delivery { batch_limit, ..sent.delivery });

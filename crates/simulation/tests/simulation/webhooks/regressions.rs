@@ -385,3 +385,17 @@ fn extended_pause_sends_nothing_at_its_old_end() {
     world.run_for(2_000);
     world.assert_invariants_hold();
 }
+
+#[test]
+fn failed_batch_from_before_a_reload_and_a_schema_change_is_split_to_the_new_size() {
+    let mut world = start([WebhookSettings { batch: Some(100), ..settings(0) }]);
+    world.receivers[0].next.push(Misbehavior::Hangs);
+    world.commit(&aggregates(1..9, None));
+    world.run_until_traced("> post");
+    world.run_for(100);
+    world.configuration.webhooks[0] = Some(Arc::new(WebhookSettings { batch: Some(1), ..settings(0) }));
+    world.reload();
+    world.run_for(100);
+    world.change_schema();
+    world.assert_invariants_hold();
+}
