@@ -474,6 +474,8 @@ impl Oracle {
         let event = &mut self.events[index];
         let Some(places) = event.queued_as.take().filter(|_| !event.is_out_of_turn) else { return };
         event.applied_as = Some(*places.start());
+        // An event that has arrived several times may still have a row.
+        event.queued_as = Some(places.start() + 1..=*places.end()).filter(|later| !later.is_empty());
         let aggregate = event.aggregate;
         if self.events.iter().any(|other| other.aggregate == aggregate && other.applied_as > Some(*places.end())) {
             self.fail(Invariant::InTurn, index, "is applied after an event of its aggregate that has arrived later");

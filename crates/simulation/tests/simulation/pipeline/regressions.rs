@@ -424,3 +424,24 @@ fn event_that_returns_at_a_sequence_which_was_passed_as_empty_is_excused() {
         simulator.return_store(unread, DOWNTIME);
     });
 }
+
+#[test]
+fn second_row_of_an_applied_event_keeps_its_turn() {
+    let retention = Some(2 * SETTLE_TIME);
+    let settings = Settings { is_hold: true, unmatched: UnmatchedPolicy::Dead, retention, ..DEFAULTS };
+    run_with_exceptions(settings, &[(Exception::ExpiredRecord, Invariant::AppliedOnce); 2], |simulator| {
+        simulator.write_event(1, Ordinary);
+        simulator.write_event(1, Unhandled);
+        simulator.write_event(1, Failing);
+        simulator.run_for(DOWNTIME);
+        simulator.receiver.add_handler();
+        simulator.rename_durable(DOWNTIME);
+        simulator.remove_stream();
+        simulator.disconnect();
+        simulator.run_for(SETTLE_TIME);
+        simulator.retry_all();
+        simulator.run_for(2 * SETTLE_TIME + 2 * DOWNTIME);
+        simulator.change_clock(-SETTLE_TIME, DOWNTIME);
+        simulator.remove_stream();
+    });
+}
