@@ -98,7 +98,7 @@ fn documented_repair_charges_nothing_again_after_both_retentions_have_expired() 
 #[test]
 fn documented_guard_by_time_keeps_only_the_earlier_events_from_emitting() {
     let manual = page("docs/consuming.md");
-    let upgrade = page("docs/upgrade.md");
+    let upgrade = page("docs/reference/earlier-versions.md");
     let guard = upgrade.lines().find(|line| line.contains("AND julianday(")).expect("the condition");
     let handler =
         code_block(&manual, "sql", "charge.requested").replace("emitted_ids;", &format!("emitted_ids{guard};"));
