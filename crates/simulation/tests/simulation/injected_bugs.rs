@@ -57,7 +57,7 @@ pub(crate) enum InjectedBug {
     /// Events that the stream refuses are sent at the pace of probes, and other events queue up behind them.
     PacesRefusedEvents,
 
-    // The rest reproduce real bugs of the relay. See CONTRIBUTING.md for the full list.
+    // The rest reproduce real bugs of the relay.
     /// While the stream rejects some subjects, nothing else is published.
     StallsOnRejection,
     /// Crashes are not counted against the events that were in flight.

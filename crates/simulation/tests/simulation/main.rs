@@ -31,7 +31,7 @@
 //! - `cargo simulate --plants` runs seeds with each injected bug until the bug is detected.
 //! - `--stream`, `--webhooks`, `--tenants`, `--capture` or `--pipeline` selects one simulation.
 //!
-//! See CONTRIBUTING.md for how to read the results.
+//! See docs/internals/simulations.md for how to read the results.
 
 mod capture;
 mod connection;
