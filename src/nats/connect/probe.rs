@@ -3,6 +3,9 @@
 //! The server checks both limits as soon as it has read the control line of a publish. A probe sends only that line, so
 //! it publishes nothing, needs no permission and sends no padding over a slow link. Most importantly, the client is not
 //! writing when the server closes the connection. A failed write would make it discard the server's error unread.
+//!
+//! async-nats cannot send a bare control line, so the line is passed as a subject. This relies on the client's `Sink`
+//! impl, which does not validate subjects.
 
 use std::time::Duration;
 
@@ -90,7 +93,41 @@ async fn query_limits(nats: &Nats, probes: &[SizeProbe], current: &mut CurrentLi
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
     use super::*;
+    use crate::config::Config;
+
+    /// Completes a client's handshake, and returns its first `PUB` line. Returns `None` if it disconnects without one.
+    async fn first_publish(listener: TcpListener) -> Option<String> {
+        let (socket, _) = listener.accept().await.unwrap();
+        let (reader, mut writer) = socket.into_split();
+        writer.write_all(b"INFO {\"max_payload\":1048576}\r\n").await.unwrap();
+        let mut lines = BufReader::new(reader).lines();
+        while let Some(line) = lines.next_line().await.ok()? {
+            match line.split(' ').next() {
+                Some("PING") => writer.write_all(b"PONG\r\n").await.unwrap(),
+                Some("PUB") => return Some(line),
+                _ => {}
+            }
+        }
+        None
+    }
+
+    #[tokio::test]
+    async fn client_writes_an_unvalidated_subject_as_the_control_line() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let urls = vec![format!("nats://{}", listener.local_addr().unwrap())];
+        let server = tokio::spawn(first_publish(listener));
+        let (client, events) = dial(&Nats { urls, ..Config::default().nats }, "test").await.unwrap();
+
+        // The clone keeps the connection open if the probe gives up before the server has read it.
+        run(client.clone(), events, SizeProbe { limit: SizeLimit::Payload, size: 65_537 }).await;
+
+        let line = timeout(Duration::from_secs(30), server).await.ok().and_then(Result::unwrap);
+        assert_eq!(line.as_deref(), Some("PUB _ 65537"), "async-nats no longer writes a subject verbatim");
+    }
 
     #[test]
     fn probe_has_exactly_the_size_under_test() {
