@@ -1,4 +1,5 @@
 //! The NATS JetStream client. Implements [`crate::ports::Broker`], and is the only module that imports `async_nats`.
+//! That library is only the transport. docs/design.md says why its `jetstream` module is not used.
 //!
 //! ```text
 //!  publishers ──commands──▶ session (one connection, own runtime) ──▶ async_nats ──▶ nats-server

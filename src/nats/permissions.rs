@@ -1,6 +1,6 @@
 //! Recognises authentication and permission errors in the server's `-ERR` messages.
 //!
-//! JetStream API errors are classified in `outboxd_core`.
+//! JetStream API errors are classified in `outboxd_event::jetstream::error_codes`.
 
 use async_nats::ConnectErrorKind;
 

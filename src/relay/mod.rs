@@ -7,7 +7,7 @@
 //! - `webhook` posts events to one HTTP endpoint.
 //!
 //! The actors only perform I/O. Their decisions are made by the state machines in the `leader`, `publisher` and
-//! `webhook` modules of `outboxd_core`.
+//! `webhook` modules of `outboxd_relay`.
 
 pub mod publisher;
 pub(crate) mod reporter;

@@ -1,6 +1,6 @@
 //! Handles the server's replies to publish requests.
 //!
-//! `outboxd_core` decides what a reply means. This module acts on that decision: it completes the request, reads the
+//! `outboxd_event` decides what a reply means. This module acts on that decision: it completes the request, reads the
 //! stored message for comparison, or schedules a stream check.
 
 use tokio::time::Instant;

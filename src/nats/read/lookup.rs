@@ -1,7 +1,7 @@
 //! Resolves uncertain publish results by reading the stream.
 //!
 //! [`compare_stored`] checks which message a duplicate ack refers to. [`look_up`] finds out whether a message whose ack
-//! was lost is stored. The `StreamSearch` state machine in `outboxd_core` decides what a lookup reads.
+//! was lost is stored. The `StreamSearch` state machine in `outboxd_event` decides what a lookup reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
