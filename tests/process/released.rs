@@ -2,8 +2,8 @@
 //! exists.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
-//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`], [`passed`] and [`replays`]
-//! have scenarios of their own, for the releases that have those features.
+//! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`], [`passed`], [`replays`]
+//! and [`waiting`] have scenarios of their own, for the releases that have those features.
 
 mod captures;
 mod custom_events;
@@ -17,6 +17,7 @@ mod scenario;
 mod secrets;
 mod shop;
 mod tenants;
+mod waiting;
 mod webhooks;
 
 use std::path::{Path, PathBuf};
@@ -30,7 +31,7 @@ use self::scenario::publish;
 use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 8] = [
+const RELEASES: [(&str, i64); 9] = [
     ("1b53c8f", 5),
     ("bc4fd0f", 1),
     ("666941e", 6),
@@ -39,6 +40,7 @@ const RELEASES: [(&str, i64); 8] = [
     ("aae8e8c", 6),
     ("c20059a", 6),
     ("19870a5", 6),
+    ("20149c5", 6),
 ];
 
 /// The releases without webhooks and tenants, and those with them.
@@ -60,6 +62,9 @@ const PASSED_RELEASES: &[(&str, i64)] = RELEASES.split_at(6).1;
 /// The releases with `inbox replay`.
 const REPLAY_RELEASES: &[(&str, i64)] = RELEASES.split_at(7).1;
 
+/// The releases that replay while events wait.
+const WAITING_RELEASES: &[(&str, i64)] = RELEASES.split_at(8).1;
+
 /// The path of a release's fixture, without an extension.
 fn fixture(release: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(release)
@@ -78,6 +83,7 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
         queries::PART | secrets::PART => QUERY_RELEASES,
         passed::PART => PASSED_RELEASES,
         replays::PART => REPLAY_RELEASES,
+        waiting::PART => WAITING_RELEASES,
         _ => LATER_RELEASES,
     };
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
