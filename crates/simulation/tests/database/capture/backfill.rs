@@ -11,11 +11,12 @@ use outboxd_capture::inline::backfill::{self, missed};
 use outboxd_capture::{self as capture, CaptureOptions, Image};
 use outboxd_store::sqlite::connection::{self, Access, ConnectionSettings};
 use outboxd_store::sqlite::error::StoreError;
+use outboxd_store::sqlite::sql_value::OwnedValue;
 use outboxd_store::sqlite::writes::pacer::TIME_BUDGET;
 use proptest::prelude::*;
-use rusqlite::Connection;
 use rusqlite::config::DbConfig;
 use rusqlite::functions::FunctionFlags;
+use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
 use super::statements::{items, statement};
@@ -195,27 +196,38 @@ fn the_cursor_survives_keys_of_every_storage_class() {
     assert_eq!(file.number("SELECT count(DISTINCT aggregate_id) FROM outbox_events"), 13);
 }
 
+/// Returns the number of virtual machine instructions, in hundreds, that backfilling one row costs when `remaining` rows
+/// follow the cursor in the order of `key`.
+fn cost_of_one_row(file: &mut TestDb, key: &str, remaining: i64) -> u32 {
+    let last_written = format!("SELECT {key} FROM t ORDER BY {key} LIMIT 1 OFFSET (SELECT count(*) - 1 - ?1 FROM t)");
+    let columns = |row: &Row<'_>| (0..row.as_ref().column_count()).map(|at| row.get(at)).collect();
+    let cursor: Vec<OwnedValue> = file.conn.query_row(&last_written, [remaining], columns).unwrap();
+    file.change(|tx| backfill::cursor_key("t", BackfillKind::Snapshot).set(tx, &cursor)).unwrap();
+    assert_eq!(file.remaining("t"), remaining);
+
+    let steps = Arc::new(AtomicU32::new(0));
+    let counter = steps.clone();
+    file.conn.progress_handler(100, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
+    file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
+    file.conn.progress_handler(0, None::<fn() -> bool>).unwrap();
+    steps.load(Ordering::Relaxed)
+}
+
 #[test]
 #[cfg_attr(not(feature = "full"), ignore = "needs --features full")]
 fn a_transaction_seeks_to_the_cursor_instead_of_scanning_the_rows_before_it() {
-    for key in ["PRIMARY KEY (id)", "PRIMARY KEY (area, id)", "PRIMARY KEY (area, name COLLATE NOCASE)"] {
-        let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, {key})");
-        let mut file = with_existing_rows(3_000, &table, &of("t"));
-        // Returns the number of virtual machine instructions, in hundreds, that one row costs.
-        let cost = |file: &mut TestDb| {
-            let steps = Arc::new(AtomicU32::new(0));
-            let counter = steps.clone();
-            file.conn.progress_handler(100, Some(move || counter.fetch_add(1, Ordering::Relaxed) == u32::MAX)).unwrap();
-            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, Duration::ZERO)).unwrap();
-            steps.load(Ordering::Relaxed)
+    for key in ["id", "area, id", "area, name COLLATE NOCASE"] {
+        let table = format!("CREATE TABLE t (area INTEGER, id INTEGER, name TEXT, secret BLOB, PRIMARY KEY ({key}))");
+        // Finding the next area has a cost of its own, so like positions are compared: the end of the sixth of the seven
+        // areas, and the end of the table.
+        let costs = |rows_per_area: u32| {
+            let mut file = with_existing_rows(7 * rows_per_area, &table, &of("t"));
+            [rows_per_area.into(), 2].map(|remaining| cost_of_one_row(&mut file, key, remaining))
         };
-        let first = cost(&mut file);
-        file.conn.progress_handler(0, None::<fn() -> bool>).unwrap();
-        while file.remaining("t") > 1_024 {
-            file.change(|tx| backfill::write_chunk(tx, "uid 1", "t", BackfillKind::Snapshot, TIME_BUDGET * 3)).unwrap();
-        }
-        let late = cost(&mut file);
-        assert!(late < first + 20, "{key}: {first} at the start, {late} near the end");
+        let small = costs(300);
+        let large = costs(3_000);
+        let has_grown = small.iter().zip(large).any(|(small, large)| large > small + 10);
+        assert!(!has_grown, "{key}: {small:?} in a small table, {large:?} in a large one");
     }
 }
 
