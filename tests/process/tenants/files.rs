@@ -228,6 +228,8 @@ fn with_open_file() -> (Saas, Receiver) {
     saas.node.start().expect("daemon starts");
     saas.next_message("a");
     receiver.wait_for_requests(1, s(30)).expect("a request");
+    // Ending the publisher's lease is the daemon's last commit. A later one would refill a WAL that the caller saw empty.
+    saas.await_value("a", "SELECT count(*) FROM outboxd_leases", 0);
     // The daemon leaves the WAL alone during the transaction, and empties it a moment later.
     let application = saas.open("a");
     application.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1); BEGIN; SELECT * FROM t").expect("write");
