@@ -332,7 +332,7 @@ impl Runner {
         ) {
             return tracing::debug!(tenant = &**name, error = %chain(error), "the file has changed or is in use");
         }
-        let reason = chain(&error.clone().with_path(&path));
+        let reason = Target::for_tenant(name).enter(|| chain(&error.clone().with_path(&path)));
         self.files.entry(name.clone()).or_default().memory.record_failure(reason, FileStamp::read(&path));
         if !error.is_corruption() {
             let runner = self.args.myself.clone();
