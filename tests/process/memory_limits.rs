@@ -125,9 +125,10 @@ fn oversized_jetstream_response_is_rejected_and_reported() {
     let mut node = world.node("plant-a");
     // Use a domain in which only the mock responds.
     node.set("stream.domain", "hub").set("stream.manage", "check");
-    let subjects = "\"\",".repeat(7_000_000);
+    // Just over the limit of 8 MiB, so that the buffers of repeated requests stay far below one decoded response.
+    let sources = "[0],".repeat(2_100_000);
     let response = format!(
-        r#"{{"config":{{"name":"EVENTS","subjects":[{subjects}"events.>"]}},"created":"2026-01-01T00:00:00Z","state":{{}}}}"#
+        r#"{{"config":{{"name":"EVENTS","subjects":["events.>"],"sources":[{sources}[]]}},"created":"2026-01-01T00:00:00Z","state":{{}}}}"#
     );
     let size = response.len();
     node.start().expect("start daemon");
@@ -137,7 +138,7 @@ fn oversized_jetstream_response_is_rejected_and_reported() {
     await_status(&node, "a reason", s(60), |status| {
         status["nats"]["reason"].as_str().is_some_and(|text| text.contains(&reason))
     });
-    // Decoded, the subjects alone would take 160 MiB.
+    // Decoded, the sources alone would take over 300 MiB.
     let growth = node.resident_bytes().expect("read memory usage").1 - before;
     assert!(growth < MEMORY_LIMIT, "{} MiB", growth / MIB);
 }
