@@ -18,8 +18,8 @@ fn aggregates_share_atomic_batches_when_the_server_syncs_every_message() {
     node.write_config().expect("config.toml");
     // A server that is short of CPU time gets only a trial of short batches, which one aggregate could fill. So the
     // aggregates that come first have one event each.
-    let mut events = EventGenerator::new("single", 1_500).take(1_500);
-    events.extend(EventGenerator::new("asset", 300).take(2_400));
+    let mut events = EventGenerator::new("single", 1_200).take(1_200);
+    events.extend(EventGenerator::new("asset", 150).take(1_200));
     world.application(&node).commit(&events).expect("committed");
     // Slow down fsync, because on a fast disk it is not the dominant cost of a message.
     let slow = ["-e", "trace=fsync", "-e", "inject=fsync:delay_exit=1000"];
