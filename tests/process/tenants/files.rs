@@ -224,6 +224,8 @@ fn with_open_file() -> (Saas, Receiver) {
     // The file stays open for as long as its request is unanswered.
     receiver.always(Response::never());
     let mut saas = Saas::prepare(&["a"], |node| _ = node.add_webhook("slow", &receiver.url()));
+    // A running daemon would answer a change of the schema with a commit.
+    saas.execute("a", "CREATE TABLE t (a)");
     saas.execute("a", EMIT);
     saas.node.start().expect("daemon starts");
     saas.next_message("a");
@@ -232,7 +234,7 @@ fn with_open_file() -> (Saas, Receiver) {
     saas.await_value("a", "SELECT count(*) FROM outboxd_leases", 0);
     // The daemon leaves the WAL alone during the transaction, and empties it a moment later.
     let application = saas.open("a");
-    application.execute_batch("CREATE TABLE t (a); INSERT INTO t VALUES (1); BEGIN; SELECT * FROM t").expect("write");
+    application.execute_batch("INSERT INTO t VALUES (1); BEGIN; SELECT * FROM t").expect("write");
     assert!(sidecar(&saas.tenants.path("a"), "-wal").metadata().expect("a WAL").len() > 0);
     drop(application);
     (saas, receiver)
