@@ -305,8 +305,9 @@ impl Store {
     /// Records `error` if it means that the database can no longer be trusted. Nothing is written after that.
     pub(crate) fn record_if_fatal(&self, error: &StoreError) {
         if error.is_fatal() {
+            let error = self.root_cause(error.clone());
             let slot = if error.is_corruption() { &self.0.corruption_error } else { &self.0.loss_error };
-            let _ = slot.set(error.clone());
+            let _ = slot.set(error);
         }
     }
 
@@ -745,6 +746,30 @@ mod tests {
         std::fs::write(store.path(), "").unwrap();
         assert!(matches!(store.ensure_not_replaced(), Err(StoreError::Replaced { .. })));
         drop(dir);
+    }
+
+    #[tokio::test]
+    async fn overwritten_file_counts_as_replaced_and_one_with_earlier_damage_as_corrupt() {
+        for is_overwritten in [true, false] {
+            let (dir, store) = open_store().await;
+            // The table has the last page of the file, which nothing else reads.
+            let create = "CREATE TABLE t (a); PRAGMA wal_checkpoint; PRAGMA shrink_memory";
+            store.with_writer(|conn| conn.execute_batch(create).step("write")).await.unwrap();
+            let file = std::fs::File::options().write(true).open(store.path()).unwrap();
+            let last_page = file.metadata().unwrap().len() - 4_096;
+            if is_overwritten {
+                store.empty_wal().await.unwrap();
+                file.set_len(last_page).unwrap();
+            } else {
+                std::os::unix::fs::FileExt::write_all_at(&file, &[0xff; 512], last_page).unwrap();
+                store.empty_wal().await.unwrap();
+            }
+            let read = store.read(|conn| conn.query_row("SELECT count(*) FROM t", [], |_| Ok(())).step("read")).await;
+            assert!(read.unwrap_err().is_corruption());
+            let error = store.fatal_error().await;
+            assert_eq!(matches!(error, StoreError::Replaced { .. }), is_overwritten, "{error:?}");
+            drop(dir);
+        }
     }
 
     #[tokio::test]

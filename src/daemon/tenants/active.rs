@@ -102,6 +102,7 @@ impl Opening {
             () = self.shutdown.forced.cancelled() => return Ok(()),
         };
         let result = self.serve(&store, config, commands).await;
+        let result = result.map_err(|error| store.root_cause(error));
         let may_checkpoint = !result.as_ref().is_err_and(StoreError::is_fatal);
         let holds_connection = self.has_captures && result.is_ok() && !self.shutdown.started.is_cancelled();
         let handover = self.handover.clone();

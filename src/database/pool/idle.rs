@@ -55,6 +55,15 @@ impl Store {
         file != Some(empty.file)
     }
 
+    /// Returns [`StoreError::Replaced`] in place of a corruption error if the file was overwritten.
+    ///
+    /// An open connection combines its cached pages and the old size with the pages of the new file. It can therefore
+    /// find corruption in a file that is intact, even after the copy has finished.
+    pub(crate) fn root_cause(&self, error: StoreError) -> StoreError {
+        let is_replaced = error.is_corruption() && self.was_overwritten();
+        if is_replaced { StoreError::Replaced { path: self.path().to_owned() } } else { error }
+    }
+
     async fn run_checkpoint(&self, job: fn(&Store, &Connection) -> Result<()>) -> Result<()> {
         let store = self.clone();
         // A WAL that another file has inherited must not be copied into ours, which would mark it as checkpointed.
