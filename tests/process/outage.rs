@@ -107,6 +107,9 @@ fn each_outage_of_a_frozen_server_is_reported_separately() {
     let node = world.started_node("plant-a");
     let mut application = world.application(&node);
     let mut events = EventGenerator::new("asset", 5);
+    // A server that freezes before the daemon has checked the stream is sent nothing that it could fail to acknowledge.
+    application.commit(&events.take(5)).expect("committed");
+    await_published(&node, 5, s(20));
     let mut recovered_at = String::new();
     for round in 1..=2 {
         world.nats.freeze().expect("frozen");
@@ -123,7 +126,7 @@ fn each_outage_of_a_frozen_server_is_reported_separately() {
             "round {round}: the outage began at {since}, but the previous one ended at {recovered_at}"
         );
         world.nats.thaw().expect("thawed");
-        await_published(&node, 5 * round, s(30));
+        await_published(&node, 5 * (round + 1), s(30));
         let recoveries_logged = || node.log().lines().filter(|line| line.contains("publishing again after")).count();
         eventually("the recovery in the log", s(20), || {
             if recoveries_logged() == round { Ok(()) } else { Err(node.log()) }
