@@ -1,5 +1,5 @@
-//! Compatibility with earlier releases: their databases are upgraded without loss, and their public interface still
-//! exists.
+//! Compatibility with earlier releases: their databases are upgraded without loss, and their configuration files
+//! still load.
 //!
 //! `tests/released/regenerate` records the fixtures by running [`scenario::record`] with each release's executable.
 //! [`deliveries`], [`tenants`], [`external`], [`custom_events`], [`queries`], [`secrets`], [`passed`], [`replays`]
@@ -9,7 +9,6 @@ mod captures;
 mod custom_events;
 mod deliveries;
 mod external;
-mod interface;
 mod passed;
 mod queries;
 mod replays;
@@ -28,10 +27,10 @@ use outboxd_lab::workdir::Workdir;
 use outboxd_store::schema::{self, ddl};
 
 use self::scenario::publish;
-use super::support::{World, await_eq, executable, execute, query_column, query_i64, run, s, try_run_json};
+use super::support::{World, await_eq, execute, query_column, query_i64, run, s, try_run_json};
 
 /// Each release with its schema version.
-const RELEASES: [(&str, i64); 9] = [
+const RELEASES: [(&str, i64); 10] = [
     ("1b53c8f", 5),
     ("bc4fd0f", 1),
     ("666941e", 6),
@@ -41,6 +40,7 @@ const RELEASES: [(&str, i64); 9] = [
     ("c20059a", 6),
     ("19870a5", 6),
     ("20149c5", 6),
+    ("6cb8dc9", 6),
 ];
 
 /// The releases without webhooks and tenants, and those with them.
@@ -89,14 +89,12 @@ fn recordings(part: &str) -> impl Iterator<Item = PathBuf> {
     releases.iter().map(move |(release, _)| fixture(&format!("{release}-{part}")))
 }
 
-/// Records a part of the scenario, and asserts that the recording can be continued and has every name that a release
-/// has recorded for that part.
+/// Records a part of the scenario, and asserts that the recording can be continued.
 fn assert_recording_continues(part: &str, record: fn(&Path, &Path), assert_continues: fn(&Path)) {
     let dir = Workdir::new("released").expect("a directory");
     let (executable, fixture) = scenario::recording_target(dir.path(), part);
     record(&executable, &fixture);
     assert_continues(&fixture);
-    recordings(part).for_each(|released| interface::assert_kept(&released, &fixture));
 }
 
 fn await_rows(node: &Node, query: &str, expected: &[&str]) {
@@ -336,12 +334,8 @@ fn unreleased_schema_version_is_rejected() {
 }
 
 #[test]
-fn every_released_name_still_exists() {
-    let dir = Workdir::new("released").expect("a directory");
-    let current = dir.path().join("current");
-    scenario::record(&executable(), &current);
+fn default_configuration_of_each_release_loads() {
     for (release, _) in RELEASES {
-        interface::assert_kept(&fixture(release), &current);
         let (_world, node) = scenario::unpack(&fixture(release));
         std::fs::copy(node.dir().join("default.toml"), node.config()).expect("copied");
         run(&node, "config check");

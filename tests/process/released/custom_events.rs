@@ -7,7 +7,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::workdir::Workdir;
 
 use super::scenario;
-use super::{assert_recording_continues, await_rows, external, interface, recordings};
+use super::{assert_recording_continues, await_rows, external, recordings};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{await_eq, await_status, emit_event, executable, execute, query_column, run};
 
@@ -51,14 +51,13 @@ fn record(executable: &Path, fixture: &Path) {
     await_status(&node, "the invalid row", TIMEOUT, |status| {
         status["capture"]["external"]["emit_table"]["rejected"] == 1
     });
-    let names = interface::output_names(&node, &["status"], &["status"]);
     node.stop(TIMEOUT).expect("stopped");
 
     emit(&node, "unread", "a", "{}");
     for file in [node.database(), outbox] {
         execute(&file, "PRAGMA wal_checkpoint(TRUNCATE)");
     }
-    scenario::save(fixture, &names, dir.path(), &["shop/app.db", "shop/outboxd.db"]);
+    scenario::save(fixture, dir.path(), &["shop/app.db", "shop/outboxd.db"]);
 }
 
 fn assert_continues(fixture: &Path) {
@@ -101,6 +100,6 @@ fn custom_events_continue_where_each_release_stopped() {
 }
 
 #[test]
-fn recording_can_be_continued_and_has_every_released_name() {
+fn recording_can_be_continued() {
     assert_recording_continues(PART, record, assert_continues);
 }

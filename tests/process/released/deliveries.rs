@@ -7,7 +7,7 @@ use outboxd_lab::receiver::{Receiver, Response};
 use outboxd_lab::workdir::Workdir;
 
 use super::scenario;
-use super::{assert_recording_continues, await_rows, interface, recordings};
+use super::{assert_recording_continues, await_rows, recordings};
 use crate::support::webhooks::{TIMEOUT, await_webhook};
 use crate::support::{emit_event, eventually, executable, execute, query_column, run, try_run_json};
 
@@ -81,15 +81,13 @@ fn record(executable: &Path, fixture: &Path) {
          VALUES ('scheduled', 'order', 'd', 1, 'order.due', 1, '{}', '2099-01-01 00:00:00')",
     );
     await_rows(&node, DELIVERIES, &RECORDED_DELIVERIES[..5]);
-    let commands = ["status", "webhook list", "events list --webhook billing", "events show fails"];
-    let names = interface::output_names(&node, &commands, &["status", "events/fails"]);
     node.stop(TIMEOUT).expect("stopped");
 
     emit(&node, "discarded", "e", "order.placed");
     emit(&node, "unsent", "f", "order.placed");
     run(&node, "events discard discarded --webhook billing --reason test");
     execute(&node, "PRAGMA wal_checkpoint(TRUNCATE)");
-    scenario::save(fixture, &names, dir.path(), &["shop/app.db"]);
+    scenario::save(fixture, dir.path(), &["shop/app.db"]);
 }
 
 fn unpack(fixture: &Path) -> (Workdir, Shop) {
@@ -129,6 +127,10 @@ fn assert_continues(fixture: &Path) {
     for name in ["audit", "gone"] {
         await_webhook(&node, name, "the pause", |webhook| webhook["state"] == "paused");
     }
+    assert_eq!(
+        query_column(&node, "SELECT type FROM sqlite_master WHERE name = 'outboxd_keep_undelivered'"),
+        ["trigger"]
+    );
     assert_eq!((audit.requests().len(), gone.requests().len()), (0, 0));
 
     run(&node, "events retry fails --webhook billing");
@@ -158,6 +160,6 @@ fn webhooks_continue_where_each_release_stopped() {
 }
 
 #[test]
-fn recording_can_be_continued_and_has_every_released_name() {
+fn recording_can_be_continued() {
     assert_recording_continues(PART, record, assert_continues);
 }

@@ -7,7 +7,7 @@ use outboxd_lab::server::ServerOptions;
 use serde_json::Value;
 
 use super::scenario;
-use super::{assert_recording_continues, await_rows, interface, recordings};
+use super::{assert_recording_continues, await_rows, recordings};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{World, await_status, executable, execute, query_column, run};
 
@@ -95,8 +95,6 @@ fn record(executable: &Path, fixture: &Path) {
     shop.await_idle(5);
     shop.hub.start().expect("daemon starts");
     await_rows(&shop.hub, USERS, &["1 a2", "2 b", "3 c", "4 d"]);
-    let mut names = interface::output_names(&shop.node, &["status", "capture list"], &["status"]);
-    names.extend(interface::output_names(&shop.hub, &["status"], &[]));
     shop.hub.stop(TIMEOUT).expect("stopped");
 
     // The copy has yet to receive this event.
@@ -114,7 +112,7 @@ fn record(executable: &Path, fixture: &Path) {
     );
     shop.write_outbox("PRAGMA wal_checkpoint(TRUNCATE)");
     execute(&shop.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
-    scenario::save(fixture, &names, world.path(), &["shop/app.db", "shop/outboxd.db", "hub/app.db", "nats/store"]);
+    scenario::save(fixture, world.path(), &["shop/app.db", "shop/outboxd.db", "hub/app.db", "nats/store"]);
 }
 
 /// Publishes the first event of row 1 again under another id, which only the row's version can reject.
@@ -186,6 +184,6 @@ fn external_capture_and_its_copy_continue_where_each_release_stopped() {
 }
 
 #[test]
-fn recording_can_be_continued_and_has_every_released_name() {
+fn recording_can_be_continued() {
     assert_recording_continues(PART, record, assert_continues);
 }

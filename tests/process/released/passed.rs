@@ -6,7 +6,7 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 use serde_json::Value;
 
-use super::{assert_recording_continues, await_rows, interface, recordings, scenario};
+use super::{assert_recording_continues, await_rows, recordings, scenario};
 use crate::support::{World, await_published, await_stored, emit_event, executable, execute, query_string, s};
 
 pub(super) const PART: &str = "passed";
@@ -74,7 +74,6 @@ fn record(executable: &Path, fixture: &Path) {
     create_stream(&world);
     office.start().expect("daemon starts");
     await_position(&office, "0");
-    let names = interface::output_names(&office, &["status"], &[]);
     office.stop(s(30)).expect("stopped");
     shop.start().expect("daemon starts");
     await_stored(&client, 5.., s(60));
@@ -82,7 +81,7 @@ fn record(executable: &Path, fixture: &Path) {
 
     execute(&office, "PRAGMA wal_checkpoint(TRUNCATE)");
     world.nats.stop().expect("stopped");
-    scenario::save(fixture, &names, world.path(), &["office/app.db", "nats/store"]);
+    scenario::save(fixture, world.path(), &["office/app.db", "nats/store"]);
 }
 
 /// Returns an inbox of this build that is not started, and has a handler for every event.

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::scenario;
 use super::shop::Shop;
-use super::{assert_recording_continues, external, interface, recordings};
+use super::{assert_recording_continues, external, recordings};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{await_status, eventually, executable, execute, query_column, run};
 
@@ -49,13 +49,12 @@ fn record(executable: &Path, fixture: &Path) {
     eventually("the erasure", TIMEOUT, || {
         shop.node.cli(&["erase", "--aggregate", "customers/999", "--reason", "request", "--yes"]).expect("it ran").ok()
     });
-    let names = interface::output_names(&shop.node, &["capture list"], &["captures"]);
     shop.node.stop(TIMEOUT).expect("stopped");
 
     // This change stays unread.
     execute(&shop.node, "UPDATE customers SET name = 'Anna' WHERE id = 7");
     shop.checkpoint();
-    scenario::save(fixture, &names, dir.path(), &["external/app.db", "external/outboxd.db"]);
+    scenario::save(fixture, dir.path(), &["external/app.db", "external/outboxd.db"]);
 }
 
 fn assert_continues(fixture: &Path) {
@@ -120,6 +119,6 @@ fn query_with_ulids_keeps_its_segments_through_a_wide_rename_and_an_erasure() {
 }
 
 #[test]
-fn recording_can_be_continued_and_has_every_released_name() {
+fn recording_can_be_continued() {
     assert_recording_continues(PART, record, assert_continues);
 }

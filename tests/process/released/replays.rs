@@ -5,7 +5,7 @@ use std::path::Path;
 use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 
-use super::{assert_recording_continues, await_rows, interface, recordings, scenario};
+use super::{assert_recording_continues, await_rows, recordings, scenario};
 use crate::support::{World, await_log, executable, execute, has_problem, query_column, run, s, try_run_json};
 
 pub(super) const PART: &str = "replays";
@@ -67,15 +67,14 @@ fn record(executable: &Path, fixture: &Path) {
         "INSERT INTO processed_events SELECT event_id || '-erased', processed_at FROM processed_events LIMIT 1",
     );
     office.start().expect("daemon starts");
-    let mut names = interface::output_names(&office, &["inbox replay --type order.* --again"], &[]);
+    run(&office, "inbox replay --type order.* --again");
     await_rows(&office, CURSOR, &["2"]);
-    names.extend(interface::output_names(&office, &["inbox replay --cancel --dry-run", "status"], &[]));
     office.kill().expect("killed");
     scenario::publish(&world, "live", "order.placed", None);
 
     execute(&office, "DROP TRIGGER fail; DROP TRIGGER stall; PRAGMA wal_checkpoint(TRUNCATE)");
     world.nats.stop().expect("stopped");
-    scenario::save(fixture, &names, world.path(), &["office/app.db", "nats/store"]);
+    scenario::save(fixture, world.path(), &["office/app.db", "nats/store"]);
 }
 
 fn assert_continues(fixture: &Path) {

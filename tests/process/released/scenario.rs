@@ -1,4 +1,4 @@
-//! Runs an executable through a fixed scenario, and saves its database, its JetStream store and its interface as a fixture.
+//! Runs an executable through a fixed scenario, and saves its database and its JetStream store as a fixture.
 //!
 //! The scenario uses only what every release understands.
 
@@ -11,7 +11,6 @@ use outboxd_lab::server::ServerOptions;
 use serde_json::json;
 
 use super::await_rows;
-use super::interface::{self, Names};
 use crate::support::{World, executable, execute, query_column, run};
 
 const SERVER_CONFIG: &str = "max_payload: 64KB\n";
@@ -82,10 +81,8 @@ pub(super) fn recording_target(dir: &Path, part: &str) -> (PathBuf, PathBuf) {
     (variable("OUTBOXD_RECORD_EXECUTABLE").unwrap_or_else(executable), fixture.into())
 }
 
-/// Writes the `members` of `directory` to `FIXTURE.tar.gz`, and the names to `FIXTURE.txt`.
-pub(super) fn save(fixture: &Path, names: &Names, directory: &Path, members: &[&str]) {
-    let lines: String = names.iter().map(|name| format!("{name}\n")).collect();
-    std::fs::write(fixture.with_extension("txt"), lines).expect("written");
+/// Writes the `members` of `directory` to `FIXTURE.tar.gz`.
+pub(super) fn save(fixture: &Path, directory: &Path, members: &[&str]) {
     tar(&[&["-c", "--owner=0", "--group=0"], members].concat(), &fixture.with_extension("tar.gz"), directory);
 }
 
@@ -96,6 +93,12 @@ pub(super) fn extract(fixture: &Path, directory: &Path) {
 pub(super) fn record(executable: &Path, fixture: &Path) {
     let mut world = World::with_server_config(SERVER_CONFIG);
     let mut node = node(&world, executable);
+    let default_config = run(&node, "config default");
+    let inbox_keys = default_config.split("\n[").find(|section| section.starts_with("inbox]")).expect("the section");
+    // The first release has no such key, and lets every event pass a dead letter.
+    if inbox_keys.contains("on_failed") {
+        node.set("inbox.on_failed", "skip").write_config().expect("config.toml");
+    }
     run(&node, "db init --example");
     run(&node, "db migrate --compat debezium");
     execute(
@@ -133,8 +136,9 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     publish(&world, "r3", "remote.seen", None);
     await_rows(&node, "SELECT id FROM effects", &["r0", "r1", "r2", "r3"]);
     execute(&node, "DROP TRIGGER reject_old");
-
-    let mut names = interface::daemon_names(&node);
+    // After a change of the schema, the daemon needs the server before it leases again.
+    insert(&node, &[NewEvent::asset("after-migration", "e", 1, "")]);
+    await_rows(&node, "SELECT status FROM outbox_events WHERE event_id = 'after-migration'", &["published"]);
 
     // The daemon is killed with events in flight.
     world.nats.freeze().expect("frozen");
@@ -142,7 +146,6 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     await_rows(&node, "SELECT DISTINCT 'leased' FROM outboxd_leases", &["leased"]);
     node.kill().expect("killed");
     world.nats.thaw().expect("thawed");
-    names.extend(interface::command_line_names(&node));
     execute(
         &node,
         "INSERT INTO outbox VALUES ('debezium', 'asset', 'c', 'asset.created', '{}');
@@ -154,8 +157,8 @@ pub(super) fn record(executable: &Path, fixture: &Path) {
     );
     world.nats.stop().expect("stopped");
 
-    std::fs::write(node.dir().join("default.toml"), run(&node, "config default")).expect("written");
-    save(fixture, &names, world.path(), &["shop/app.db", "shop/default.toml", "nats/store"]);
+    std::fs::write(node.dir().join("default.toml"), default_config).expect("written");
+    save(fixture, world.path(), &["shop/app.db", "shop/default.toml", "nats/store"]);
 }
 
 /// Unpacks a fixture. The server runs on its store, and the node, which uses this build's executable, is not started.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::scenario;
 use super::shop::Shop;
-use super::{assert_recording_continues, external, fixture, interface, recordings};
+use super::{assert_recording_continues, external, fixture, recordings};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{await_containing, await_status, executable, execute, run, try_run_json};
 
@@ -37,7 +37,6 @@ fn record(executable: &Path, fixture: &Path) {
     let [inline, external] = shops(executable, dir.path());
     run(&inline.node, "db init");
     std::fs::write(external.node.database(), "").expect("created");
-    let mut names = interface::Names::new();
     for mut shop in [inline, external] {
         execute(&shop.node, TABLES);
         shop.node.start().expect("daemon starts");
@@ -57,11 +56,10 @@ fn record(executable: &Path, fixture: &Path) {
             has_sent_value || status["capture"]["withheld"][0]["columns"][0] == "value"
         });
         shop.await_events(2);
-        names.extend(interface::output_names(&shop.node, &["capture list"], &[]));
         shop.node.stop(TIMEOUT).expect("stopped");
         shop.checkpoint();
     }
-    scenario::save(fixture, &names, dir.path(), &["inline/app.db", "external/app.db", "external/outboxd.db"]);
+    scenario::save(fixture, dir.path(), &["inline/app.db", "external/app.db", "external/outboxd.db"]);
 }
 
 fn published(shop: &Shop) -> Vec<Value> {

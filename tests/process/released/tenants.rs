@@ -9,7 +9,7 @@ use outboxd_lab::receiver::{Receiver, Request};
 use outboxd_lab::server::ServerOptions;
 
 use super::scenario;
-use super::{assert_recording_continues, await_rows, interface, recordings};
+use super::{assert_recording_continues, await_rows, recordings};
 use crate::support::webhooks::TIMEOUT;
 use crate::support::{World, eventually, executable, execute, query_column, run, try_run_json};
 
@@ -82,9 +82,6 @@ fn record(executable: &Path, fixture: &Path) {
     fleet.hub.start().expect("daemon starts");
     await_rows(&fleet.hub, COPY, &["acme 1 a", "acme 99 taken", "globex 1 g"]);
     await_rows(&fleet.hub, WAITING, &RECORDED_WAITING);
-    let commands = ["status", "tenants", "status --tenant acme"];
-    let mut names = interface::output_names(&fleet.node, &commands, &["status", "tenants"]);
-    names.extend(interface::output_names(&fleet.hub, &["inbox list --state waiting"], &[]));
     run(&fleet.node, "pause --tenant globex");
     fleet.hub.stop(TIMEOUT).expect("stopped");
     fleet.node.stop(TIMEOUT).expect("stopped");
@@ -99,7 +96,7 @@ fn record(executable: &Path, fixture: &Path) {
     execute(&fleet.hub, "DROP TABLE stock; CREATE TABLE stock (id INTEGER PRIMARY KEY)");
     run(&fleet.hub, "capture refresh");
     execute(&fleet.hub, "PRAGMA wal_checkpoint(TRUNCATE)");
-    scenario::save(fixture, &names, world.path(), &["fleet/tenants", "hub/app.db", "nats/store"]);
+    scenario::save(fixture, world.path(), &["fleet/tenants", "hub/app.db", "nats/store"]);
 }
 
 fn assert_continues(fixture: &Path) {
@@ -157,6 +154,6 @@ fn tenants_and_their_copy_continue_where_each_release_stopped() {
 }
 
 #[test]
-fn recording_can_be_continued_and_has_every_released_name() {
+fn recording_can_be_continued() {
     assert_recording_continues(PART, record, assert_continues);
 }

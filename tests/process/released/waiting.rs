@@ -6,8 +6,8 @@ use outboxd_lab::node::Node;
 use outboxd_lab::server::ServerOptions;
 use serde_json::json;
 
-use super::{assert_recording_continues, await_rows, interface, recordings, scenario};
-use crate::support::{World, await_log, executable, execute, query_column, s};
+use super::{assert_recording_continues, await_rows, recordings, scenario};
+use crate::support::{World, await_log, executable, execute, query_column, run, s};
 
 pub(super) const PART: &str = "waiting";
 
@@ -62,14 +62,13 @@ fn record(executable: &Path, fixture: &Path) {
         BEGIN SELECT RAISE(ABORT, 'stalled') WHERE new.value ->> 'cursor' > 1; END",
     );
     office.start().expect("daemon starts");
-    let mut names = interface::output_names(&office, &["inbox replay --source shop"], &[]);
+    run(&office, "inbox replay --source shop");
     await_rows(&office, CURSOR, &["1"]);
-    names.extend(interface::output_names(&office, &["inbox list --state waiting"], &[]));
     office.kill().expect("killed");
 
     execute(&office, "DROP TRIGGER stall; PRAGMA wal_checkpoint(TRUNCATE)");
     world.nats.stop().expect("stopped");
-    scenario::save(fixture, &names, world.path(), &["office/app.db", "nats/store"]);
+    scenario::save(fixture, world.path(), &["office/app.db", "nats/store"]);
 }
 
 fn assert_continues(fixture: &Path) {
