@@ -18,7 +18,7 @@ use outboxd_event::{INSERT, Millis, time};
 #[cfg(feature = "rusqlite")]
 use outboxd_store::outbox::insert::{self, InsertOptions};
 #[cfg(feature = "rusqlite")]
-use outboxd_store::outbox::versions;
+use outboxd_store::outbox::{derived_ids, versions};
 #[cfg(feature = "rusqlite")]
 use outboxd_store::sqlite::error::StoreError;
 
@@ -95,7 +95,8 @@ pub struct Receipt {
     ///
     /// It is 0 if the event was written to the table `outboxd_emit`, because the daemon assigns the version later.
     pub aggregate_version: i64,
-    /// `false` if an identical event was already in the outbox, in which case nothing was written.
+    /// `false` if the outbox already had an identical event, or the id that was derived in a handler. Nothing was written
+    /// in that case.
     pub is_new: bool,
 }
 
@@ -173,6 +174,9 @@ impl Event {
 
     /// Sets the event id, which consumers use to detect duplicates. Defaults to a new UUIDv7.
     ///
+    /// In a handler of the inbox, [`enqueue`](Self::enqueue) derives the default from the inbound event instead, and
+    /// writes nothing if the outbox still has that id.
+    ///
     /// Enqueueing an identical event again is a no-op. For two events to be identical, [`version`](Self::version) and
     /// [`occurred_at`](Self::occurred_at) must be set as well.
     pub fn id(mut self, id: impl Into<String>) -> Self {
@@ -230,6 +234,14 @@ impl Event {
         }
         if emit_table::exists(transaction) {
             return emit_table::enqueue(self, transaction);
+        }
+        if self.id.is_none()
+            && let Some(event_id) = derived_ids::next(&self.event_type)
+        {
+            return match derived_ids::find_version(transaction, &event_id)? {
+                Some(aggregate_version) => Ok(Receipt { event_id, aggregate_version, is_new: false }),
+                None => self.clone().id(event_id).enqueue_in_outbox(transaction),
+            };
         }
         match self.enqueue_in_outbox(transaction) {
             // The failed statement has made the connection read a schema that another one has changed.

@@ -46,8 +46,11 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(identify(&padded), Ok(event));
 });
 
+/// Returns whether the event or its data is in base64, or may be an object that was serialized twice.
 fn is_encoded(json: &Value) -> bool {
-    json.get("data_base64").or(json.get("datacontentencoding")).is_some()
+    let may_be_object = |value: &Value| value.as_str().is_some_and(|text| text.contains('{'));
+    let is_serialized = [json, &json["data"], &json["data"]["data"]].into_iter().any(may_be_object);
+    is_serialized || json.get("data_base64").or(json.get("datacontentencoding")).is_some()
 }
 
 /// A handler gets the producer's data. It is unwrapped only from an envelope with the id of the event.

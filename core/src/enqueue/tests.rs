@@ -174,3 +174,16 @@ fn statement_without_a_version_gets_one_assigned() {
     assert!(matches!(late, Err(EnqueueError::Invalid(_))));
     assert!(matches!(order("").statement(), Err(EnqueueError::Invalid(_))));
 }
+
+#[test]
+fn event_of_a_handler_keeps_its_id_and_is_written_once() {
+    let (_dir, mut db) = new_database();
+    let tx = db.transaction().unwrap();
+    let cause = derived_ids::Cause { own_source: "billing", inbox: "", source: "shop", event_id: "e1" };
+    let run = || derived_ids::during(cause, || order("order.billed").enqueue(&tx).unwrap());
+    let first = run();
+    assert_eq!(run(), Receipt { is_new: false, ..first });
+    let explicit = derived_ids::during(cause, || order("order.billed").id("own").enqueue(&tx).unwrap());
+    assert_eq!((&*explicit.event_id, explicit.aggregate_version), ("own", 2));
+    assert!(order("order.billed").enqueue(&tx).unwrap().is_new);
+}

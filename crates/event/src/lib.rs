@@ -9,6 +9,7 @@
 #![cfg_attr(not(test), warn(clippy::unwrap_used, clippy::todo, clippy::unimplemented))]
 
 pub mod backoff;
+pub mod derived_id;
 pub mod envelope;
 pub mod headers;
 pub mod inbound;

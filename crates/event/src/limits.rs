@@ -105,7 +105,7 @@ pub const REPLAY_PREVIEW_EVENTS: usize = 3_000_000;
 
 /// Maximum number of replaced or rolled-back streams of which a durable consumer remembers what it has passed.
 pub const INBOX_PASSED_RANGES: usize = 16;
-/// Maximum number of gaps, and of messages next to a pause, that a durable consumer remembers of one stream.
+/// Maximum number of gaps, of messages next to a pause, and of each kind of checkpoint that an inbox remembers of one stream.
 pub const INBOX_HISTORY: usize = 32;
 
 /// Maximum number of dead letters in a database. Further ones are not stored, because anyone who can publish to the
@@ -120,6 +120,10 @@ pub const AGGREGATE_QUEUE_LEN: usize = 4_096;
 
 /// Maximum number of blocked aggregates per publisher. At the limit, reading ahead stops until some are unblocked.
 pub const AGGREGATE_QUEUES: usize = 262_144;
+
+/// Maximum number of aggregates whose last version a destination remembers while it reads a backlog. The order of any
+/// other aggregate's next event takes a query.
+pub const ORDER_CHECK_AGGREGATES: usize = 50_000;
 
 /// Maximum number of scheduled events that a publisher tracks. It keeps those that are due first, and reads the others
 /// when half of the capacity is free.

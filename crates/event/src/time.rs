@@ -35,6 +35,14 @@ pub use forms;
 /// Describes the accepted forms. Completes an error message such as "available_at must be ...".
 pub const FORMS: &str = forms!();
 
+/// The time of a state machine's step.
+#[derive(Clone, Copy, Debug)]
+pub struct Clocks {
+    pub system: Millis,
+    /// A clock that never jumps and is not negative.
+    pub monotonic: Millis,
+}
+
 const DAY: Millis = 86_400_000;
 /// 0000-01-01T00:00:00Z and 9999-12-31T23:59:59.999Z.
 const RANGE: std::ops::RangeInclusive<Millis> = -62_167_219_200_000..=253_402_300_799_999;
@@ -51,6 +59,14 @@ pub fn parse(text: &str) -> Option<Millis> {
     let time = Timestamp::parse(text)?;
     let digit = |i| time.fraction.as_bytes().get(i).map_or(0, |digit| i64::from(digit - b'0'));
     Some(time.seconds * 1_000 + digit(0) * 100 + digit(1) * 10 + digit(2))
+}
+
+/// Like [`parse`], but returns Unix nanoseconds, which end in the year 2262.
+pub fn parse_nanos(text: &str) -> Option<i64> {
+    let time = Timestamp::parse(text)?;
+    let digit = |i| time.fraction.as_bytes().get(i).map_or(0, |digit| i64::from(digit - b'0'));
+    let fraction = (0..9).fold(0, |nanos, i| nanos * 10 + digit(i));
+    time.seconds.checked_mul(1_000_000_000)?.checked_add(fraction)
 }
 
 /// Converts a time to RFC 3339 in UTC, keeping the digits of its fraction.
@@ -258,6 +274,13 @@ fn civil_from_days(days: i64) -> (i64, i64, i64) {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn nanoseconds_are_kept() {
+        assert_eq!(parse_nanos("2026-10-07T01:20:00.123456789Z"), Some(1_791_336_000_123_456_789));
+        assert_eq!(parse_nanos("2026-10-07T01:20:00.5Z"), Some(1_791_336_000_500_000_000));
+        assert_eq!(parse_nanos("9999-01-01T00:00:00Z"), None);
+    }
 
     #[test]
     fn documented_forms_are_parsed() {

@@ -47,6 +47,51 @@ pub fn string(raw: &str) -> Option<Cow<'_, str>> {
     plain.map(Cow::Borrowed).or_else(|| serde_json::from_str(raw).ok().map(|Text(text)| text))
 }
 
+/// Replaces the escape of each surrogate without a partner by that of U+FFFD.
+///
+/// JavaScript writes such an escape for a text that is cut inside an emoji. SQLite would decode it to invalid UTF-8, and
+/// serde_json rejects it.
+pub fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
+    const REPLACEMENT: &str = r"\ufffd";
+    const LENGTH: usize = REPLACEMENT.len();
+    let bytes = json.as_bytes();
+    let mut replaced = Cow::Borrowed(json);
+    let mut next = 0;
+    for at in memchr::memchr_iter(b'\\', bytes) {
+        if at < next {
+            continue;
+        }
+        next = match surrogate_at(bytes, at) {
+            None => at + 2,
+            Some(Surrogate::High) if surrogate_at(bytes, at + LENGTH) == Some(Surrogate::Low) => at + 2 * LENGTH,
+            Some(_) => {
+                replaced.to_mut().replace_range(at..at + LENGTH, REPLACEMENT);
+                at + LENGTH
+            }
+        };
+    }
+    replaced
+}
+
+#[derive(PartialEq)]
+enum Surrogate {
+    High,
+    Low,
+}
+
+/// Returns the surrogate whose escape starts `at`.
+fn surrogate_at(json: &[u8], at: usize) -> Option<Surrogate> {
+    let [b'\\', b'u', b'd' | b'D', second, third, fourth, ..] = json.get(at..)? else { return None };
+    if !third.is_ascii_hexdigit() || !fourth.is_ascii_hexdigit() {
+        return None;
+    }
+    match second.to_ascii_lowercase() {
+        b'8' | b'9' | b'a' | b'b' => Some(Surrogate::High),
+        b'c'..=b'f' => Some(Surrogate::Low),
+        _ => None,
+    }
+}
+
 /// A string that is copied only if it contains escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);

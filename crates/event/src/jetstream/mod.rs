@@ -7,6 +7,7 @@
 //! - [`ack`] classifies the reply to a publish, and [`ack_validation`] checks that its sequence is plausible.
 //! - [`error_codes`] determines what each JetStream error means for an event.
 //! - [`protocol_limits`] discovers size limits that a server enforces by closing the connection.
+//! - [`replicas`] decides whether a stream has enough replicas to publish to.
 //! - [`search`] finds in-doubt messages in a stream.
 //! - [`first_stored`] is the header of an event that is published again after a loss.
 //! - [`stored_event`] parses events that are read back from a stream.
@@ -21,6 +22,7 @@ pub mod in_flight;
 pub mod inbound;
 pub mod message;
 pub mod protocol_limits;
+pub mod replicas;
 pub mod search;
 pub mod stored_event;
 pub mod subject;

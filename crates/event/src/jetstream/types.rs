@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
+use super::replicas::ReplicaShortage;
 use crate::jetstream::message::WireMessage;
 use crate::{Millis, Refill};
 
@@ -51,8 +53,44 @@ pub struct StreamCapabilities {
     pub duplicate_window: Duration,
     pub server_version: String,
     pub replicas: usize,
+    /// Set if the stream has fewer replicas than `stream.replicas`.
+    pub replica_shortage: Option<ReplicaShortage>,
     /// How long the request took. Unlike a publish, the first request of a connection waits behind no other message.
     pub round_trip: Duration,
+    pub store: StoreState,
+}
+
+/// What a `STREAM.INFO` response says about whether the server may have lost acknowledged messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreState {
+    /// A value that changes when the stream's leader restarts. `None` if a restart cannot be seen.
+    pub server_run: Option<String>,
+    /// Whether the stream is behind a leaf node, so that its server can restart while the connection stays up.
+    pub is_remote: bool,
+    pub gaps: Gaps,
+}
+
+impl StoreState {
+    /// Returns whether the stream's server can restart without ending the connection.
+    pub fn may_restart_unnoticed(&self) -> bool {
+        self.is_remote || self.server_run.is_none()
+    }
+}
+
+/// The sequences of a stream that have no message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gaps {
+    /// The sequence of the first message. All earlier sequences are empty.
+    pub first_seq: u64,
+    /// The number of empty sequences after that.
+    pub missing: u64,
+}
+
+impl Gaps {
+    /// Returns whether sequences above `seq` may have become empty since the stream had the `earlier` gaps.
+    pub fn may_have_grown(self, earlier: Self, seq: u64) -> bool {
+        self.missing > earlier.missing || (self.first_seq != earlier.first_seq && self.first_seq > seq + 1)
+    }
 }
 
 /// The current state of the broker connection. Observers may miss intermediate states.
@@ -146,7 +184,20 @@ pub enum LookupResult {
 pub struct LookupResponse {
     /// The stream that was read.
     pub stream: Arc<str>,
+    /// Its creation time, as in [`StreamCapabilities::created`].
+    pub stream_created: String,
     pub results: Vec<LookupResult>,
+}
+
+impl LookupResponse {
+    /// Returns the highest sequence at which a message was found.
+    pub fn highest_stored(&self) -> Option<u64> {
+        let stream_seq = |result: &LookupResult| match result {
+            LookupResult::Stored { stream_seq } => Some(*stream_seq),
+            LookupResult::Collision { .. } | LookupResult::Missing => None,
+        };
+        self.results.iter().filter_map(stream_seq).max()
+    }
 }
 
 /// A lookup failed because the stream could not be read. Retry it when the connection is up.

@@ -6,7 +6,7 @@ use serde_json::value::RawValue;
 
 use super::headers::SPEC_VERSION;
 use super::validation::InvalidEvent;
-use crate::PendingEvent;
+use crate::{PendingEvent, derived_id};
 
 pub const JSON: &str = "application/json";
 const STRUCTURED: &str = "application/cloudevents+json";
@@ -48,18 +48,28 @@ pub fn encode_body<'a>(
 pub fn contains_payload(body: &[u8], payload: &[u8]) -> bool {
     let as_data = || body.strip_suffix(b"}")?.strip_suffix(payload)?.strip_suffix(b",\"data\":");
     let is_structured = body.starts_with(b"{\"specversion\":");
-    body == payload || (is_structured && as_data().is_some()) || differs_in_columns_only(body, is_structured, payload)
+    body == payload || (is_structured && as_data().is_some()) || is_variant(body, is_structured, payload)
 }
 
-/// Returns whether both are the same captured change, and one lacks columns of the other. An event loses its excluded
-/// columns when it is sent again, while the stream may keep the original.
-fn differs_in_columns_only(body: &[u8], is_structured: bool, payload: &[u8]) -> bool {
+/// Returns whether both are the same event, although their payloads differ.
+fn is_variant(body: &[u8], is_structured: bool, payload: &[u8]) -> bool {
     let (Ok(body), Ok(ours)) = (serde_json::from_slice::<Value>(body), serde_json::from_slice::<Value>(payload)) else {
         return false;
     };
     let theirs = if is_structured { &body["data"] } else { &body };
+    has_same_derived_id(&ours, theirs) || differs_in_columns_only(&ours, theirs)
+}
+
+/// Returns whether a handler has emitted both for the same inbound event. Each run has its own time and version.
+fn has_same_derived_id(ours: &Value, theirs: &Value) -> bool {
+    ours["event_id"].as_str().is_some_and(derived_id::is_derived) && ours["event_id"] == theirs["event_id"]
+}
+
+/// Returns whether both are the same captured change, and one lacks columns of the other. An event loses its excluded
+/// columns when it is sent again, while the stream may keep the original.
+fn differs_in_columns_only(ours: &Value, theirs: &Value) -> bool {
     let is_captured = |event: &Value| event["capture"].is_object() && event["event_id"].is_string();
-    is_captured(&ours) && is_captured(theirs) && (has_members_of(theirs, &ours) || has_members_of(&ours, theirs))
+    is_captured(ours) && is_captured(theirs) && (has_members_of(theirs, ours) || has_members_of(ours, theirs))
 }
 
 fn has_members_of(whole: &Value, part: &Value) -> bool {

@@ -74,6 +74,10 @@ pub fn create_missing(tx: &Transaction<'_>) -> Result<Vec<String>> {
         for object in missing {
             tx.execute_batch(object.sql).step("restore a view, trigger or index")?;
             changes.push(format!("the {} {} was recreated", object.kind, object.name));
+            if object.name == ddl::EMIT_VIEW.name {
+                // SQLite attaches the TEMP trigger of `derived_ids` to the new view only when it reads the schema.
+                tx.execute_batch("PRAGMA writable_schema = RESET").step("read the schema")?;
+            }
         }
         changes.extend(replace_slower_triggers(tx)?);
     }

@@ -107,6 +107,8 @@ fn json_text<'a>(column: &str, value: &'a OwnedValue) -> Result<&'a str, String>
 }
 
 fn minify(data: &str) -> serde_json::Result<Box<RawValue>> {
-    let valid: &RawValue = serde_json::from_str(data)?;
+    // The envelope would reject a lone surrogate, and the row would block its aggregate.
+    let data = json::replace_lone_surrogates(data);
+    let valid: &RawValue = serde_json::from_str(&data)?;
     RawValue::from_string(json::minify(valid.get()).into_owned())
 }

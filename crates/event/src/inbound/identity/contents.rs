@@ -1,4 +1,10 @@
 //! Parses the payload of an inbound message: an envelope, a structured CloudEvent, or the data of a binary CloudEvent.
+//!
+//! Two mistakes of senders are corrected here, for every handler and expression:
+//!
+//! - A payload, or the data of an envelope or a CloudEvent, that is a string with a JSON object in it is read as that
+//!   object. An ORM makes such a string of JSON text in a JSON column.
+//! - A [lone surrogate](json::replace_lone_surrogates) is read as U+FFFD.
 
 use std::borrow::Cow;
 
@@ -48,18 +54,45 @@ pub(super) struct EnvelopeFields<'a> {
 
 /// Parses a payload. One that handlers cannot use has a [`EventBody::Opaque`] with the reason.
 pub(super) fn read<'a>(payload: &'a [u8], declared: Declared<'_>) -> Contents<'a> {
-    let contents = Parsed::from_bytes(payload).and_then(|parsed| {
-        // An object with an `event_id` is an envelope even if it has a `specversion`. Reading it as a CloudEvent would
-        // change its dedupe key.
-        let is_undeclared_cloudevent =
-            declared.id.is_none() && parsed.get("specversion").is_some() && parsed.string("event_id").is_none();
-        if (declared.is_structured && parsed.text.starts_with('{')) || is_undeclared_cloudevent {
-            structured(&parsed, declared)
-        } else {
-            data(&parsed, declared)
-        }
-    });
+    let contents = checked_text(payload).and_then(|text| read_corrected(text, declared, message));
     contents.unwrap_or_else(Contents::opaque)
+}
+
+/// Corrects JSON text and reads it. The text is copied only if it needs a correction.
+fn read_corrected<'a>(
+    text: &'a str,
+    declared: Declared<'_>,
+    read: impl for<'b> FnOnce(&Parsed<'b>, Declared<'_>) -> Result<Contents<'b>, String>,
+) -> Result<Contents<'a>, String> {
+    let text = json::replace_lone_surrogates(text);
+    match serialized_object(&text).map_or(text, Cow::Owned) {
+        Cow::Borrowed(text) => read(&Parsed::new(text)?, declared),
+        Cow::Owned(text) => read(&Parsed::new(&text)?, declared).map(Contents::into_owned),
+    }
+}
+
+/// Returns the object that a JSON string contains, or `None` for any other value.
+fn serialized_object(raw: &str) -> Option<String> {
+    if !raw.starts_with('"') {
+        return None;
+    }
+    let content = json::string(raw)?;
+    let text = checked_text(content.as_bytes()).ok()?;
+    let is_object = text.starts_with('{') && serde_json::from_str::<IgnoredAny>(text).is_ok();
+    is_object.then(|| json::replace_lone_surrogates(text).into_owned())
+}
+
+/// Reads the whole payload.
+fn message<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
+    // An object with an `event_id` is an envelope even if it has a `specversion`. Reading it as a CloudEvent would
+    // change its dedupe key.
+    let is_undeclared_cloudevent =
+        declared.id.is_none() && parsed.get("specversion").is_some() && parsed.string("event_id").is_none();
+    if (declared.is_structured && parsed.text.starts_with('{')) || is_undeclared_cloudevent {
+        structured(parsed, declared)
+    } else {
+        data(parsed, declared)
+    }
 }
 
 fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
@@ -73,23 +106,22 @@ fn structured<'a>(event: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents
     };
     let decode = |name: &str, raw: &str| -> Result<Contents<'static>, String> {
         let bytes = decode_base64(raw).ok_or_else(|| format!("{name} is not a string in base64"))?;
-        let parsed = Parsed::from_bytes(&bytes).map_err(|reason| format!("{name}, once decoded: {reason}"))?;
-        data(&parsed, declared).map(Contents::into_owned)
+        let contents = checked_text(&bytes).and_then(|text| read_corrected(text, declared, data));
+        contents.map(Contents::into_owned).map_err(|reason| format!("{name}, once decoded: {reason}"))
     };
     let contents: Result<Contents<'a>, String> = match (event.get("data"), event.get("data_base64")) {
         (Some(_), Some(_)) => Err("it has both data and data_base64".into()),
         (None, Some(raw)) => decode("data_base64", raw),
         (Some(raw), None) if event.get("datacontentencoding").is_some_and(is_base64_encoding) => decode("data", raw),
-        (raw, None) => Parsed::new(raw.unwrap_or("null")).and_then(|parsed| data(&parsed, declared)),
+        (raw, None) => read_corrected(raw.unwrap_or("null"), declared, data),
     };
     Ok(Contents { attributes: Some(attributes), ..contents.unwrap_or_else(Contents::opaque) })
 }
 
 /// Reads JSON as an envelope if it is one, and as opaque data otherwise.
 fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>, String> {
-    let whole = Cow::Borrowed(parsed.text);
     if !is_envelope(parsed, declared) {
-        let body = EventBody::Json { event: whole.clone(), data: Some(whole) };
+        let body = EventBody::Json { event: parsed.text.into(), data: Some(parsed.text.into()) };
         let is_cloudevent = declared.id.is_some() || declared.is_structured;
         let is_plain = !is_cloudevent && parsed.text.starts_with('{') && parsed.slot("event_id").is_none();
         return Ok(Contents { attributes: None, envelope: EnvelopeFields::default(), body, is_plain });
@@ -109,10 +141,23 @@ fn data<'a>(parsed: &Parsed<'a>, declared: Declared<'_>) -> Result<Contents<'a>,
         aggregate_id: parsed.string("aggregate_id"),
         aggregate_version: parsed.get("aggregate_version").and_then(|raw| raw.parse().ok()).filter(|v| *v > 0),
     };
+    Ok(Contents { attributes: None, envelope, body: envelope_body(parsed), is_plain: false })
+}
+
+fn envelope_body<'a>(envelope: &Parsed<'a>) -> EventBody<'a> {
+    let whole = envelope.text;
     // A flat event has its data beside the envelope's members instead of in `data`.
-    let is_flat = parsed.has_other_members && parsed.slot("data").is_none();
-    let data = if is_flat { Some(whole.clone()) } else { parsed.get("data").map(Cow::Borrowed) };
-    Ok(Contents { attributes: None, envelope, body: EventBody::Json { event: whole, data }, is_plain: false })
+    let is_flat = envelope.has_other_members && envelope.slot("data").is_none();
+    let data = if is_flat { Some(whole) } else { envelope.get("data") };
+    if let Some(string) = data
+        && let Some(object) = serialized_object(string)
+    {
+        // The member is a slice of the envelope.
+        let start = string.as_ptr().addr() - whole.as_ptr().addr();
+        let event = [&whole[..start], &object, &whole[start + string.len()..]].concat();
+        return EventBody::Json { event: event.into(), data: Some(object.into()) };
+    }
+    EventBody::Json { event: whole.into(), data: data.map(Cow::Borrowed) }
 }
 
 fn is_envelope(parsed: &Parsed<'_>, declared: Declared<'_>) -> bool {
@@ -133,14 +178,17 @@ impl Contents<'_> {
         Self { attributes: None, envelope: EnvelopeFields::default(), body: EventBody::Opaque(reason), is_plain: false }
     }
 
-    /// Copies the result of [`data`], which has no attributes.
     fn into_owned(self) -> Contents<'static> {
         let own = |text: Cow<'_, str>| Cow::Owned(text.into_owned());
         let EnvelopeFields { event_id, event_type, aggregate_type, aggregate_id, aggregate_version } = self.envelope;
         let [event_id, event_type, aggregate_type, aggregate_id] =
             [event_id, event_type, aggregate_type, aggregate_id].map(|text| text.map(own));
         Contents {
-            attributes: None,
+            attributes: self.attributes.map(|attributes| Attributes {
+                id: attributes.id.map(own),
+                source: attributes.source.map(own),
+                event_type: attributes.event_type.map(own),
+            }),
             envelope: EnvelopeFields { event_id, event_type, aggregate_type, aggregate_id, aggregate_version },
             is_plain: self.is_plain,
             body: match self.body {
@@ -171,19 +219,6 @@ struct Parsed<'a> {
 }
 
 impl<'a> Parsed<'a> {
-    fn from_bytes(bytes: &'a [u8]) -> Result<Self, String> {
-        let text = json::text(bytes).map_err(|error| error.to_string())?;
-        if text.is_empty() {
-            return Err("it is empty".into());
-        }
-        // The search is vectorized, and few documents have enough brackets to need the slower scan.
-        let has_many_brackets = memchr::memchr2_iter(b'{', b'[', text.as_bytes()).nth(MAX_DEPTH).is_some();
-        if has_many_brackets && depth(text.as_bytes()) > MAX_DEPTH {
-            return Err(format!("nested deeper than {MAX_DEPTH} levels"));
-        }
-        Self::new(text)
-    }
-
     fn new(text: &'a str) -> Result<Self, String> {
         let mut parsed = Self { text, slots: [None; SLOTS], has_other_members: false };
         let result = if text.starts_with('{') {
@@ -217,6 +252,20 @@ impl<'a> Parsed<'a> {
         let repeated = names.iter().find(|name| self.slot(name).is_some_and(|(_, is_repeated)| is_repeated));
         repeated.map_or(Ok(()), |name| Err(format!("the member {name} is given twice")))
     }
+}
+
+/// Returns a document as text, unless it is empty or nested too deeply.
+fn checked_text(bytes: &[u8]) -> Result<&str, String> {
+    let text = json::text(bytes).map_err(|error| error.to_string())?;
+    if text.is_empty() {
+        return Err("it is empty".into());
+    }
+    // The search is vectorized, and few documents have enough brackets to need the slower scan.
+    let has_many_brackets = memchr::memchr2_iter(b'{', b'[', text.as_bytes()).nth(MAX_DEPTH).is_some();
+    if has_many_brackets && depth(text.as_bytes()) > MAX_DEPTH {
+        return Err(format!("nested deeper than {MAX_DEPTH} levels"));
+    }
+    Ok(text)
 }
 
 /// Returns the maximum nesting depth of brackets outside strings, in one pass and without recursion.

@@ -103,6 +103,77 @@ fn missing_identity_or_type_is_a_dead_letter() {
     assert_eq!(dead(&[("ce-id", ""), ("ce-type", "t")], b"{}").label(), "no_identity");
 }
 
+fn quoted(text: &str) -> String {
+    serde_json::to_string(text).unwrap()
+}
+
+fn envelope_with(data: &str) -> String {
+    format!(r#"{{"event_id":"e1","event_type":"asset.updated","data":{data},"schema_version":1}}"#)
+}
+
+/// Asserts that a handler gets `data` as `expected`, in each form of a message.
+#[track_caller]
+fn assert_read_as(data: &str, expected: &str) {
+    let envelope = envelope_with(data);
+    let corrected = envelope_with(expected);
+    assert_eq!(read_body(data.as_bytes(), "e1"), json_body(expected, expected));
+    assert_eq!(read_body(envelope.as_bytes(), "e1"), json_body(&corrected, expected));
+    for (payload, event) in [
+        (quoted(&envelope), &*corrected),
+        (structured(&format!(r#""data":{data}"#)), expected),
+        (quoted(&structured(&format!(r#""data":{data}"#))), expected),
+        (structured(&format!(r#""data":{}"#, quoted(&envelope))), &corrected),
+        (structured(&format!(r#""data_base64":"{}""#, base64(data.as_bytes()))), expected),
+    ] {
+        let m = message(&[], payload.as_bytes());
+        let e = identify(&m).unwrap();
+        assert_eq!((&*e.event_id, &e.body), ("e1", &json_body(event, expected)), "{payload}");
+        assert_eq!(m.payload_for(&e), payload.as_bytes());
+    }
+}
+
+#[test]
+fn object_that_was_serialized_twice_is_read_as_the_object() {
+    assert_read_as(&quoted(r#" {"total": 99}"#), r#"{"total": 99}"#);
+    assert_read_as(&quoted(r#"{"text":"\ud83c"}"#), r#"{"text":"\ufffd"}"#);
+    assert_read_as(r#""{\"text\":\"\ud83c\"}""#, "{\"text\":\"\u{fffd}\"}");
+}
+
+#[test]
+fn other_strings_stay_strings() {
+    let too_deep = format!("{}1{}", r#"{"a":"#.repeat(MAX_DEPTH + 1), "}".repeat(MAX_DEPTH + 1));
+    for text in ["", "text", "99", "[{}]", "{name}", "{} {}", r#""{}""#, &too_deep] {
+        assert_read_as(&quoted(text), &quoted(text));
+    }
+    assert_read_as(r#"{"settings":"{}"}"#, r#"{"settings":"{}"}"#);
+}
+
+#[test]
+fn lone_surrogate_is_read_as_the_replacement_character() {
+    for (text, expected) in [
+        (r"a\ud83c", r"a\ufffd"),
+        (r"\uDF89\uD83Cü", r"\ufffd\ufffdü"),
+        (r"\ud83c\u0041\ud83c\n", r"\ufffd\u0041\ufffd\n"),
+        (r"\ud83c\ud83c\udf89\udf89", r"\ufffd\ud83c\udf89\ufffd"),
+        (r"\\\ud83c\\udf89", r"\\\ufffd\\udf89"),
+        (r"\\ud83c\udf89", r"\\ud83c\ufffd"),
+    ] {
+        assert_read_as(&format!(r#"{{"{text}":"{text}"}}"#), &format!(r#"{{"{expected}":"{expected}"}}"#));
+    }
+    let m = message(&[], br#"{"event_id":"e1","event_type":"t","aggregate_id":"a\ud83c"}"#);
+    assert_eq!(identify(&m).unwrap().aggregate_id.as_deref(), Some("a\u{fffd}"));
+}
+
+#[test]
+fn other_escapes_are_kept_without_a_copy() {
+    let data = r#"{"text":"\ud83c\udf89 \uD83C\uDF89 \\ud83c \ud7ff \ue000 ud83c \\"}"#;
+    assert_read_as(data, data);
+    assert!(matches!(read_body(data.as_bytes(), "e1"), EventBody::Json { event: Cow::Borrowed(_), .. }));
+    for cut in [r#""\"#, r#""\ud83"#, r#""\ud8ü""#] {
+        assert!(matches!(read_body(cut.as_bytes(), "e1"), EventBody::Opaque(_)), "{cut}");
+    }
+}
+
 #[test]
 fn conflicting_headers_and_body_are_an_identity_mismatch() {
     for (name, value) in [

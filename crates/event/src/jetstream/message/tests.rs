@@ -327,3 +327,15 @@ fn captured_change_is_the_same_event_without_its_excluded_columns() {
         "not captured"
     );
 }
+
+#[test]
+fn derived_id_names_the_same_event_in_each_run_of_its_handler() {
+    let run = |id: &str, version: u32| format!(r#"{{"event_id":"{id}","aggregate_version":{version}}}"#);
+    let is_same = |first: &str, second: &str| contains_payload(run(first, 1).as_bytes(), run(second, 2).as_bytes());
+    let [derived, other] = [1, 2].map(|low| crate::derived_id::from_hash(7, low));
+    let explicit = "00000000-0000-8000-8000-000000000001";
+    assert_eq!(
+        [is_same(&derived, &derived), is_same(&derived, &other), is_same(explicit, explicit)],
+        [true, false, false]
+    );
+}
