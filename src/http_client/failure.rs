@@ -41,7 +41,7 @@ impl Peer {
         let timeout = humantime::format_duration(timeout);
         Failure::TimedOut(format!(
             "{origin}: no response within the timeout of {timeout}; check the receiver, which should respond before it \
-             starts slow work"
+             starts slow work, or raise timeout"
         ))
     }
 

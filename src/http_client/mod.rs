@@ -27,6 +27,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hyper::header::HeaderMap;
 use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
 
 use crate::config::endpoint_url;
 use crate::ports::{EndpointOutline, WebhookEndpoint};
@@ -34,6 +35,7 @@ use destination::Destination;
 use files::Files;
 use outboxd_event::Millis;
 use outboxd_relay::webhook::route::Route;
+use outboxd_relay::webhook::settings::UrlDigest;
 use outboxd_relay::webhook::types::{PostResult, WebhookRequest};
 
 pub(crate) use failure::Failure;
@@ -87,6 +89,11 @@ impl HttpClient {
     /// Returns the scheme, host and port of the URL, or an empty string while a file is unusable.
     pub fn origin(&self) -> String {
         self.0.current().map(|destination| endpoint_url::origin(&destination.url)).unwrap_or_default()
+    }
+
+    /// Returns the SHA-256 hash of the URL without its user info, or `None` while a file is unusable.
+    pub(crate) fn url_digest(&self) -> Option<UrlDigest> {
+        self.0.current().map(|destination| UrlDigest(format!("{:x}", Sha256::digest(destination.url.as_str()))))
     }
 
     /// Returns what may be shown of the URL and the credentials, which is nothing while a file is unusable.

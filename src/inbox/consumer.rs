@@ -33,10 +33,9 @@ use http_delivery::HttpDeliveries;
 use outboxd_inbox::apply::{ApplyResult, InboundBatch, session};
 use outboxd_inbox::consumer::{ConsumerEffect, ConsumerEnv, ConsumerInput, ConsumerJob, ConsumerStateMachine, Pace};
 use outboxd_inbox::handlers::inboxes::Inbox;
-use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::rules::start::{Progress, Recorded};
 use outboxd_inbox::store::replay::{Interruption, Replay};
 use outboxd_inbox::store::waiting::summary::WaitingSummary;
-use outboxd_inbox::store::{durables, position};
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
 
 /// Describes the effect of too many waiting events, for the log and the status.
@@ -60,7 +59,7 @@ pub enum ConsumerMsg {
     /// The HTTP delivery of a row has finished.
     DeliveryFinished(i64, DeliveryAttempt),
     /// Reads the recorded position at the start of a session.
-    ReadPosition(RpcReplyPort<Result<Option<Progress>, SinkError>>),
+    ReadPosition(RpcReplyPort<Result<Recorded, SinkError>>),
     /// Overwrites the recorded position.
     ResetPosition(Box<Progress>, RpcReplyPort<Result<(), SinkError>>),
     /// See [`DeliverySink::replay`].
@@ -255,11 +254,11 @@ impl ConsumerState {
         }
     }
 
-    fn read_position(&self, reply: RpcReplyPort<Result<Option<Progress>, SinkError>>) {
+    fn read_position(&self, reply: RpcReplyPort<Result<Recorded, SinkError>>) {
         let store = self.args.context.store.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let result = store.read(move |conn| position::read_progress(conn, &inbox.settings.durable)).await;
+            let result = store.read(move |conn| session::read_recorded(conn, &inbox)).await;
             // The session may have ended.
             let _ = reply.send(result.map_err(SinkError::Store));
         });
@@ -269,23 +268,9 @@ impl ConsumerState {
         let writer = self.args.context.writer.clone();
         let inbox = Arc::clone(&self.args.inbox);
         tokio::spawn(async move {
-            let durable = inbox.settings.durable.clone();
-            let job = move |tx: &rusqlite::Transaction<'_>| {
-                let predecessor = durables::unnamed_predecessor(tx, &inbox.settings)?;
-                session::write_progress(tx, &inbox, &progress)?;
-                Ok(predecessor)
-            };
+            let job = move |tx: &rusqlite::Transaction<'_>| session::write_progress(tx, &inbox, &progress);
             let written = writer.write(JobKind::Apply, job).await;
-            if let Ok(Some(previous)) = &written {
-                tracing::warn!(
-                    durable,
-                    previous,
-                    "inbox: this new durable takes over the deduplication records of the previous one, and skips the \
-                     events that were applied; set inbox.name to the previous durable, so that the inbox keeps its \
-                     records and dead letters beside other inboxes too"
-                );
-            }
-            let _ = reply.send(written.map(drop).map_err(SinkError::Store));
+            let _ = reply.send(written.map_err(SinkError::Store));
         });
     }
 
@@ -370,8 +355,12 @@ impl ConsumerState {
         let problem = if self.machine.is_full() { format!("{BACKPRESSURE_NOTE}: {reason}") } else { reason.clone() };
         let is_flowing = problem.is_empty() && self.waiting.has_deliveries;
         let (waiting, to_post) = if is_flowing { (0, events) } else { (events, 0) };
+        // A backlog that the application is working through fills the table too, but needs no operator.
+        let is_delivering = reason.is_empty() && self.waiting.has_deliveries;
+        let is_stopped = self.machine.is_full() && !is_delivering;
         let before = self.args.context.shared_status.update_inbox(durable, |status| {
             status.trouble = problem;
+            status.full = is_stopped;
             status.to_post = to_post;
             std::mem::replace(&mut status.waiting, waiting)
         });
@@ -428,7 +417,7 @@ impl ConsumerState {
 struct ConsumerSink(ActorRef<ConsumerMsg>);
 
 impl DeliverySink for ConsumerSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>> {
+    fn position(&self) -> BoxFuture<'static, Result<Recorded, SinkError>> {
         let actor = self.0.clone();
         Box::pin(async move { ractor::call!(actor, ConsumerMsg::ReadPosition).unwrap_or(Err(SinkError::Stopped)) })
     }

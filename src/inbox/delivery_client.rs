@@ -8,7 +8,6 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 
 use crate::http_client::{ClientOptions, Failure, HttpClient, Response, UrlSource};
-use crate::limits;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{InboundEvent, webhook_id};
 use outboxd_event::jetstream::inbound::InboundMessage;
@@ -26,7 +25,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct DeliveryClient(Arc<Mutex<HashMap<HttpTarget, HttpClient>>>);
 
 impl DeliveryClient {
-    /// Posts one event that has failed `failures` times, with a timeout of [`limits::POST_TIMEOUT`].
+    /// Posts one event that has failed `failures` times.
     pub(super) async fn post(
         &self,
         target: &HttpTarget,
@@ -64,7 +63,7 @@ impl DeliveryClient {
 }
 
 fn options(target: HttpTarget) -> ClientOptions {
-    let HttpTarget { url, secret_file, headers_file, ca_file, cert_file, key_file, proxy } = target;
+    let HttpTarget { url, secret_file, headers_file, ca_file, cert_file, key_file, proxy, timeout } = target;
     ClientOptions {
         url: UrlSource::Inline(url),
         secret_file: Some(secret_file),
@@ -73,7 +72,7 @@ fn options(target: HttpTarget) -> ClientOptions {
         cert_file,
         key_file,
         proxy,
-        timeout: limits::POST_TIMEOUT,
+        timeout,
         concurrency: outboxd_event::limits::HTTP_DELIVERIES,
         idle_timeout: IDLE_TIMEOUT,
     }
@@ -125,8 +124,9 @@ mod tests {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let receiver = Receiver::start().unwrap();
-            let target =
-                HttpTarget { url: receiver.url(), secret_file: dir.path().join("secret"), ..HttpTarget::default() };
+            let secret_file = dir.path().join("secret");
+            let timeout = Duration::from_secs(30);
+            let target = HttpTarget { url: receiver.url(), secret_file, timeout, ..HttpTarget::default() };
             std::fs::write(&target.secret_file, SECRET).unwrap();
             Self { _dir: dir, receiver, target, client: DeliveryClient::default() }
         }
@@ -189,6 +189,16 @@ mod tests {
         };
         tokio::time::timeout(Duration::from_secs(30), accepted).await.unwrap();
         assert_eq!(fixture.receiver.requests().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn request_ends_at_the_timeout_of_its_handler() {
+        let mut fixture = Fixture::new();
+        assert_eq!(fixture.post(&message()).await, DeliveryResult::Accepted);
+        fixture.target.timeout = Duration::from_secs(1);
+        fixture.receiver.always(Response::never());
+        let result = fixture.post(&message()).await;
+        assert!(matches!(&result, DeliveryResult::TimedOut(reason) if reason.contains("timeout of 1s")), "{result:?}");
     }
 
     #[tokio::test]

@@ -241,6 +241,9 @@ impl Builder {
         if options.load.has_custom_handlers && !loaded.config.inboxes().any(|inbox| inbox.enabled) {
             return Err(Error::Config("handlers are registered, but inbox.enabled is false".into()));
         }
+        if let Some(handler) = options.handlers.unreachable() {
+            return Err(Error::Config(handler.to_string()));
+        }
         if let Some(pattern) = loaded.config.tenant_pattern() {
             return Err(Error::Config(format!(
                 "an embedded daemon serves one file, but database.path is the pattern {pattern}; name one tenant's \

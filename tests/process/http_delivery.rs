@@ -267,7 +267,9 @@ fn connection_that_the_application_has_given_up_is_no_failure() {
 #[test]
 fn endless_sql_handler_and_its_retry_affect_no_other_event() {
     let world = World::new();
-    let (node, app) = node_and_app(&world);
+    let (mut node, app) = node_and_app(&world);
+    node.set("inbox.on_failed", "skip").write_config().expect("config.toml");
+    run(&node, "reload --wait");
     publish_as("order.endless", &world, "endless", 1..=1, "{}");
     let mut last_version = 0;
     eventually("a dead letter", s(60), || {

@@ -124,7 +124,6 @@ const HOLDING: &str = r#"
 enabled = true
 durable = "holding"
 own_events = "apply"
-on_failed = "hold"
 max_deliver = 1
 # Accepted, but without effect.
 on_gap = "wait"

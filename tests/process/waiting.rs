@@ -253,7 +253,7 @@ fn many_events_of_an_earlier_release_are_grouped_and_changed_in_bulk() {
 fn events_behind_a_dead_letter_name_it() {
     let world = World::new();
     let mut node = hub(&world, &[("thing.*", "SELECT json('{')")]);
-    node.set("inbox.max_deliver", 1).set("inbox.on_failed", "hold").start().expect("start");
+    node.set("inbox.max_deliver", 1).start().expect("start");
     publish(&world, &[("thing.made", "a1"), ("thing.made", "a2")]);
     await_waiting(&node, 1);
     assert_eq!(

@@ -24,7 +24,7 @@ mod route;
 pub mod session;
 pub mod traced;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,21 +34,23 @@ use rusqlite::Transaction;
 use crate::handlers::copier::{CopyNotice, CopyTransaction, Gap};
 use crate::handlers::enforcement::EnforcementGuard;
 use crate::handlers::inboxes::Inbox;
-use crate::rules::admission::{self, Admission, Arrival, LiveFacts, SkipReason, Verdict};
+use crate::rules::admission::{self, Admission, Arrival, LiveFacts};
 use crate::rules::expiry::ExpiryHorizon;
-use crate::rules::fingerprint::Fingerprint;
 use crate::rules::passed::PassedStatus;
 use crate::store::dedupe_records::DedupeRecords;
-use crate::store::earlier_durables::EarlierDurables;
+use crate::store::given_up::GivenUpEvents;
 use crate::store::replay::{self, Replay};
 use crate::store::skipped::{self, SkippedCounts};
 use crate::store::waiting;
+use crate::store::waiting::earlier::EarlierWaiting;
 use crate::store::waiting::summary::{WaitingChanges, WaitingSummary};
 use crate::store::waiting::unreached::Unreached;
-use crate::store::{messages, position, record_summary};
+use crate::store::{position, record_summary};
 use crate::types::{Backlog, Disposition, MessageMarker};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::{Millis, time};
+use outboxd_store::outbox::derived_ids;
+use outboxd_store::schema;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 use process::{Attempt, Origin};
@@ -85,9 +87,6 @@ pub struct ApplyResult {
     pub unmatched_types: BTreeSet<String>,
     /// The first event that changed nothing.
     pub first_stale: Option<StaleEvent>,
-    /// The number of messages that were skipped because an [earlier durable](crate::store::earlier_durables) may
-    /// have applied them.
-    pub expired: u64,
     pub skipped: SkippedCounts,
     /// The number of messages that the stream dropped before they were delivered.
     pub missed: u64,
@@ -158,10 +157,10 @@ pub fn apply(
     continuity::check(&settings.durable, &recorded, batch, range.clone())?;
     let mut acked = recorded.acked_seq;
     let last_seq = batch.messages[range.clone()].iter().map(|message| message.stream_seq).max().unwrap_or(0);
-    let earlier = EarlierDurables::read(tx, settings, &recorded, last_seq, now)?;
     let dead = position::DeadBeforeUpgrade::read(tx, &settings.durable, &recorded)?;
     let mut dispositions = Vec::with_capacity(range.len());
-    let mut progress = BatchProgress::new(tx, &settings.durable, batch, recorded.last_seen);
+    let mut progress = BatchProgress::read(tx, &settings.durable, batch, recorded.last_seen)?;
+    let mut earlier_rows = EarlierWaiting::new(inbox.name(), &batch.stream, acked + 1..=last_seq);
     for message in &batch.messages[range] {
         let seq = message.stream_seq;
         if seq <= acked {
@@ -170,34 +169,36 @@ pub fn apply(
             continue;
         }
         let marker = MessageMarker::of(message);
-        let status = progress.location_status(message)?;
+        let status = progress.location_status(message);
+        let may_have_seen = progress.may_have_seen(marker);
+        let is_uncertain = status == PassedStatus::Uncertain || may_have_seen;
+        let may_wait = job.has_waiting && (may_have_seen || progress.precedes_stream_change(message));
         let facts = LiveFacts {
-            earlier_durables: earlier.judge(message),
-            has_passed_message: progress.has_passed_message(marker)?,
+            has_passed_message: progress.has_passed_message(marker),
             has_passed_location: status == PassedStatus::Passed,
-            is_uncertain_and_old: status == PassedStatus::Uncertain && job.may_have_expired(message)?,
+            is_uncertain_and_old: is_uncertain && job.may_have_expired(message)?,
+            is_left_out: progress.is_left_out(message)?,
+            is_already_waiting: may_wait && earlier_rows.contains(tx, message)?,
             is_dead_before_upgrade: dead.contains(message),
-            has_returned_given_up: progress.has_returned(message)? && job.is_message_given_up(message)?,
+            has_returned_given_up: progress.has_returned(message) && job.is_message_given_up(message)?,
         };
-        if batch.is_unfiltered && seq - acked > 1 && !facts.has_passed_message {
-            job.count_missed(seq - acked - 1)?;
+        let reached = acked.max(progress.reached_before_rollback());
+        if batch.is_unfiltered && seq > reached + 1 && !facts.has_passed_message {
+            job.count_missed(seq - reached - 1)?;
         }
-        let origin = Origin::Stream { is_undone: progress.is_undone(marker)? };
+        let origin = Origin::Stream { is_undone: progress.is_undone(marker) };
         let disposition = match admission::decide(Arrival::Live(facts)) {
             Admission::Process | Admission::ProcessAgain => job.process(message, origin, attempt)?,
-            Admission::Skip(reason) => {
-                job.result.expired += u64::from(reason == SkipReason::Expired);
+            Admission::Skip(_) => {
                 job.trace(message, &Disposition::Duplicate);
                 Disposition::Duplicate
             }
         };
-        if let Verdict::Replace(dead_letter) = facts.earlier_durables
-            && !matches!(disposition, Disposition::Skipped | Disposition::Duplicate)
-        {
-            messages::close(tx, dead_letter, now)?;
+        if disposition == Disposition::Skipped {
+            progress.note_skipped(marker);
         }
         dispositions.push(disposition);
-        progress.advance(acked, marker)?;
+        progress.advance(acked, marker);
         acked = seq;
         if job.has_spent(budget) {
             break;
@@ -221,6 +222,7 @@ struct ApplyJob<'a> {
     /// The time of new dedupe records during a replay.
     replay_timestamp: Option<String>,
     started: Instant,
+    schema_cookie: i64,
     /// Whether any event is waiting. If not, the check per aggregate is skipped.
     has_waiting: bool,
     /// Whether the application has triggers on the tables that built-in handlers write. `RAISE(FAIL)` in a trigger
@@ -233,9 +235,8 @@ struct ApplyJob<'a> {
     /// Whether the inbox has a table handler.
     is_copy: bool,
     copies: Box<dyn CopyTransaction>,
-    /// The events that are [listed](crate::store::given_up::listed) as given up. They are read for the first
-    /// event that was published again.
-    listed: Option<HashSet<Fingerprint>>,
+    /// The events that were given up. They are read for the first event that has returned.
+    listed: Option<GivenUpEvents>,
     /// The counters collected so far. [`Self::finish`] fills in the rest.
     result: ApplyResult,
 }
@@ -244,6 +245,7 @@ impl<'a> ApplyJob<'a> {
     fn new(tx: &'a Transaction<'a>, inbox: &'a Inbox, stream: Arc<str>, now: Millis) -> Result<Self> {
         const TRIGGERS: &str = "SELECT EXISTS (SELECT 1 FROM sqlite_master WHERE type = 'trigger'
             AND lower(tbl_name) IN ('processed_events', 'inbox_events', 'assets'))";
+        derived_ids::prepare(tx)?;
         let has_waiting = waiting::exists(tx, inbox.name())?;
         let has_triggers = tx.fetch_one(TRIGGERS, [], |row| row.get(0)).step("check for triggers")?;
         let replay = replay::read_running(tx, &inbox.settings)?;
@@ -258,6 +260,7 @@ impl<'a> ApplyJob<'a> {
             unreached: replay.as_ref().and_then(Replay::unreached),
             replay,
             started: Instant::now(),
+            schema_cookie: schema::cookie(tx)?,
             has_waiting,
             has_triggers,
             counts_failures: true,

@@ -10,6 +10,7 @@
 pub mod copier;
 pub mod enforcement;
 pub mod inboxes;
+pub mod patterns;
 pub mod sql;
 
 use std::sync::Arc;
@@ -149,6 +150,8 @@ pub struct HandlerContext<'a> {
     /// The same in the stored form.
     pub timestamp: &'a str,
     pub copies: &'a dyn CopyTransaction,
+    /// The version of the schema at the start of the transaction.
+    pub(crate) schema_cookie: i64,
 }
 
 impl HandlerContext<'_> {
@@ -239,6 +242,11 @@ impl Handlers {
 
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the first handler that would miss its events.
+    pub fn unreachable(&self) -> Option<patterns::UnreachableHandler> {
+        patterns::find_unreachable(self.0.iter().map(|(pattern, _)| pattern.as_str())).into_iter().next()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Arc<dyn Handler>)> {

@@ -117,6 +117,16 @@ pub enum UnmatchedPolicy {
     Dead,
 }
 
+/// Which dead letters hold the later events of their aggregates until they are retried or discarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum OnFailedPolicy {
+    /// All except those of a table handler, whose next event heals the row, and those of events without a handler.
+    #[default]
+    Auto,
+    Hold,
+    Skip,
+}
+
 /// What a handler does with an event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandlerAction {
@@ -170,6 +180,8 @@ pub struct HttpTarget {
     pub key_file: Option<PathBuf>,
     /// The URL of a proxy, or `env` for the one that the environment names.
     pub proxy: Option<String>,
+    /// How long the application may take to respond.
+    pub timeout: Duration,
 }
 
 /// The settings of one inbox.
@@ -185,8 +197,7 @@ pub struct InboxSettings {
     pub own_source: String,
     pub own_events: OwnEventsPolicy,
     pub unmatched: UnmatchedPolicy,
-    /// `inbox.on_failed = "hold"`: a dead letter blocks later events of its aggregate until it is retried or discarded.
-    pub hold: bool,
+    pub on_failed: OnFailedPolicy,
     pub retry: HandlerRetryPolicy,
     /// How long dedupe records are kept. Zero means forever.
     pub dedupe_retention: Duration,

@@ -33,6 +33,9 @@ pub(super) fn run(context: &Context, options: &ReplayOptions) -> Result<Exit, Cl
         return options.change.json.print(&cancel(context, &conn, &inboxes, options)?);
     }
     let (config, inbox) = choose(context, &inboxes, options.inbox.as_deref())?;
+    if let Some(handler) = inbox.unreachable_handler() {
+        return Err(HistoryError::Refused(Refusal::InvalidHandler { problem: handler.to_string() }).into());
+    }
     let dry_run = options.change.dry_run;
     let plan = preview(context, &conn, config, inbox, selection.clone(), dry_run)?;
     // A program that embeds the daemon may have functions for the events that have no handler here.

@@ -152,15 +152,6 @@ fn log_lost_events(durable: &str, result: &ApplyResult) {
         let events = result.missed;
         tracing::error!(durable, events, "inbox: the stream has dropped messages before they were delivered");
     }
-    if result.expired > 0 {
-        let events = result.expired;
-        tracing::warn!(
-            durable,
-            events,
-            "inbox: skipped events whose deduplication records may have expired, because an earlier durable of this \
-             inbox may have applied them; see docs/consuming/streams.md#rename-the-durable"
-        );
-    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::jetstream::subject;
 use outboxd_event::{Millis, time};
 use outboxd_inbox::commands::replay::preview::{Refusal, StreamHead};
-use outboxd_inbox::rules::start::{Progress, StreamReads};
+use outboxd_inbox::rules::start::{Progress, Recorded, StreamReads};
 use outboxd_inbox::types::MessageMarker;
 
 /// Why an inbox's messages cannot be read again.
@@ -62,9 +62,10 @@ impl Inspector {
         }
         let consumer =
             DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings).info().await?;
+        let known = Recorded { progress: Some(recorded.clone()), ..Recorded::default() };
         let mut reads = StreamReads::new();
         let plan = loop {
-            let plan = plan::plan_session(inbox, settings.owner(), stream, &reads, Some(recorded), consumer.as_ref())?;
+            let plan = plan::plan_session(inbox, settings.owner(), stream, &reads, &known, consumer.as_ref())?;
             let Some(seq) = plan.wanted_read else { break plan };
             reads.insert(seq, reader.first(seq, ">").await?.map(|entry| MessageMarker::of(&entry.message)));
         };

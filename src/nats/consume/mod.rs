@@ -65,9 +65,11 @@ impl PullSettings {
 
     /// Resets the fields that only the consumer actor uses, so that changing them does not restart the session.
     pub(crate) fn normalized(self) -> Self {
-        let Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, .. } = self.inbox;
+        let Inbox { enabled, stream, domain, durable, name, filter_subjects, deliver, batch, ack_wait, .. } =
+            self.inbox;
         let defaults = Config::default().inbox;
-        let inbox = Inbox { enabled, stream, domain, durable, filter_subjects, deliver, batch, ack_wait, ..defaults };
+        let inbox =
+            Inbox { enabled, stream, domain, durable, name, filter_subjects, deliver, batch, ack_wait, ..defaults };
         Self { inbox, ..self }
     }
 }
@@ -186,11 +188,6 @@ impl ConsumeContext {
         }
     }
 
-    /// Shows in the status up to which sequence the messages went to a lost database, if any did.
-    pub(super) fn report_unread(&self, until: Option<u64>) {
-        self.status.update_inbox(&self.settings.inbox.durable, |status| status.unread_until_seq = until.unwrap_or(0));
-    }
-
     /// Shows in the status which check was skipped and why. An empty text ends the report.
     pub(super) fn report_unchecked(&self, text: String) {
         self.status.update_inbox(&self.settings.inbox.durable, |status| status.stream_unchecked = text);
@@ -261,6 +258,10 @@ impl ConnectionHandler for ConsumeHandler {
 
     fn report_down(&self, reason: String) {
         self.context.report_state(ConsumerState::Failing, &reason);
+    }
+
+    fn report_refused(&self, reason: String) {
+        self.context.report_state(ConsumerState::Refused, &reason);
     }
 }
 

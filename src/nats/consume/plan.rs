@@ -2,6 +2,7 @@
 //!
 //! - [`start`] decides the position. A consumer at any other position is re-created just after it, so that messages
 //!   that were in flight are redelivered immediately and in order.
+//! - An inbox that [cannot know its position](unknown_position) is refused.
 //! - A consumer belongs to one database. A copy that was deleted and made again replaces that of its predecessor.
 //! - [`changes`] decides which settings of an existing consumer are changed, and which are refused.
 //! - Limits, pauses, the description and other metadata belong to the consumer's administrator, and survive updates and
@@ -12,6 +13,7 @@ mod consumer_limits;
 mod server_age;
 #[cfg(test)]
 mod tests;
+mod unknown_position;
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -20,15 +22,18 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::config::{Deliver, Inbox};
-use crate::nats::api::{StreamInfo, nanos};
+use crate::nats::api::{StreamInfo, nanos, unix_nanos};
 use changes::{ExistingConsumer, FILTER_FIELD};
 use consumer_limits::{ACK_PENDING_KEY, DEFAULT_ACK_PENDING};
 pub(super) use consumer_limits::{PullLimits, lower_to_limit};
 use outboxd_event::jetstream::subject::{covers, overlap};
 use outboxd_event::time;
-use outboxd_inbox::rules::start::{self, Progress, Start, StartPolicy, StartReason, StreamFacts, StreamReads};
-use outboxd_inbox::types::{Backlog, InboxPosition};
+use outboxd_inbox::rules::start::{
+    self, Progress, Recorded, Start, StartPolicy, StartReason, StreamFacts, StreamReads,
+};
+use outboxd_inbox::types::{Backlog, InboxPosition, MessageMarker};
 pub(in crate::nats) use server_age::ServerAge;
+pub(in crate::nats) use unknown_position::ChangedStream;
 
 /// The consumer metadata key that records the original `inbox.deliver`.
 const DELIVER_KEY: &str = "outboxd.deliver";
@@ -63,6 +68,19 @@ impl StreamInfo {
 
     pub(super) fn backlog(&self) -> Backlog {
         Backlog { first_seq: self.state.first_seq, last_seq: self.state.last_seq }
+    }
+
+    /// Returns the first message from `seq` on without reading it, if that is the stream's first or last message.
+    pub(super) fn marker_from(&self, seq: u64) -> Option<MessageMarker> {
+        let state = &self.state;
+        let (stream_seq, time) = match seq {
+            _ if state.messages == 0 => return None,
+            _ if seq <= state.first_seq => (state.first_seq, &state.first_ts),
+            _ if seq == state.last_seq => (state.last_seq, &state.last_ts),
+            _ => return None,
+        };
+        let stored_at = unix_nanos(time);
+        (stored_at > 0).then_some(MessageMarker { stream_seq, stored_at })
     }
 
     /// Returns whether these filters match every message of the stream. If so, a sequence that is not delivered must
@@ -205,8 +223,8 @@ pub(in crate::nats) struct StartPlan {
     pub(in crate::nats) fields_to_update: Vec<&'static str>,
     /// A warning for the operator.
     pub(in crate::nats) warning: Option<String>,
-    /// The inbox should have every message, but those up to this sequence went to a database that was lost.
-    pub(in crate::nats) unread_until: Option<u64>,
+    /// The stream has to be checked for old events before the progress is recorded.
+    pub(super) stream_change: Option<ChangedStream>,
 }
 
 impl StartPlan {
@@ -280,10 +298,14 @@ pub(in crate::nats) fn plan_session(
     owner: Owner<'_>,
     stream: &StreamInfo,
     reads: &StreamReads,
-    recorded: Option<&Progress>,
+    known: &Recorded,
     consumer: Option<&ConsumerInfo>,
 ) -> Result<StartPlan, Refusal> {
+    let recorded = known.progress.as_ref();
     let position = recorded.map(|recorded| &recorded.position);
+    if position.is_none() && inbox.name.is_empty() && !known.unclaimed.is_empty() {
+        return Err(unknown_position::new_name(inbox, &known.unclaimed));
+    }
     if stream.is_work_queue() && inbox.deliver == Deliver::New {
         let problem = format!(
             "stream {} is a work queue, so inbox.deliver = \"new\" would discard the messages waiting in it",
@@ -298,10 +320,13 @@ pub(in crate::nats) fn plan_session(
             "durable {} belonged to an earlier copy that this database has replaced; reading the stream again",
             inbox.durable
         );
-        let plan = plan_session(inbox, owner, stream, &StreamReads::new(), None, None)?;
+        let plan = plan_session(inbox, owner, stream, &StreamReads::new(), known, None)?;
         return Ok(StartPlan { recreate: true, warning: Some(warning), ..plan });
     }
-    let existing = consumer.map(|consumer| ExistingConsumer { inbox, owner, stream, recorded, consumer });
+    let former_stream = position.map(|position| &position.stream).filter(|former| **former != inbox.stream);
+    let is_renamed = known.former_durable.is_some();
+    let of_consumer = recorded.filter(|_| former_stream.is_none() && !is_renamed);
+    let existing = consumer.map(|consumer| ExistingConsumer { inbox, owner, stream, recorded: of_consumer, consumer });
     let update = existing.map_or(Ok(Vec::new()), |existing| existing.fields_to_update())?;
     let facts = StreamFacts {
         name: &inbox.stream,
@@ -311,20 +336,27 @@ pub(in crate::nats) fn plan_session(
         now: time::parse(&stream.ts),
         reads,
     };
+    let wants_history = inbox.deliver == Deliver::All;
+    let is_marked = existing.is_some_and(|existing| existing.marked_source().is_some());
+    // The position of an inbox's old consumer is too early if the inbox returns to a stream, and too late after a restore.
+    let is_outdated = is_marked && former_stream.is_some();
     let policy = StartPolicy {
-        is_only_new: inbox.deliver == Deliver::New,
-        server_position: consumer.map(ConsumerInfo::position),
+        is_only_new: !wants_history,
+        server_position: consumer.map(ConsumerInfo::position).filter(|_| !is_outdated),
     };
     let mut start = start::decide(recorded, facts, policy);
     let start_after = start.progress.position.acked_seq;
-    let wants_history = inbox.deliver == Deliver::All;
-    let replaces_lost_database = is_new && existing.is_some_and(|existing| existing.marked_source().is_some());
-    if wants_history && replaces_lost_database && start_after >= stream.state.first_seq.max(1) {
+    if is_new && is_marked && start_after >= stream.state.first_seq.max(1) {
+        if wants_history {
+            return Err(unknown_position::lost_database(inbox, start_after));
+        }
         start.progress.passed.set_unread(&stream.created, start_after);
     }
+    let stream_change = former_stream.zip(known.pruned_until).filter(|_| wants_history);
     // A message is acked only after its commit, so the database has gone back.
     let is_ahead = |consumer: &&ConsumerInfo| consumer.ack_floor.stream_seq > start_after;
-    if let Some(consumer) = consumer.filter(is_ahead).filter(|_| start.reason == StartReason::Continued) {
+    let may_be_restored = start.reason == StartReason::Continued || is_outdated;
+    if let Some(consumer) = consumer.filter(is_ahead).filter(|_| may_be_restored) {
         start.progress.passed.set_undone(&stream.created, consumer.delivered.stream_seq);
     }
     // The old filter may have moved the consumer past messages of the added subjects.
@@ -336,12 +368,24 @@ pub(in crate::nats) fn plan_session(
         start_after,
         recreate: consumer.is_some_and(|consumer| !is_at_position(consumer) && !stream.has_interest_retention()),
         fields_to_update: update,
-        warning: start_warning(inbox, stream, position, &start),
+        warning: start_warning(inbox, stream, position, &start).or_else(|| rename_warning(inbox, known, start_after)),
+        stream_change: stream_change
+            .map(|(former, pruned_until)| ChangedStream { former_stream: former.clone(), pruned_until }),
         wanted_read: start.wanted_read,
         maybe_expired: start.removed_unread(stream.state.first_seq).filter(|_| misses_silently),
-        unread_until: start.progress.passed.unread_until().filter(|_| wants_history),
-        new_progress: (recorded != Some(&start.progress)).then_some(start.progress),
+        new_progress: (is_renamed || recorded != Some(&start.progress)).then_some(start.progress),
     })
+}
+
+/// Tells the operator that a renamed durable reads nothing again.
+fn rename_warning(inbox: &Inbox, known: &Recorded, after: u64) -> Option<String> {
+    let former = known.former_durable.as_ref()?;
+    let stream = &known.progress.as_ref()?.position.stream;
+    let durable = &inbox.durable;
+    Some(format!(
+        "durable {durable} replaces {former}, and continues after sequence {after}; remove the old consumer with `nats \
+         consumer rm {stream} {former}`"
+    ))
 }
 
 /// Tells the operator why the consumer does not simply continue at the `recorded` position.
@@ -365,7 +409,7 @@ fn start_warning(inbox: &Inbox, info: &StreamInfo, recorded: Option<&InboxPositi
                  which this inbox has already seen"
             )
         }
-        StartReason::RolledBack if after < info.state.last_seq => {
+        StartReason::RolledBack if recorded?.acked_seq <= info.state.last_seq => {
             let acked = recorded?.acked_seq;
             format!(
                 "the stream has lost messages and reused their sequence numbers; {acked} was already processed, \
@@ -373,10 +417,11 @@ fn start_warning(inbox: &Inbox, info: &StreamInfo, recorded: Option<&InboxPositi
             )
         }
         StartReason::RolledBack => {
+            let end = info.state.last_seq;
             let acked = recorded?.acked_seq;
             format!(
-                "stream {stream} was rolled back to sequence {after}, but {acked} was already processed; continuing \
-                 after its last message"
+                "stream {stream} was rolled back to sequence {end}, but {acked} was already processed; continuing \
+                 after sequence {after}"
             )
         }
     })

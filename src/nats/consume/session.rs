@@ -7,11 +7,13 @@
 //! - A message is acked only after the inbox has committed it.
 //! - Every ack is either confirmed by the server or followed by a check of the consumer.
 //! - Messages that a session loses are redelivered, because the next session starts at the database's position.
-//! - A check of the stream is skipped only if the server refuses the read, and the status then says so.
+//! - A check of the stream is skipped only if the server refuses the read, and the status then says so. If a message
+//!   does not get through, the check assumes that the stream has lost the message that the inbox saw there.
 //! - During a replay, a session starts at its cursor instead, after the same check of the position.
 
 mod direct_read;
 mod replay;
+mod stream_change;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +34,7 @@ use crate::ports::SinkError;
 use crate::telemetry::shared_status::ConsumerState;
 use outboxd_event::link;
 use outboxd_inbox::consumer::deliveries::DeliveryTracker;
-use outboxd_inbox::rules::start::StreamReads;
+use outboxd_inbox::rules::start::{self, StreamReads};
 use outboxd_inbox::store::replay::{Interruption, Replay};
 use outboxd_inbox::types::{Backlog, MessageMarker};
 use outboxd_store::sqlite::error::chain;
@@ -59,6 +61,7 @@ pub(super) struct SessionHistory {
     replaced: Option<ConsumerConfig>,
     expiry_warning: ExpiryWarning,
     failed_reads: FailedReads,
+    checked: stream_change::CheckedPrefix,
     /// Why the messages that the consumer had passed over before its filter was widened could not be read.
     passed_over_refusal: Option<RequestError>,
     /// Why the last check for a rollback was skipped.
@@ -171,7 +174,7 @@ impl From<RequestError> for SessionEnd {
 
 impl From<Refusal> for SessionEnd {
     fn from(refusal: Refusal) -> Self {
-        SessionEnd::Failed { rejected: true, reason: refusal.to_string() }
+        SessionEnd::Refused { reason: refusal.to_string() }
     }
 }
 
@@ -311,6 +314,9 @@ impl SessionSetup<'_> {
     /// Decides where the inbox continues, and records that position. It changes nothing on the server.
     async fn record_start(&mut self) -> Result<RecordedStart, SessionEnd> {
         let (stream, consumer, mut plan) = self.wait_for_plan().await?;
+        if let Some(change) = &plan.stream_change {
+            self.check_stream_change(&stream, plan.start_after, change).await?;
+        }
         let inbox = &self.settings.inbox;
         if let Some(note) = &plan.warning {
             tracing::warn!(durable = inbox.durable, "inbox: {note}");
@@ -321,7 +327,6 @@ impl SessionSetup<'_> {
         if let Some(progress) = plan.new_progress.take() {
             self.context.sink.set_position(progress).await.map_err(position_error)?;
         }
-        self.context.report_unread(plan.unread_until);
         if stream.is_covered_by(&inbox.filter_subjects) && self.lacks_next(&stream, plan.start_after).await? {
             self.context.sink.report_loss();
         }
@@ -413,10 +418,16 @@ impl SessionSetup<'_> {
         let owner = self.settings.owner();
         let reader = StreamReader::new(self.read_context.clone(), stream.clone());
         let mut reads = StreamReads::new();
+        let mut assumption = None;
         loop {
-            let plan = plan::plan_session(inbox, owner, stream, &reads, recorded.as_ref(), consumer.as_ref())?;
+            let mut plan = plan::plan_session(inbox, owner, stream, &reads, &recorded, consumer.as_ref())?;
             let Some(seq) = plan.wanted_read else {
                 self.history.rollback_refusal = None;
+                if let Some(why) = assumption.filter(|_| plan.warning.is_some()) {
+                    let after = plan.start_after;
+                    plan.warning =
+                        Some(format!("continuing after sequence {after}, in case the stream has lost messages: {why}"));
+                }
                 return Ok((consumer, plan));
             };
             match self.explain_if_slow(reader.first(seq, ">")).await {
@@ -425,6 +436,15 @@ impl SessionSetup<'_> {
                 Err(fault) if fault.is_refusal() && reads.is_empty() => {
                     self.on_rollback_check_refused(fault);
                     return Ok((consumer, plan));
+                }
+                Err(RequestError::Unreadable { .. }) if let Some(marker) = stream.marker_from(seq) => {
+                    reads.insert(seq, Some(marker))
+                }
+                Err(RequestError::Unreadable { why })
+                    if let Some(marker) = start::assume_unseen(&recorded, &stream.created, seq) =>
+                {
+                    assumption = Some(why);
+                    reads.insert(seq, Some(marker))
                 }
                 Err(fault) => {
                     return Err(failed(format!("cannot check whether the stream has lost messages: {fault}")));

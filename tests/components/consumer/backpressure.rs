@@ -15,6 +15,7 @@ async fn full_waiting_table_pauses_consumption_but_not_shutdown() {
         let hub = Hub::start(&db.path, &config).await;
         let problem = || hub.status.snapshot().inboxes.first().map(|inbox| inbox.trouble.clone()).unwrap_or_default();
         eventually("the reported problem", true, || problem().contains("nothing more is taken from the stream")).await;
+        assert!(hub.status.snapshot().inboxes[0].full);
         feed.publish(&Event::many(5, 1, 1)).await;
         eventually("pulling", true, || hub.is_connected()).await;
         wait_for_delivery(&feed, 5).await;
@@ -25,6 +26,7 @@ async fn full_waiting_table_pauses_consumption_but_not_shutdown() {
     wait_for_delivery(&feed, 5).await;
     db.conn().execute_batch("DELETE FROM outboxd_inbox_waiting").unwrap();
     eventually("effects", 5, || db.effects()).await;
+    assert!(!hub.status.snapshot().inboxes[0].full);
     feed.await_idle().await;
     hub.stop().await;
 }

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use outboxd::ports::{
     Delivery, DeliveryReceipt, DeliveryResponse, DeliverySink, InboxSubscription, MessageSource, SinkError,
 };
-use outboxd_inbox::rules::start::Progress;
+use outboxd_inbox::rules::start::{Progress, Recorded};
 use outboxd_inbox::store::replay::{Interruption, Replay};
 use tokio::sync::mpsc;
 
@@ -72,6 +72,7 @@ async fn failing_event_blocks_its_aggregate_until_dead_lettered() {
     let statements = "INSERT INTO effects (event_id, aggregate_id, version)
         VALUES (:event_id, :aggregate_id, CASE WHEN json_extract(:data, '$.n') < 0 THEN json('{') ELSE :aggregate_version END)";
     config.inbox.handler = vec![handler("asset.*", statements)];
+    config.inbox.on_failed = outboxd_inbox::types::OnFailedPolicy::Skip;
     let mut broken = Event::new("a", 1);
     broken.data = r#"{"n":-1}"#.into();
     feed.publish(&[broken, Event::new("a", 2), Event::new("b", 1)]).await;
@@ -109,7 +110,7 @@ impl MessageSource for AckDroppingSource {
 }
 
 impl DeliverySink for AckDroppingSink {
-    fn position(&self) -> BoxFuture<'static, Result<Option<Progress>, SinkError>> {
+    fn position(&self) -> BoxFuture<'static, Result<Recorded, SinkError>> {
         self.inner.position()
     }
 
@@ -345,6 +346,7 @@ async fn changed_settings_are_applied_or_rejected_and_keep_the_position() {
     eventually("rejected", false, || hub.is_connected()).await;
     let reason = "inbox.filter_subjects is [\"events.>\"] and cannot be changed to [\"events.asset.>\"]";
     eventually("the reason", true, || hub.reason().contains(reason)).await;
+    assert_eq!(serde_json::json!(hub.status.snapshot().inboxes[0].state), "refused");
     reconfigure(&previous);
     feed.publish(&Event::many(5, 5, 1)).await;
     eventually("effects", 25, || db.effects()).await;

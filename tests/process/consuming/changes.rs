@@ -7,8 +7,8 @@ use super::{await_effects, consumer};
 use crate::support::doctor::DoctorReport;
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::{
-    World, assert_contains, await_eq, await_i64, await_log, await_published, await_status, emit_event, execute,
-    has_problem, problems, query_column, query_i64, run, s,
+    World, assert_contains, await_eq, await_log, await_published, await_status, emit_event, execute, has_problem,
+    problems, query_column, query_i64, run, s,
 };
 
 const NO_DELETE: &str = r#"
@@ -164,13 +164,17 @@ fn stream_with_sources_may_have_any_subject() {
     DoctorReport::run(&node).assert_finding("inbox", "ok", "the daemon will create it", "");
 }
 
-#[test]
-fn renamed_durable_repeats_no_expired_event() {
-    let world = World::new();
-    create_stream(&world, RetentionPolicy::Limits);
-    let mut node = consumer(&world);
+/// Returns a stopped inbox that has applied `a1` and `a2`, and whose records of them have expired.
+fn with_expired_records(world: &World) -> Node {
+    create_stream(world, RetentionPolicy::Limits);
+    let mut node = consumer(world);
     node.set("retention.processed", "1s");
-    publish(&world, "a", &["a1", "a2"]);
+    let client = world.client();
+    for id in ["a1", "a2"] {
+        let body =
+            format!(r#"{{"event_id":"{id}","event_type":"asset.changed","occurred_at":"2020-01-01T00:00:00Z"}}"#);
+        client.publish("events.asset.a", &[], body.as_bytes()).expect("publish");
+    }
     node.start().expect("start daemon");
     await_applied(&node, "a1 a2");
     node.stop(s(20)).expect("stop daemon");
@@ -178,16 +182,83 @@ fn renamed_durable_repeats_no_expired_event() {
         run(&node, "db prune");
         query_i64(&node, "SELECT count(*) FROM processed_events")
     });
-    publish(&world, "a", &["a3"]);
     // A longer retention brings no record back.
-    node.set("inbox.durable", "billing").set("retention.processed", "30d");
-    node.start().expect("start daemon");
-    await_applied(&node, "a1 a2 a3");
-    await_log(&node, "skipped events whose deduplication records may have expired", s(20));
-    assert_contains(&node.log(), &["set inbox.name to the previous durable"]);
+    node.set("retention.processed", "30d");
+    node
 }
 
-/// Returns a running inbox that has continued where a lost database had stopped, after the event `a1`.
+/// Waits until the inbox has stopped with this advice, and `status` fails.
+fn await_refusal(node: &Node, advice: &str) {
+    await_status(node, "the refusal", s(20), |status| {
+        let troubles = status["troubles"].as_array().expect("a list");
+        troubles.iter().any(|trouble| trouble["level"] == "fail" && trouble.to_string().contains(advice))
+    });
+}
+
+#[test]
+fn renamed_durable_repeats_no_expired_event() {
+    let world = World::new();
+    let mut node = with_expired_records(&world);
+    publish(&world, "a", &["a3"]);
+    node.set("inbox.durable", "billing").write_config().expect("write config");
+    DoctorReport::run(&node).assert_finding("inbox", "fail", "no longer configured", r#"inbox.name = "outboxd""#);
+    node.start().expect("start daemon");
+    await_refusal(&node, "inbox.name");
+    await_applied(&node, "a1 a2");
+
+    node.set("inbox.name", "outboxd");
+    restart(&mut node);
+    await_applied(&node, "a1 a2 a3");
+    assert_contains(&node.log(), &["`nats consumer rm EVENTS outboxd`"]);
+    assert_healthy(&node);
+
+    node.set("inbox.name", "anew").set("inbox.durable", "anew");
+    restart(&mut node);
+    await_applied(&node, "a1 a2 a3 a1 a2 a3");
+}
+
+#[test]
+fn other_stream_with_expired_events_is_refused_and_the_advice_works() {
+    let world = World::new();
+    let mut node = with_expired_records(&world);
+    publish(&world, "a", &["a3"]);
+    let source = Source { name: "EVENTS".into(), ..Default::default() };
+    let client = world.client();
+    client.create_stream("ARCHIVE", &["archive"], |config| config.sources = Some(vec![source])).expect("create stream");
+    await_eq("the archive", 3, s(60), || client.messages("ARCHIVE").expect("read stream").len());
+    node.set("inbox.stream", "ARCHIVE").start().expect("start daemon");
+    await_refusal(&node, "inbox.deliver");
+    await_applied(&node, "a1 a2");
+    run(&node, "db backup before.db");
+
+    node.set("inbox.deliver", "new");
+    restart(&mut node);
+    await_applied(&node, "a1 a2 a3");
+
+    // The backup has the position in the old stream, and the consumer of the new stream is ahead.
+    node.stop(s(20)).expect("stop daemon");
+    run(&node, "db restore before.db");
+    node.start().expect("start daemon");
+    await_applied(&node, "a1 a2 a3");
+
+    node.set("inbox.deliver", "all");
+    restart(&mut node);
+    publish(&world, "a", &["a4"]);
+    await_applied(&node, "a1 a2 a3 a4");
+}
+
+#[test]
+fn other_stream_without_expired_events_is_read_from_its_beginning() {
+    let world = World::new();
+    let mut node = with_expired_records(&world);
+    world.client().delete_stream("EVENTS").expect("delete stream");
+    world.client().create_stream("RENAMED", &["events.>"], |_| ()).expect("create stream");
+    publish(&world, "a", &["a3"]);
+    node.set("inbox.stream", "RENAMED").start().expect("start daemon");
+    await_applied(&node, "a1 a2 a3");
+}
+
+/// Returns a running daemon whose inbox has found the consumer of a lost database. That one had applied `a1` but not `a2`.
 fn successor_of_a_lost_database(world: &World) -> Node {
     create_stream(world, RetentionPolicy::Limits);
     let mut lost = consumer(world);
@@ -196,18 +267,13 @@ fn successor_of_a_lost_database(world: &World) -> Node {
     await_effects(&lost, 1);
     lost.stop(s(20)).expect("stop daemon");
     std::fs::remove_dir_all(lost.dir()).expect("remove the database");
+    publish(world, "a", &["a2"]);
 
     let mut node = consumer(world);
-    let assert_reported = |node: &Node| {
-        DoctorReport::run(node).assert_finding("inbox", "warn", "up to sequence 1 went to an earlier", "inbox.durable");
-    };
-    assert_reported(&node);
+    DoctorReport::run(&node).assert_finding("inbox", "fail", "up to sequence 1 went to an earlier", "inbox.deliver");
     node.start().expect("start daemon");
-    publish(world, "a", &["a2"]);
-    await_applied(&node, "a2");
-    restart(&mut node);
-    await_status(&node, "the report", s(20), |status| has_problem(status, "inbox_history_missing"));
-    assert_reported(&node);
+    await_refusal(&node, "`nats consumer rm EVENTS outboxd`");
+    await_applied(&node, "");
     node
 }
 
@@ -218,15 +284,11 @@ fn assert_healthy(node: &Node) {
 }
 
 #[test]
-fn successor_of_a_lost_database_gets_the_history_with_a_new_durable() {
+fn successor_of_a_lost_database_gets_the_history_once_the_old_consumer_is_removed() {
     let world = World::new();
-    let mut node = successor_of_a_lost_database(&world);
-    // The history is older than the records, but was never applied here.
-    node.set("inbox.name", "outboxd").set("inbox.durable", "again").set("retention.processed", "1ms");
-    restart(&mut node);
-    await_applied(&node, "a2 a1");
-    await_i64(&node, "SELECT min(settled_seq) FROM outboxd_inbox_position", 2..=2, s(20));
-    await_applied(&node, "a2 a1");
+    let node = successor_of_a_lost_database(&world);
+    delete_consumer(&world);
+    await_applied(&node, "a1 a2");
     assert_healthy(&node);
 }
 
@@ -234,11 +296,9 @@ fn successor_of_a_lost_database_gets_the_history_with_a_new_durable() {
 fn successor_of_a_lost_database_can_do_without_the_history() {
     let world = World::new();
     let mut node = successor_of_a_lost_database(&world);
-    node.stop(s(20)).expect("stop daemon");
-    publish(&world, "a", &["a3"]);
     node.set("inbox.deliver", "new");
-    node.start().expect("start daemon");
-    await_applied(&node, "a2 a3");
+    restart(&mut node);
+    await_applied(&node, "a2");
     assert_healthy(&node);
 }
 

@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::support::webhooks::write_file;
 use crate::support::{
     World, assert_contains, await_i64, await_log, await_published, await_status, await_string, code_block, emit_event,
-    execute, page, query_column, query_i64, run, run_expecting, run_json, s, try_run,
+    execute, has_problem, page, query_column, query_i64, run, run_expecting, run_json, s, try_run,
 };
 
 const PLACE: &str = "INSERT INTO invoices VALUES (:aggregate_id, :data ->> 'total', 'open')";
@@ -40,10 +40,13 @@ fn set_handlers(node: &mut Node, placed_type: &str, place: &str) {
 
 #[test]
 fn commands_say_if_later_events_may_have_passed_a_dead_letter() {
-    for (on_failed, state) in [("skip", "open"), ("hold", "void")] {
+    for (on_failed, state) in [(Some("skip"), "open"), (Some("hold"), "void"), (None, "void")] {
         let world = World::new();
         let mut node = billing(&world);
-        node.set("inbox.on_failed", on_failed).set("inbox.max_deliver", 1);
+        node.set("inbox.max_deliver", 1);
+        if let Some(value) = on_failed {
+            node.set("inbox.on_failed", value);
+        }
         set_handlers(&mut node, "order.placed", &PLACE.replace("total", "totl"));
         node.start().expect("start daemon");
         publish(&world, 7, 1, "order.placed");
@@ -52,7 +55,7 @@ fn commands_say_if_later_events_may_have_passed_a_dead_letter() {
         set_handlers(&mut node, "order.placed", PLACE);
         run(&node, "reload --wait");
 
-        let is_overtaken = on_failed == "skip";
+        let is_overtaken = on_failed == Some("skip");
         assert_eq!(run_json(&node, "inbox list")[0]["may_be_overtaken"], is_overtaken);
         for command in ["inbox list", "inbox retry --all --dry-run", "inbox retry --all"] {
             let output = node.cli(&Vec::from_iter(command.split(' '))).expect("run command");
@@ -131,6 +134,46 @@ fn migration_makes_events_wait_and_does_not_keep_the_daemon_from_starting() {
 }
 
 #[test]
+fn unreachable_handler_stops_only_its_inbox_until_it_is_corrected() {
+    const INBOXES: &str = r#"
+        [[inbox]]
+        enabled = true
+        durable = "billing"
+        handler = [{ event_type = "order.*", apply = "sql", sql = "PLACE" }, { event_type = "OTHER", apply = "store" }]
+        [[inbox]]
+        enabled = true
+        durable = "audit"
+        handler = [{ event_type = "*", apply = "store" }]"#;
+    let configure = |node: &mut Node, other: &str| {
+        let table: toml::Table = INBOXES.replace("PLACE", PLACE).replace("OTHER", other).parse().expect("TOML");
+        node.set("inbox", table["inbox"].clone()).write_config().expect("write config");
+    };
+    for (other, advice) in [("order.*", "merge them into one handler"), ("parcel.>", "use '*'")] {
+        let world = World::new();
+        let mut node = billing(&world);
+        configure(&mut node, other);
+        assert_contains(&run_expecting(&node, "config check", 78), &[other, advice]);
+        node.start().expect("start daemon");
+        publish(&world, 7, 1, "order.placed");
+        emit_event(&node, "own", "1", "report.built", "{}");
+        await_published(&node, 1, s(20));
+        await_i64(&node, "SELECT count(*) FROM inbox_events WHERE durable = 'audit'", 1..=1, s(20));
+        let status = await_status(&node, "the refusal", s(20), |status| has_problem(status, "inbox_refused"));
+        assert_contains(&status["troubles"].to_string(), &["billing", advice]);
+        for command in ["reload --wait", "inbox replay --all --inbox billing"] {
+            let output = try_run(&node, command);
+            assert!(output.code != Some(0) && output.stderr.contains(advice), "{output:?}");
+        }
+        assert_eq!(query_i64(&node, "SELECT count(*) FROM outboxd_inbox_position WHERE durable = 'billing'"), 0);
+
+        configure(&mut node, "parcel.*");
+        run(&node, "reload --wait");
+        await_string(&node, STATES, "open", s(20));
+        assert!(!has_problem(&node.status().expect("status"), "inbox_refused"));
+    }
+}
+
+#[test]
 fn aggregate_id_may_have_control_characters() {
     const IDS: [&str; 5] = ["a\tb", "a\r", "a\n", "a\r\nce-id: 1", "\u{1b}[2J"];
     let world = World::new();
@@ -158,7 +201,7 @@ fn aggregate_id_may_have_control_characters() {
 fn uninstall_needs_force_for_inbound_events_that_have_not_taken_effect() {
     let world = World::new();
     let mut node = billing(&world);
-    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1).set("inbox.unmatched", "store");
+    node.set("inbox.max_deliver", 1).set("inbox.unmatched", "store");
     set_handlers(&mut node, "order.placed", &PLACE.replace("total", "totl"));
     node.start().expect("start daemon");
     publish(&world, 7, 1, "order.placed");
@@ -254,12 +297,12 @@ fn request_in_flight_outlasts_a_schema_change() {
 #[test]
 fn documented_emitting_handler_repeats_no_event_after_a_restore() {
     const ORDERS: usize = 50;
-    for by_hand in [false, true] {
+    let manuals = ["docs/consuming.md", "docs/consuming/replay.md"].map(page);
+    for (manual, by_hand) in manuals.iter().flat_map(|manual| [(manual, false), (manual, true)]) {
         let world = World::new();
         let mut node = billing(&world);
-        let manual = page("docs/consuming.md");
-        execute(&node, code_block(&manual, "sql", "CREATE TABLE emitted_ids"));
-        node.add_handler("order.placed", "sql", code_block(&manual, "sql", "charge.requested"));
+        execute(&node, code_block(&manuals[1], "sql", "CREATE TABLE emitted_ids"));
+        node.add_handler("order.placed", "sql", code_block(manual, "sql", "charge.requested"));
         let mut bank = world.node("bank");
         execute(&bank, "CREATE TABLE charges (id)");
         bank.set("inbox.durable", "bank").add_handler("charge.*", "sql", "INSERT INTO charges VALUES (:aggregate_id)");

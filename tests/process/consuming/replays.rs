@@ -217,9 +217,7 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
         authorization { users = [
             { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.DELETE.>"] } } }
         ] }"#;
-    for reason in
-        ["the stream was replaced", "another durable", "filter_subjects", "may not delete", "no enabled inbox"]
-    {
+    for reason in ["the stream was replaced", "filter_subjects", "may not delete", "no enabled inbox"] {
         let world = World::with_server_config(if reason == "may not delete" { NO_DELETE } else { "" });
         let mut node = emptied(&world);
         run(&node, "inbox replay --all --again");
@@ -235,7 +233,6 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
                 client.block_on(stream.delete_consumer("outboxd")).expect("delete consumer");
                 node.set("inbox.filter_subjects", vec!["events.order.b"]);
             }
-            "another durable" => _ = node.set("inbox.durable", "renamed"),
             "no enabled inbox" => _ = node.set("inbox.enabled", false).set("inbox.handler", Vec::<toml::Value>::new()),
             _ => {}
         }
@@ -255,6 +252,16 @@ fn interrupted_replay_is_reported_until_it_is_repeated_or_cancelled() {
         }
         await_status(&node, "the end of the report", s(60), |status| !has_problem(status, "inbox_replay_stopped"));
     }
+}
+
+#[test]
+fn replay_continues_under_a_renamed_durable() {
+    let world = World::new();
+    let mut node = emptied(&world);
+    run(&node, "inbox replay --all --again");
+    node.set("inbox.name", "outboxd").set("inbox.durable", "renamed").start().expect("start daemon");
+    publish(&world, &["b2"]);
+    await_effects(&node, "a1 b1 a2 b2");
 }
 
 #[test]
@@ -284,7 +291,7 @@ fn refusal_changes_nothing_and_its_advice_works() {
 fn older_dead_letter_does_not_prevent_a_replay_with_from_after_an_old_loss() {
     let world = World::new();
     let mut node = billing(&world, |_| ());
-    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1);
+    node.set("inbox.max_deliver", 1);
     set_handler(&mut node, "order.*", "INSERT INTO effects (event_id) VALUES (nullif(:event_id, 'a1'))");
     node.start().expect("start daemon");
     publish(&world, &["z1"]);

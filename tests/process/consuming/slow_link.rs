@@ -9,7 +9,9 @@ use outboxd_lab::link::{Line, Link};
 use outboxd_lab::node::Node;
 
 use super::{await_effects, consumer, publish};
+use crate::slow_link::NO_CONSUMERS;
 use crate::support::proxy::{Fault, Proxy, READ};
+use crate::support::store::SavedStore;
 use crate::support::{
     World, await_eq, await_i64, await_status, eventually, has_problem, query_column, query_i64, raw, s,
 };
@@ -70,6 +72,71 @@ fn server_that_drops_every_read_does_not_stop_the_inbox() {
     node.start().expect("start daemon");
     await_i64(&node, "SELECT count(*) FROM effects", 2..=2, s(120));
     assert!(has_problem(&node.status().expect("status"), "stream_unchecked"));
+}
+
+/// Stores an event that a consumer can deliver, but whose base64 ends each connection that it is read on.
+fn publish_unreadable(world: &World, proxy: &Proxy) {
+    let mut events = EventGenerator::new("large", 1).take(1);
+    let event = events.pop().expect("an event");
+    let payload = event.payload.replacen('{', &format!(r#"{{"padding":"{}","#, "z".repeat(100_000)), 1);
+    world.client().publish("events.asset.large.created", &[], payload.as_bytes()).expect("publish");
+    proxy.on_response("enp6enp6enp6enp6", Fault::Close);
+}
+
+/// The server forbids temporary consumers, and allows the inbox's own.
+fn world_without_temporary_consumers() -> World {
+    let only_durable = r#"allow: [
+        "events.>", "$JS.ACK.>", "$JS.API.STREAM.>", "$JS.API.DIRECT.>",
+        "$JS.API.CONSUMER.*.EVENTS.outboxd", "$JS.API.CONSUMER.*.EVENTS.outboxd.>", "$JS.API.CONSUMER.MSG.NEXT.>"
+    ]"#;
+    World::with_server_config(&NO_CONSUMERS.replace(r#"deny: ["$JS.API.CONSUMER.CREATE.*.*"]"#, only_durable))
+}
+
+#[test]
+fn inbox_assumes_a_rollback_if_the_message_at_its_position_keeps_ending_the_connection() {
+    let mut world = world_without_temporary_consumers();
+    let proxy = Proxy::start(world.nats.port());
+    let mut events = EventGenerator::new("a", 5);
+    let mut node = started_inbox(&world, proxy.url(), &mut events);
+    node.stop(s(20)).expect("stop daemon");
+    let synced = SavedStore::take(&mut world, "synced");
+    publish(&world, &mut events, 2);
+    node.start().expect("start daemon");
+    await_effects(&node, 3);
+    node.stop(s(20)).expect("stop daemon");
+
+    world.nats.kill().expect("kill server");
+    synced.put_back(&world);
+    world.nats.restart().expect("start server");
+    publish(&world, &mut events, 1);
+    publish_unreadable(&world, &proxy);
+    publish(&world, &mut events, 1);
+    node.start().expect("start daemon");
+    await_i64(&node, "SELECT count(*) FROM effects", 6..=6, s(120));
+    assert!(!has_problem(&node.status().expect("status"), "stream_unchecked"));
+}
+
+#[test]
+fn inbox_repeats_no_event_if_the_message_at_its_position_keeps_ending_the_connection() {
+    for is_last in [true, false] {
+        let world = world_without_temporary_consumers();
+        let proxy = Proxy::start(world.nats.port());
+        let mut events = EventGenerator::new("a", 5);
+        let mut node = started_inbox(&world, proxy.url(), &mut events);
+        publish_unreadable(&world, &proxy);
+        await_effects(&node, 2);
+        node.stop(s(20)).expect("stop daemon");
+        if !is_last {
+            publish(&world, &mut events, 1);
+        }
+        node.start().expect("start daemon");
+        await_status(&node, "the inbox", s(120), |status| status["inbox"]["connected"] == true);
+        publish(&world, &mut events, 1);
+        await_effects(&node, if is_last { 3 } else { 4 });
+        assert_eq!(query_i64(&node, "SELECT count(*) - count(DISTINCT event_id) FROM effects"), 0);
+        // `STREAM.INFO` has the time of the last message, so nothing needs to be assumed about that one.
+        assert_eq!(node.log().contains("in case the stream has lost messages"), !is_last, "{}", node.log());
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::types::Disposition;
 use outboxd_event::inbound::identity::InboundEvent;
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::limits;
+use outboxd_store::outbox::derived_ids::{self, Cause};
 use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
@@ -45,7 +46,7 @@ impl ApplyJob<'_> {
         let recorded = self.insert_dedupe_record(&key, event);
         let has_record = recorded.is_ok();
         let result = match recorded {
-            Ok(true) => self.run_handler(message, event, handler)?,
+            Ok(true) => derived_ids::during(self.cause(event), || self.run_handler(message, event, handler))?,
             Ok(false) => Ok(Disposition::Duplicate),
             Err(error) => Err(self.blame_dedupe_table(error)?),
         };
@@ -59,6 +60,11 @@ impl ApplyJob<'_> {
             self.dedupe.delete(&key)?;
         }
         Ok(result)
+    }
+
+    fn cause<'b>(&'b self, event: &'b InboundEvent<'_>) -> Cause<'b> {
+        let own_source = &self.inbox.settings.own_source;
+        Cause { own_source, inbox: self.inbox.name(), source: &event.source, event_id: &event.event_id }
     }
 
     /// Lets an event wait if its record was refused by a table that takes no record at all. Returns any other error.
@@ -82,6 +88,7 @@ impl ApplyJob<'_> {
             now,
             timestamp: &self.timestamp,
             copies: &*self.copies,
+            schema_cookie: self.schema_cookie,
         }
     }
 

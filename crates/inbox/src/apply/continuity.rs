@@ -10,6 +10,7 @@
 //! batch ends the session, and the next one finds where the loss begins. The batches that the session has already
 //! delivered are refused too, although their sequences may continue from the position.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use super::InboundBatch;
@@ -35,7 +36,7 @@ pub(super) fn check(durable: &str, recorded: &InboxPosition, batch: &InboundBatc
     }
     if let Some(seq) = find_reused_sequence(recorded, &batch.messages[range]) {
         return Err(StoreError::Conflict(format!(
-            "the durable consumer {durable} has already processed sequence {seq}, but the stream now has a newer \
+            "the durable consumer {durable} has already processed sequence {seq}, but the stream now has another \
              message there"
         )));
     }
@@ -62,7 +63,16 @@ fn follows_unseen_message(last_seen: MessageMarker, batch: &InboundBatch) -> boo
     last_seen.stream_seq > 0 && batch.previous_stored_at.is_some_and(|stored_at| stored_at > last_seen.stored_at)
 }
 
-/// Returns the first processed sequence whose message was stored after the last message that the consumer has seen.
+/// If the server's clock has gone back, only the message at the sequence of `last_seen` shows a rollback.
+fn has_reused_sequence(message: MessageMarker, last_seen: MessageMarker) -> bool {
+    match message.stream_seq.cmp(&last_seen.stream_seq) {
+        Ordering::Less => message.stored_at > last_seen.stored_at,
+        Ordering::Equal => message != last_seen,
+        Ordering::Greater => false,
+    }
+}
+
+/// Returns the first processed sequence that has a message which the consumer cannot have seen.
 fn find_reused_sequence(recorded: &InboxPosition, messages: &[InboundMessage]) -> Option<u64> {
     let mut acked = recorded.acked_seq;
     let mut last_seen = recorded.last_seen;
@@ -70,7 +80,7 @@ fn find_reused_sequence(recorded: &InboxPosition, messages: &[InboundMessage]) -
         if message.stream_seq > acked {
             acked = message.stream_seq;
             last_seen = MessageMarker::of(message);
-        } else if message.stream_seq <= last_seen.stream_seq && message.stored_at > last_seen.stored_at {
+        } else if has_reused_sequence(MessageMarker::of(message), last_seen) {
             return Some(message.stream_seq);
         }
     }

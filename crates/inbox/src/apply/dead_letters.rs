@@ -2,18 +2,31 @@
 
 use super::ApplyJob;
 use super::process::Candidate;
-use crate::handlers::copier::Gap;
+use crate::handlers::copier::{self, Gap};
 use crate::handlers::enforcement::Enforcement;
 use crate::rules::fingerprint::Fingerprint;
 use crate::store::quota::RetainedContent;
-use crate::store::{given_up, messages};
-use crate::types::{Disposition, MAX_RETRY_DELAY, Wait};
+use crate::store::{given_up, messages, position};
+use crate::types::{Disposition, MAX_RETRY_DELAY, OnFailedPolicy, Wait};
 use outboxd_event::inbound::identity::{DeadLetterCause, InboundEvent};
 use outboxd_event::jetstream::inbound::InboundMessage;
 use outboxd_event::text;
 use outboxd_store::sqlite::error::Result;
 
 impl ApplyJob<'_> {
+    /// Returns whether the event's dead letter holds its aggregate.
+    pub(super) fn should_hold(&self, event: &InboundEvent<'_>, cause: &DeadLetterCause) -> bool {
+        match self.inbox.settings.on_failed {
+            OnFailedPolicy::Hold => true,
+            OnFailedPolicy::Skip => false,
+            OnFailedPolicy::Auto => {
+                let is_resync_marker = copier::announced_type(event).is_some();
+                let is_for_table = is_resync_marker || self.inbox.table_target(&event.event_type).is_some();
+                !is_for_table && !matches!(cause, DeadLetterCause::Unmatched(_))
+            }
+        }
+    }
+
     /// Stores a dead letter that holds its aggregate.
     ///
     /// If the quota would drop its content, the event waits instead, because the later events of its aggregate depend
@@ -40,6 +53,8 @@ impl ApplyJob<'_> {
         event: Option<&InboundEvent<'_>>,
         cause: &DeadLetterCause,
     ) -> Result<Option<i64>> {
+        // A waiting event can fail before a renamed durable has had its first session.
+        position::record_name(self.tx, &self.inbox.settings)?;
         let retained = self.inbox.quota.reserve(self.tx, message, self.now)?;
         let is_emptied = retained != RetainedContent::Full;
         self.result.emptied += u64::from(is_emptied);

@@ -268,7 +268,7 @@ impl ApplyJob<'_> {
         use Disposition::{Applied, Dead, Stale, Stored, Unchanged};
         let event = candidate.event;
         if let Dead(cause) = &disposition {
-            if self.inbox.settings.hold && candidate.aggregate.is_some() {
+            if candidate.aggregate.is_some() && self.should_hold(event, cause) {
                 return self.hold(candidate, cause);
             }
             self.store_dead_letter(candidate.message, Some(event), cause)?;

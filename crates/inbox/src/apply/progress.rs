@@ -4,55 +4,84 @@
 use rusqlite::Transaction;
 
 use super::InboundBatch;
+use crate::rules::expiry::ExpiryHorizon;
 use crate::rules::passed::{self, Passed, PassedStatus};
+use crate::rules::selection::event_time;
 use crate::store::position;
 use crate::types::MessageMarker;
 use outboxd_event::jetstream::first_stored;
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_event::{Millis, time};
+use outboxd_event::time;
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::Result;
 
 pub(super) struct BatchProgress<'a> {
     tx: &'a Transaction<'a>,
     durable: &'a str,
     batch: &'a InboundBatch,
-    stream_created: Option<Millis>,
+    /// In nanoseconds.
+    stream_created: Option<i64>,
     /// The newest message that the consumer has seen.
     last_seen: MessageMarker,
-    /// Read on first use. An ordinary message that arrives while the consumer is connected does not need it.
-    passed: Option<Passed>,
+    passed: Passed,
     has_changed: bool,
 }
 
 impl<'a> BatchProgress<'a> {
-    pub(super) fn new(
+    pub(super) fn read(
         tx: &'a Transaction<'a>,
         durable: &'a str,
         batch: &'a InboundBatch,
         last_seen: MessageMarker,
-    ) -> Self {
-        let stream_created = time::parse(&batch.stream_created);
-        Self { tx, durable, batch, stream_created, last_seen, passed: None, has_changed: false }
+    ) -> Result<Self> {
+        let stream_created = time::parse_nanos(&batch.stream_created);
+        let passed = position::read_passed(tx, durable)?;
+        Ok(Self { tx, durable, batch, stream_created, last_seen, passed, has_changed: false })
     }
 
     /// Returns whether the consumer passed this very message before the stream was replaced or rolled back.
-    pub(super) fn has_passed_message(&mut self, message: MessageMarker) -> Result<bool> {
-        let batch = self.batch;
-        Ok(self.may_be_old(message) && self.passed()?.has_message(&batch.stream_created, message))
+    pub(super) fn has_passed_message(&self, message: MessageMarker) -> bool {
+        // The consumer gets the message at its former position again if it has only assumed a rollback.
+        let was_position = || self.passed.ranges.iter().any(|range| range.last == message);
+        self.may_be_old(message) && (was_position() || self.passed.has_message(&self.batch.stream_created, message))
     }
 
-    /// Returns whether the message is a refill, or an original from before a loss. In both cases, the consumer may have
-    /// seen the same event in another message.
-    pub(super) fn has_returned(&mut self, message: &InboundMessage) -> Result<bool> {
+    /// Returns whether the consumer may have seen this very message before it went back to a checkpoint.
+    pub(super) fn may_have_seen(&self, message: MessageMarker) -> bool {
+        let is_reread = self.passed.reread.is_some_and(|reread| reread.may_have_seen(message));
+        is_reread && !self.passed.has_only_seen_empty(message.stream_seq)
+    }
+
+    /// Returns the end of the sequences that are read again after a rollback, or 0. Their gaps are not new.
+    pub(super) fn reached_before_rollback(&self) -> u64 {
+        self.passed.reread.map_or(0, |reread| reread.before.stream_seq.saturating_sub(1))
+    }
+
+    /// Returns whether the consumer may have seen the message's event before. That is so for a refill, an original from
+    /// before a loss, and an event from before a change of `inbox.stream`.
+    pub(super) fn has_returned(&self, message: &InboundMessage) -> bool {
         let marker = MessageMarker::of(message);
         let is_refill = message.headers.contains(first_stored::HEADER);
-        Ok(is_refill || self.may_be_old(marker) && self.passed()?.has_reached_time_of(marker))
+        let is_original = self.may_be_old(marker) && self.passed.has_reached_time_of(marker);
+        is_refill || is_original || self.precedes_stream_change(message)
+    }
+
+    pub(super) fn precedes_stream_change(&self, message: &InboundMessage) -> bool {
+        self.passed.stream_change.is_some_and(|change| event_time(message) <= change.at)
+    }
+
+    /// Returns whether the message is one of the old events that `inbox.deliver = "new"` leaves out of a changed stream.
+    pub(super) fn is_left_out(&self, message: &InboundMessage) -> Result<bool> {
+        let change = self.passed.stream_change.filter(|change| message.stream_seq <= change.skips_old_until_seq);
+        let Some(change) = change else { return Ok(false) };
+        // Retention goes on while the stream is read.
+        let pruned_until = meta::INBOX_PRUNED_UNTIL.get(self.tx)?;
+        Ok(ExpiryHorizon::of_deleted_records(pruned_until.max(Some(change.began_at))).may_have_expired(message))
     }
 
     /// Returns whether a restore of the database has undone the message's effect.
-    pub(super) fn is_undone(&mut self, message: MessageMarker) -> Result<bool> {
-        let batch = self.batch;
-        Ok(self.may_be_old(message) && self.passed()?.is_undone(&batch.stream_created, message.stream_seq))
+    pub(super) fn is_undone(&self, message: MessageMarker) -> bool {
+        self.may_be_old(message) && self.passed.is_undone(&self.batch.stream_created, message.stream_seq)
     }
 
     /// A stream is visible while it is restored, so old messages can also arrive after the session has begun.
@@ -61,56 +90,49 @@ impl<'a> BatchProgress<'a> {
     }
 
     /// Returns whether the message was published again, and the consumer has passed one of its earlier locations.
-    pub(super) fn location_status(&mut self, message: &InboundMessage) -> Result<PassedStatus> {
+    pub(super) fn location_status(&self, message: &InboundMessage) -> PassedStatus {
         if !message.headers.contains(first_stored::HEADER) {
-            return Ok(PassedStatus::NotPassed);
+            return PassedStatus::NotPassed;
         }
-        let batch = self.batch;
-        let passed = self.passed()?;
         let carrier = MessageMarker::of(message);
-        let judge = |location| passed.location_status(&location, &batch.stream_created, carrier);
-        Ok(first_stored::read(&message.headers).map(judge).max().unwrap_or(PassedStatus::NotPassed))
+        let judge = |location| self.passed.location_status(&location, &self.batch.stream_created, carrier);
+        first_stored::read(&message.headers).map(judge).max().unwrap_or(PassedStatus::NotPassed)
     }
 
     /// Moves from the sequence `acked` to the next message.
-    pub(super) fn advance(&mut self, acked: u64, message: MessageMarker) -> Result<()> {
+    pub(super) fn advance(&mut self, acked: u64, message: MessageMarker) {
         let batch = self.batch;
         // A filter also skips sequences, so only those before the stream's first message are known to be removed.
         let next_kept =
             if batch.is_unfiltered { message.stream_seq } else { batch.backlog.first_seq.min(message.stream_seq) };
         if next_kept > acked + 1 {
-            self.passed()?.history.add_gap(acked + 1..=next_kept - 1);
+            self.passed.history.add_gap(acked + 1..=next_kept - 1);
             self.has_changed = true;
         }
         // A rollback ends the session, so the first message after a rollback is in the next session's backlog or
         // directly follows it. A restored backup can contain a rollback too, and the backup's end acts as one.
         let may_follow_rollback =
             acked <= batch.backlog.last_seq || passed::is_restored(self.last_seen, self.stream_created);
-        let last_seen = self.last_seen;
-        if may_follow_rollback && passed::is_pause(last_seen, message) {
-            let history = &mut self.passed()?.history;
-            history.add_marker(last_seen);
-            history.add_marker(message);
+        if may_follow_rollback && passed::is_pause(self.last_seen, message) {
+            self.passed.history.add_marker(self.last_seen);
+            self.passed.history.add_marker(message);
             self.has_changed = true;
         }
+        self.has_changed |= self.passed.checkpoints.advance(self.last_seen, message);
         self.last_seen = message;
-        Ok(())
+    }
+
+    /// Remembers a message that has had no handler.
+    pub(super) fn note_skipped(&mut self, message: MessageMarker) {
+        self.passed.checkpoints.add_skipped(message);
+        self.has_changed = true;
     }
 
     /// Stores the history, and returns the newest message that the consumer has seen.
     pub(super) fn finish(self) -> Result<MessageMarker> {
-        if self.has_changed
-            && let Some(passed) = &self.passed
-        {
-            position::write_passed(self.tx, self.durable, passed)?;
+        if self.has_changed {
+            position::write_passed(self.tx, self.durable, &self.passed)?;
         }
         Ok(self.last_seen)
-    }
-
-    fn passed(&mut self) -> Result<&mut Passed> {
-        if self.passed.is_none() {
-            self.passed = Some(position::read_passed(self.tx, self.durable)?);
-        }
-        Ok(self.passed.get_or_insert_default())
     }
 }

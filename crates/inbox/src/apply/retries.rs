@@ -18,7 +18,7 @@ use crate::types::{Disposition, Wait};
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::{DeadLetterCause, identify};
 use outboxd_event::jetstream::inbound::InboundMessage;
-use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
 
 /// The result of a waiting event's HTTP delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,6 +138,9 @@ pub(crate) fn retry_waiting(
 /// Processes a waiting event for an operator, whether or not it is due. A failure does not count towards `max_deliver`.
 /// The event must be the oldest of its aggregate.
 pub(crate) fn retry_now(tx: &Transaction<'_>, inbox: &Inbox, event: WaitingEvent, now: Millis) -> Result<Disposition> {
+    if let Some(handler) = inbox.unreachable_handler() {
+        return Ok(Disposition::Waiting(Wait::blocked(&handler.to_string())));
+    }
     let mut job = ApplyJob { counts_failures: false, ..ApplyJob::new(tx, inbox, "".into(), now)? };
     let disposition = job.resume(event, None)?;
     job.update_counters(std::slice::from_ref(&disposition))?;
@@ -172,6 +175,9 @@ pub(crate) fn retry_dead_letter(
     now: Millis,
 ) -> Result<LetterOutcome> {
     const STEP: &str = "retry a dead letter";
+    if let Some(handler) = inbox.unreachable_handler() {
+        return Err(StoreError::Refused(handler.to_string()));
+    }
     let event = match identify(&letter.message) {
         Ok(event) => event,
         Err(cause) => return Ok(LetterOutcome::StillDead(Obstacle::NoEvent(cause))),

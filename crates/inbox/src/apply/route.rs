@@ -100,13 +100,12 @@ impl ApplyJob<'_> {
         let settings = &self.inbox.settings;
         if self.listed.is_none() {
             let began = Instant::now();
-            self.listed = Some(given_up::listed(self.tx, settings)?);
+            self.listed = Some(given_up::GivenUpEvents::read(self.tx, settings)?);
             // A long list must not use up the budget of every transaction.
             self.started += began.elapsed();
         }
         let event = Fingerprint::of(event);
-        let is_listed = self.listed.as_ref().is_some_and(|listed| listed.contains(&event));
-        Ok(is_listed || given_up::is_recorded(self.tx, &settings.durable, event)?)
+        self.listed.as_ref().map_or(Ok(false), |listed| listed.contains(self.tx, event))
     }
 }
 

@@ -1,18 +1,41 @@
-//! Records where a session [starts](crate::rules::start), and the gaps that this leaves in a table copy.
+//! Reads and records where a session [starts](crate::rules::start), and the gaps that this leaves in a table copy.
 
 use rusqlite::{Connection, Transaction};
 
 use crate::handlers::copier::Gap;
 use crate::handlers::inboxes::Inbox;
-use crate::rules::start::Progress;
-use crate::store::position;
+use crate::rules::start::{Progress, Recorded};
+use crate::store::{durables, position, rename, replay};
 use crate::types::{InboxPosition, InboxSettings};
+use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::Result;
 
-/// Overwrites the position of the inbox's durable consumer, and what that consumer has passed.
+/// Returns what the database knows about where the inbox starts.
+pub fn read_recorded(conn: &Connection, inbox: &Inbox) -> Result<Recorded> {
+    let holder = durables::holder(conn, &inbox.settings)?;
+    let progress = match &holder {
+        Some(durable) => position::read_progress(conn, durable)?,
+        None => None,
+    };
+    // `replay::resume` reports a record that cannot be read.
+    let may_be_replaying = !matches!(replay::read_running(conn, &inbox.settings), Ok(None));
+    Ok(Recorded {
+        progress,
+        former_durable: holder.filter(|durable| *durable != inbox.settings.durable),
+        unclaimed: inbox.unclaimed.clone(),
+        pruned_until: meta::INBOX_PRUNED_UNTIL.get(conn)?.filter(|until| *until > 0),
+        is_rereading_harmful: may_be_replaying || inbox.settings.is_copy(),
+    })
+}
+
+/// Overwrites the inbox's position and what it has passed. A renamed durable first takes over from the former one.
 pub fn write_progress(tx: &Transaction<'_>, inbox: &Inbox, progress: &Progress) -> Result<()> {
+    let settings = &inbox.settings;
+    if let Some(former) = durables::holder(tx, settings)?.filter(|durable| *durable != settings.durable) {
+        rename::take_over(tx, settings, &former)?;
+    }
     reset(tx, inbox, &progress.position)?;
-    position::write_passed(tx, &inbox.settings.durable, &progress.passed)
+    position::write_passed(tx, &settings.durable, &progress.passed)
 }
 
 /// Overwrites only the position.
@@ -37,9 +60,8 @@ fn may_skip_events(conn: &Connection, settings: &InboxSettings, next: &InboxPosi
         let has_same_message = next.last_seen.stream_seq > 0 && position.last_seen == next.last_seen;
         position.stream_created == next.stream_created || has_same_message
     };
-    Ok(match (position::read(conn, &settings.durable)?, position::read(conn, &settings.name)?) {
-        (Some(own), _) => !is_same_stream(&own) || own.acked_seq != next.acked_seq,
-        (None, Some(former)) => !is_same_stream(&former) || former.acked_seq < next.acked_seq,
-        (None, None) => next.acked_seq > 0,
+    Ok(match position::read(conn, &settings.durable)? {
+        Some(own) => !is_same_stream(&own) || own.acked_seq != next.acked_seq,
+        None => next.acked_seq > 0,
     })
 }

@@ -11,6 +11,7 @@ use crate::handlers::inboxes::Inbox;
 use crate::rules::fingerprint::aggregate_key;
 use crate::store::waiting::summary::{self, PreviousSummary};
 use crate::store::{replay, waiting};
+use crate::types::OnFailedPolicy;
 use outboxd_event::Millis;
 use outboxd_event::inbound::identity::identify;
 use outboxd_event::jetstream::inbound::InboundMessage;
@@ -97,7 +98,8 @@ impl ConsumerJob {
         let obstacles = Some(read_obstacles(tx, inbox)?);
         waiting::clamp_retry_times(tx, inbox.name(), now)?;
         if self.previous.is_none() {
-            waiting::unblock_resolved(tx, inbox.name(), inbox.settings.hold)?;
+            let may_hold = inbox.settings.on_failed != OnFailedPolicy::Skip;
+            waiting::unblock_resolved(tx, inbox.name(), may_hold)?;
         }
         // Suppressing capture is a write, and a retry that finds nothing to do must not write.
         let result = match retries::has_work(tx, inbox, request, now)? {

@@ -26,6 +26,8 @@ pub struct Inbox {
     pub(crate) quota: DeadLetterQuota,
     pub(crate) given_up: GivenUpCache,
     pub(crate) waiting_index: WaitingIndexCache,
+    /// The names of the database's inboxes that had a position and were not configured when this one was created.
+    pub(crate) unclaimed: Vec<String>,
 }
 
 impl std::fmt::Debug for Inbox {
@@ -45,7 +47,8 @@ impl Inbox {
         let (patterns, handlers): (Vec<_>, Vec<_>) = configured.chain(custom.iter()).unzip();
         let routes = HandlerRoutes::new(patterns);
         let (quota, given_up, waiting_index) = Default::default();
-        Self { settings, routes, handlers, copier, restorer: copier.restorer(), quota, given_up, waiting_index }
+        let restorer = copier.restorer();
+        Self { settings, routes, handlers, copier, restorer, quota, given_up, waiting_index, unclaimed: Vec::new() }
     }
 
     /// Call after a rollback: the dead letters of that transaction no longer count against the limit.
@@ -131,16 +134,17 @@ impl Inboxes {
     /// database determines which inbox has unprefixed dedupe keys.
     pub fn new(
         conn: &Connection,
-        settings: Vec<InboxSettings>,
+        mut settings: Vec<InboxSettings>,
         custom: &Handlers,
         copier: &'static dyn Copier,
     ) -> Result<Self> {
         let unprefixed = durables::unprefixed_inbox(conn, &settings)?;
-        let inbox = |(index, settings)| {
-            let settings = InboxSettings { has_unprefixed_keys: unprefixed == Some(index), ..settings };
-            Arc::new(Inbox::new(settings, custom, copier))
-        };
-        Ok(Self(settings.into_iter().enumerate().map(inbox).collect()))
+        for (index, settings) in settings.iter_mut().enumerate() {
+            settings.has_unprefixed_keys = unprefixed == Some(index);
+        }
+        let unclaimed = durables::unclaimed(conn, &settings)?;
+        let inbox = |settings| Arc::new(Inbox { unclaimed: unclaimed.clone(), ..Inbox::new(settings, custom, copier) });
+        Ok(Self(settings.into_iter().map(inbox).collect()))
     }
 
     pub fn is_empty(&self) -> bool {

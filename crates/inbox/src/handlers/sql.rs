@@ -6,7 +6,9 @@
 //! `ATTACH`, `PRAGMA` and writes to any other outboxd table are rejected.
 
 mod mismatch;
+mod replace;
 
+use parking_lot::Mutex;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Connection, Transaction};
 
@@ -63,10 +65,18 @@ pub fn check(conn: &Connection, sql: &str) -> Vec<SqlProblem> {
 }
 
 /// Like [`check`], for a handler with this value of `foreign_keys`. Without them, a parent table need not exist.
+/// With them, a `REPLACE` must not delete rows of a child table.
 pub fn check_handler(conn: &Connection, sql: &str, foreign_keys: bool) -> Vec<SqlProblem> {
     let guard = EnforcementGuard::new(conn);
-    match guard.set(Enforcement { foreign_keys, ..Enforcement::FULL }) {
-        Ok(()) => check(conn, sql),
+    if let Err(error) = guard.set(Enforcement { foreign_keys, ..Enforcement::FULL }) {
+        return vec![SqlProblem::invalid(1, chain(&error))];
+    }
+    let problems = check(conn, sql);
+    if !foreign_keys || !problems.is_empty() {
+        return problems;
+    }
+    match replace::find_problem(conn, &split(sql)) {
+        Ok(problem) => Vec::from_iter(problem),
         Err(error) => vec![SqlProblem::invalid(1, chain(&error))],
     }
 }
@@ -230,11 +240,32 @@ fn split(sql: &str) -> Vec<Statement> {
 pub(crate) struct SqlHandler {
     statements: Vec<Statement>,
     foreign_keys: bool,
+    replace_check: Mutex<Option<ReplaceCheck>>,
+}
+
+/// The result of [`replace::find_problem`] for one version of the schema.
+struct ReplaceCheck {
+    schema_cookie: i64,
+    problem: Option<SqlProblem>,
 }
 
 impl SqlHandler {
     pub(crate) fn new(sql: &str, foreign_keys: bool) -> Self {
-        Self { statements: split(sql), foreign_keys }
+        Self { statements: split(sql), foreign_keys, replace_check: Mutex::default() }
+    }
+
+    /// Returns the `REPLACE` that would harm a child table. SQLite would run it, so each migration needs a new check.
+    fn harmful_replace(&self, conn: &Connection, schema_cookie: i64) -> Result<Option<SqlProblem>, HandlerError> {
+        if !self.foreign_keys {
+            return Ok(None);
+        }
+        let mut latest = self.replace_check.lock();
+        if let Some(check) = latest.as_ref().filter(|check| check.schema_cookie == schema_cookie) {
+            return Ok(check.problem.clone());
+        }
+        let problem = replace::find_problem(conn, &self.statements)?;
+        *latest = Some(ReplaceCheck { schema_cookie, problem: problem.clone() });
+        Ok(problem)
     }
 }
 
@@ -249,6 +280,9 @@ impl Handler for SqlHandler {
         event: &InboundEvent<'_>,
         context: &HandlerContext<'_>,
     ) -> Result<Disposition, HandlerError> {
+        if let Some(problem) = self.harmful_replace(tx, context.schema_cookie)? {
+            return Err(HandlerError::Blocked(problem.message));
+        }
         let before = tx.total_changes();
         let mut writes = false;
         let tenant = context.message.headers.tenant();

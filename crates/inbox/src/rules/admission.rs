@@ -5,12 +5,12 @@
 //!
 //! | A message after the position | Result |
 //! |---|---|
-//! | An earlier durable may have applied it, and its record may have expired | skipped: `Expired` |
-//! | An earlier durable has stored it as a waiting event | skipped: `Taken` |
 //! | The consumer has passed it, or an earlier location of its event, before the stream was lost | skipped: `Passed` |
-//! | The consumer may have passed an earlier location, and the record may have expired | skipped: `Passed` |
+//! | The consumer may have passed it or an earlier location, and the record may have expired | skipped: `Passed` |
+//! | It is an old event of a changed stream, with `inbox.deliver = "new"` | skipped: `Expired` |
+//! | It is read again after a rollback or in another stream, and its event waits | skipped: `Taken` |
 //! | It became a dead letter under schema 5 | skipped: `GivenUp` |
-//! | It has returned from a loss, and its event is a dead letter or was discarded | skipped: `GivenUp` |
+//! | It has returned from a loss or in another stream, and its event is a dead letter or was discarded | skipped: `GivenUp` |
 //! | Any other | processed |
 //!
 //! | A message that a [replay](crate::store::replay) has selected | Result |
@@ -25,18 +25,6 @@
 //! | Its record may have expired, and it neither waits nor is a dead letter, without `--again` | skipped: `Expired` |
 //! | Any other | processed |
 
-/// What the [earlier durables](crate::store::earlier_durables) say about a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Process,
-    /// Process the message, and close the dead letter with this id.
-    Replace(i64),
-    /// The event is stored, and will be applied in its turn.
-    StillWaiting,
-    /// The event may have been applied, and have lost its dedupe record since.
-    Expired,
-}
-
 /// What the database knows about a message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Arrival {
@@ -46,11 +34,12 @@ pub(crate) enum Arrival {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LiveFacts {
-    pub earlier_durables: Verdict,
     pub has_passed_message: bool,
     pub has_passed_location: bool,
-    /// An earlier location may have been passed, and the dedupe record that would show it may have expired.
+    /// It or an earlier location may have been passed, and the dedupe record that would show it may have expired.
     pub is_uncertain_and_old: bool,
+    pub is_left_out: bool,
+    pub is_already_waiting: bool,
     pub is_dead_before_upgrade: bool,
     pub has_returned_given_up: bool,
 }
@@ -111,11 +100,11 @@ pub(crate) fn decide(arrival: Arrival) -> Admission {
     use Admission::{Process, ProcessAgain, Skip};
     match arrival {
         Arrival::Live(facts) => match facts {
-            LiveFacts { earlier_durables: Verdict::Expired, .. } => Skip(SkipReason::Expired),
-            LiveFacts { earlier_durables: Verdict::StillWaiting, .. } => Skip(SkipReason::Taken),
             LiveFacts { has_passed_message: true, .. } => Skip(SkipReason::Passed),
             LiveFacts { has_passed_location: true, .. } => Skip(SkipReason::Passed),
             LiveFacts { is_uncertain_and_old: true, .. } => Skip(SkipReason::Passed),
+            LiveFacts { is_left_out: true, .. } => Skip(SkipReason::Expired),
+            LiveFacts { is_already_waiting: true, .. } => Skip(SkipReason::Taken),
             LiveFacts { is_dead_before_upgrade: true, .. } => Skip(SkipReason::GivenUp),
             LiveFacts { has_returned_given_up: true, .. } => Skip(SkipReason::GivenUp),
             LiveFacts { .. } => Process,

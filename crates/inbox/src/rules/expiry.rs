@@ -3,9 +3,8 @@
 //!
 //! | Caller | The record may have expired if the event is |
 //! |---|---|
-//! | A replay | No newer than the newest deleted record |
-//! | A new durable, for a sequence that an earlier one has read | The same, or older than `retention.processed`. With `"0s"`, never |
-//! | A refill whose location the consumer may have passed | The same as for a replay, or older than 29/30 of `retention.processed` |
+//! | A replay, or an inbox whose stream was changed | No newer than the newest deleted record |
+//! | A message or a location that the consumer may have passed | The same, or older than 29/30 of `retention.processed` |
 
 use std::time::Duration;
 
@@ -20,20 +19,12 @@ const CLOCK_MARGIN_DIVISOR: u32 = 30;
 
 /// The events up to this time may have lost their records. With the default value, no event has.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ExpiryHorizon(Option<Millis>);
+pub struct ExpiryHorizon(Option<Millis>);
 
 impl ExpiryHorizon {
     /// `pruned_until` is the time of the newest deleted record. It is 0 or `None` if no record was deleted.
-    pub(crate) fn of_deleted_records(pruned_until: Option<Millis>) -> Self {
+    pub fn of_deleted_records(pruned_until: Option<Millis>) -> Self {
         Self(pruned_until.filter(|until| *until > 0))
-    }
-
-    /// With a retention of zero, no event counts as expired. An operator sets that to have the old events applied.
-    pub(crate) fn for_new_durable(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
-        if retention.is_zero() {
-            return Self::default();
-        }
-        Self::of_deleted_records(pruned_until).or_older_than(retention, now)
     }
 
     pub(crate) fn for_uncertain_location(pruned_until: Option<Millis>, retention: Duration, now: Millis) -> Self {
@@ -50,7 +41,7 @@ impl ExpiryHorizon {
     }
 
     /// The earliest of the event's times counts, because a message that was sent again looks young.
-    pub(crate) fn may_have_expired(self, message: &InboundMessage) -> bool {
+    pub fn may_have_expired(self, message: &InboundMessage) -> bool {
         let Some(horizon) = self.0 else { return false };
         let acks = first_stored::read(&message.headers).map(|location| location.acked_at);
         acks.fold(event_time(message), Millis::min) <= horizon

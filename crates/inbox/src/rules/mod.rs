@@ -3,7 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod dedupe;
 pub(crate) mod digest;
-pub(crate) mod expiry;
+pub mod expiry;
 pub mod fingerprint;
 pub mod passed;
 pub mod routes;

@@ -10,11 +10,15 @@
 //! location is [uncertain](PassedStatus::Uncertain), the event's dedupe record decides. All times are on the server's
 //! clock.
 
+mod checkpoints;
 mod history;
+
+use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::MessageMarker;
+pub(crate) use checkpoints::{Checkpoints, Reread};
 pub(crate) use history::{ConsumerHistory, is_pause};
 use outboxd_event::jetstream::first_stored::StreamLocation;
 use outboxd_event::{Millis, limits, time};
@@ -36,12 +40,31 @@ pub struct Passed {
     /// deleted before they were read.
     #[serde(rename = "trail")]
     pub(crate) history: ConsumerHistory,
-    /// Set if the consumer was meant to read every message, but began where the consumer of a lost database had stopped.
+    #[serde(default, skip_serializing_if = "Checkpoints::is_empty")]
+    pub(crate) checkpoints: Checkpoints,
+    /// Set if the consumer has gone back to a checkpoint after the latest rollback of its current stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) reread: Option<Reread>,
+    /// Set if the inbox had read a stream with another name before.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) stream_change: Option<StreamChange>,
+    /// Set if the consumer began where the consumer of a lost database had stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unread: Option<StreamPrefix>,
     /// Set if the database was restored: the messages that it may have processed before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     undone: Option<StreamPrefix>,
+}
+
+/// A change of `inbox.stream`. The new stream is read from its beginning, and may have events of the old one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamChange {
+    pub at: Millis,
+    /// Up to this sequence, events that are older than the dedupe records or than `began_at` are skipped. It is the end
+    /// of the stream at the change if `inbox.deliver` was `new`, and otherwise 0.
+    pub skips_old_until_seq: u64,
+    /// The time up to which the inbox was told to leave events out when it first began, or 0.
+    pub began_at: Millis,
 }
 
 /// The messages of a stream up to a sequence.
@@ -127,16 +150,16 @@ impl PassedRange {
             // After a rollback, the times of new messages look old if the server's clock went back as well.
             return !self.is_rolled_back;
         }
-        let existed_then = time::parse(&self.stream_created).is_some_and(|created| created <= millis(message));
+        let existed_then = time::parse_nanos(&self.stream_created).is_some_and(|created| created <= message.stored_at);
         let precedes_beginning = beginning
             .is_some_and(|beginning| beginning.stream_created == self.stream_created && millis(message) < beginning.at);
         let may_have_had_it = existed_then || precedes_beginning || self.has_restored_around(message);
-        may_have_had_it && is_restored(message, time::parse(stream_created))
+        may_have_had_it && is_restored(message, time::parse_nanos(stream_created))
     }
 
     /// Returns whether the range's stream was itself restored from a backup, with messages on both sides of this one.
     fn has_restored_around(&self, message: MessageMarker) -> bool {
-        let created = time::parse(&self.stream_created);
+        let created = time::parse_nanos(&self.stream_created);
         let restored = || self.history.markers().chain([self.last]).filter(|marker| is_restored(*marker, created));
         restored().any(|marker| marker.stream_seq <= message.stream_seq)
             && restored().any(|marker| marker.stream_seq >= message.stream_seq)
@@ -149,9 +172,10 @@ impl Passed {
         self.unread = Some(StreamPrefix { stream_created: stream_created.to_owned(), last_seq });
     }
 
-    /// Returns the sequence that [`Self::set_unread`] has recorded.
-    pub fn unread_until(&self) -> Option<u64> {
-        self.unread.as_ref().map(|unread| unread.last_seq)
+    /// Returns whether the inbox has followed a lost database or changed its stream. `inbox.deliver` has settled that
+    /// start, and may change afterwards.
+    pub fn has_settled_start(&self) -> bool {
+        self.unread.is_some() || self.stream_change.is_some()
     }
 
     /// Records that a restore has taken the position back from `last_seq`.
@@ -164,17 +188,6 @@ impl Passed {
     /// Returns whether a handler may have run for this message before the database was restored.
     pub(crate) fn is_undone(&self, stream_created: &str, seq: u64) -> bool {
         self.undone.as_ref().is_some_and(|undone| undone.stream_created == stream_created && seq <= undone.last_seq)
-    }
-
-    /// Returns the sequence up to which the consumer is known to have read nothing of a stream, or 0.
-    pub(crate) fn began_after(&self, stream_created: &str) -> u64 {
-        if let Some(unread) = self.unread.as_ref().filter(|unread| unread.stream_created == stream_created) {
-            return unread.last_seq;
-        }
-        let (Some(beginning), Some(first)) = (&self.beginning, self.ranges.first()) else { return 0 };
-        // There is no such range if the stream was empty, or if later ranges have displaced it.
-        let ends_at_beginning = first.last == stored_by(first.last.stream_seq, beginning.at);
-        if first.stream_created == stream_created && ends_at_beginning { first.last.stream_seq } else { 0 }
     }
 
     /// Returns the range after which the consumer was configured to begin. The consumer has not seen that range's
@@ -213,20 +226,58 @@ impl Passed {
         if self.ranges.len() >= limits::INBOX_PASSED_RANGES {
             self.ranges.remove(0);
         }
+        let end_by = |other: &PassedRange| match millis(other.last) {
+            // The consumer has left this store before.
+            _ if other.last == last => Some(other.acked_until),
+            // This store had stopped before another one stored that message.
+            later if later > millis(last) => Some(millis(last).midpoint(later)),
+            _ => None,
+        };
+        let same_stream = self.ranges.iter().filter(|range| range.stream_created == stream_created);
+        let acked_until = same_stream.filter_map(end_by).fold(millis(last).saturating_add(ACK_SLACK), Millis::min);
         self.ranges.push(PassedRange {
             stream_created: stream_created.to_owned(),
             last,
-            acked_until: millis(last).saturating_add(ACK_SLACK),
+            acked_until,
             is_rolled_back: false,
             history: self.history.clone(),
         });
     }
 
+    /// Returns the checkpoints before a sequence, newest first. The messages next to a pause serve as checkpoints too.
+    pub(crate) fn checkpoints_before(&self, seq: u64) -> Vec<MessageMarker> {
+        let all = self.checkpoints.iter().chain(self.history.markers());
+        let mut earlier = Vec::from_iter(all.filter(|checkpoint| checkpoint.stream_seq < seq));
+        earlier.sort_by_key(|checkpoint| Reverse(checkpoint.stream_seq));
+        earlier
+    }
+
+    /// Continues at `marker` in a stream or a store that has returned, with the `history` that has led there.
+    pub(crate) fn continue_at(&mut self, marker: MessageMarker, history: ConsumerHistory) {
+        self.history = history;
+        self.checkpoints = Checkpoints::starting_at(marker);
+        self.reread = None;
+    }
+
     /// Records that a stream has lost its messages after `last_kept`, and reuses their sequences since `reused_at`.
-    pub(crate) fn roll_back(&mut self, stream_created: &str, last_kept: u64, reused_at: Option<Millis>) {
+    pub(crate) fn roll_back(
+        &mut self,
+        stream_created: &str,
+        last_kept: u64,
+        reused_at: Option<Millis>,
+        now: Option<Millis>,
+    ) {
         self.history.truncate(last_kept);
+        self.checkpoints.truncate(last_kept);
         for range in self.ranges.iter_mut().filter(|range| range.stream_created == stream_created) {
             range.is_rolled_back = true;
+            // A store with messages from before the range has returned, and says nothing about the range's acks. If the
+            // clock is behind the range too, those messages may be new.
+            let has_older_store = reused_at.is_some_and(|at| at < millis(range.last));
+            let is_clock_ahead = now.is_some_and(|now| now > range.acked_until);
+            if has_older_store && is_clock_ahead {
+                continue;
+            }
             if let Some(reused_at) = reused_at {
                 // The server may have restarted within `ACK_SLACK`, and the acks of its new messages must not count.
                 let between = millis(range.last).midpoint(reused_at).min(reused_at - 1);
@@ -253,6 +304,12 @@ impl Passed {
         if status == PassedStatus::Uncertain && precedes_start { PassedStatus::Passed } else { status }
     }
 
+    /// Returns whether the consumer has passed this sequence, and it was empty each time.
+    pub(crate) fn has_only_seen_empty(&self, seq: u64) -> bool {
+        let mut covering = self.ranges.iter().filter(|range| range.last.stream_seq >= seq).peekable();
+        covering.peek().is_some() && covering.all(|range| range.history.has_gap_at(seq))
+    }
+
     /// Returns whether a passed range ends at or after the time of this message, as it does when an old store returns.
     pub(crate) fn has_reached_time_of(&self, message: MessageMarker) -> bool {
         self.ranges.iter().any(|range| range.last.stored_at >= message.stored_at)
@@ -277,8 +334,8 @@ impl Beginning {
 }
 
 /// Returns whether a message is older than its stream, as it is after the restore of a backup.
-pub(crate) fn is_restored(message: MessageMarker, stream_created: Option<Millis>) -> bool {
-    stream_created.is_some_and(|created| millis(message) < created)
+pub(crate) fn is_restored(message: MessageMarker, created_nanos: Option<i64>) -> bool {
+    created_nanos.is_some_and(|created| message.stored_at < created)
 }
 
 /// Returns the marker for a message that was stored no later than during the millisecond `at`.

@@ -1,12 +1,14 @@
 //! Decides where a session of a durable consumer starts. Performs no I/O.
 //!
-//! - The position recorded in the database is authoritative.
-//! - A stream that has lost its end is consumed from its first message that the consumer has not seen. This happens
-//!   when a server that syncs lazily loses power, or when its store is restored from a backup. If the lost end returns,
-//!   the consumer continues where it had left that end.
+//! - The position recorded in the database is authoritative. It belongs to the inbox, whatever its durable is called.
+//! - A stream that has lost its end is consumed from the newest checkpoint that it still has. This happens when a server
+//!   that syncs lazily loses power, or when its store is restored from a backup. Without such a checkpoint, timestamps
+//!   show where the loss begins. If the lost end returns, the consumer continues where it had left that end.
 //! - A stream with another creation time is consumed from its beginning regardless of `inbox.deliver`, because it may
 //!   have received messages in the meantime. The exception is a stream that has the very message at which the consumer
 //!   has left a stream.
+//! - A stream with another name is consumed from its beginning too. With `inbox.deliver = "new"`, the inbox skips the
+//!   events that are too old for its dedupe records to decide.
 //!
 //! Whenever the consumer leaves a position behind, the position is added to what it has
 //! [passed](crate::rules::passed).
@@ -14,7 +16,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::rules::passed::{self, Beginning, ConsumerHistory, Passed, PassedRange};
+use crate::rules::passed::{
+    self, Beginning, Checkpoints, ConsumerHistory, EventsBeforeStart, Passed, PassedRange, Reread, StreamChange,
+};
 use crate::types::{InboxPosition, MessageMarker};
 use outboxd_event::Millis;
 
@@ -29,6 +33,21 @@ impl From<InboxPosition> for Progress {
     fn from(position: InboxPosition) -> Self {
         Self { position, passed: Passed::default() }
     }
+}
+
+/// What the database knows about where an inbox starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Recorded {
+    /// `None` if the inbox is new.
+    pub progress: Option<Progress>,
+    /// The durable under which `progress` is stored, if the inbox now has another one.
+    pub former_durable: Option<String>,
+    /// The names of the inboxes that have a position, but are no longer configured.
+    pub unclaimed: Vec<String>,
+    /// The time of the newest dedupe record that retention has deleted.
+    pub pruned_until: Option<Millis>,
+    /// Whether moving the position back would end a replay, or make a table copy need a resync.
+    pub is_rereading_harmful: bool,
 }
 
 /// The stream at the start of a session.
@@ -93,14 +112,32 @@ impl Start {
 
 /// Decides where a session starts. Call it again as long as it names a [`Start::wanted_read`].
 pub fn decide(recorded: Option<&Progress>, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
-    let Some(recorded) = recorded.filter(|recorded| recorded.position.stream == stream.name) else {
-        return begin(stream, policy);
-    };
+    let Some(recorded) = recorded else { return begin(stream, policy) };
+    if recorded.position.stream != stream.name {
+        return begin_in_other_stream(recorded, stream, policy);
+    }
     if recorded.position.stream_created == stream.created {
         skip_returned_end(resume(recorded, stream, policy), stream)
     } else {
         change_stream(recorded, stream, policy)
     }
+}
+
+/// Returns what to add to [`StreamFacts::reads`] for a sequence that cannot be read: a message that the consumer has not
+/// seen. That is the worse case, and at most makes the consumer read again what it has already processed.
+///
+/// Returns `None` where that [would do harm](Recorded::is_rereading_harmful). It also would in another stream, all of which
+/// the consumer would read, and before the position, where events that have left no record would reach a handler.
+pub fn assume_unseen(recorded: &Recorded, stream_created: &str, stream_seq: u64) -> Option<MessageMarker> {
+    let Progress { position, passed } = recorded.progress.as_ref()?;
+    let is_other_stream = position.stream_created != stream_created;
+    let precedes_position = stream_seq < position.last_seen.stream_seq;
+    if recorded.is_rereading_harmful || is_other_stream || precedes_position {
+        return None;
+    }
+    let passed_times = passed.ranges.iter().map(|range| range.last.stored_at);
+    let latest = passed_times.fold(position.last_seen.stored_at, i64::max);
+    Some(MessageMarker { stream_seq, stored_at: latest.saturating_add(1) })
 }
 
 /// A sequence that has yet to be read.
@@ -147,26 +184,50 @@ fn begin(stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let has_skipped = told_to_begin_after.is_some() && acked_seq > 0;
     let (last_seen, wanted_read) = or_wanted_read(if has_skipped { stream.marker_at(acked_seq) } else { Ok(None) });
     let last_seen = last_seen.unwrap_or_default();
+    passed.checkpoints = Checkpoints::starting_at(last_seen);
     let position = stream.position(acked_seq, last_seen);
     let reason = if policy.server_position.is_some() { StartReason::Adopted } else { StartReason::New };
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }
 
+/// Begins after a change of `inbox.stream`. Starting at the end would lose what the inbox had not reached in the old stream.
+fn begin_in_other_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
+    let mut start = begin(stream, StartPolicy { is_only_new: false, ..policy });
+    let began_at = match recorded.passed.events_before_start(stream.created, false) {
+        EventsBeforeStart::Until(at) => at,
+        _ => recorded.passed.stream_change.map_or(0, |earlier| earlier.began_at),
+    };
+    start.progress.passed.stream_change = Some(StreamChange {
+        at: stream.now.unwrap_or(0).max(passed::millis(recorded.position.last_seen)),
+        skips_old_until_seq: if policy.is_only_new { stream.last_seq } else { 0 },
+        began_at,
+    });
+    start
+}
+
 /// Continues in the stream of the recorded position.
 fn resume(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPolicy) -> Start {
     let InboxPosition { acked_seq, last_seen, .. } = recorded.position;
-    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed.history, stream));
+    let (found, wanted_read) = or_wanted_read(find_rollback(last_seen, &recorded.passed, stream));
+    let has_filled_gap = (1..=acked_seq).contains(&stream.first_seq) && recorded.passed.history.has_gap_at(acked_seq);
     let rollback = match found {
         Some(rollback) => rollback,
+        // The consumer has begun after empty sequences, and an earlier store that has messages there has returned.
+        None if last_seen.stream_seq == 0 && has_filled_gap => {
+            let end = stream.first_seq - 1;
+            Rollback { last_kept: end, last_empty: end, last_seen, reused_at: stream.now, reread: None }
+        }
         None if acked_seq > stream.last_seq => {
-            Rollback { last_kept: stream.last_seq, last_empty: stream.last_seq, last_seen, reused_at: stream.now }
+            let end = stream.last_seq;
+            Rollback { last_kept: end, last_empty: end, last_seen, reused_at: stream.now, reread: None }
         }
         None => return Start { progress: recorded.clone(), reason: StartReason::Continued, wanted_read },
     };
     let last_kept = rollback.last_kept.min(acked_seq);
     let last_empty = rollback.last_empty.min(acked_seq);
     let mut passed = leave(recorded, stream, policy);
-    passed.roll_back(stream.created, last_kept, rollback.reused_at);
+    passed.roll_back(stream.created, last_kept, rollback.reused_at, stream.now);
+    passed.reread = rollback.reread;
     // New messages may have had these sequences, and have been removed since.
     passed.history.add_gap(last_kept + 1..=last_empty);
     let reason = if last_empty < acked_seq { StartReason::RolledBack } else { StartReason::Continued };
@@ -183,7 +244,7 @@ fn skip_returned_end(mut start: Start, stream: StreamFacts<'_>) -> Start {
     let is_ahead = |range: &&PassedRange| range.is_rolled_back && range.last.stream_seq > position.acked_seq;
     let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter().filter(is_ahead), stream));
     let Some((last_seen, history)) = known else { return Start { wanted_read, ..start } };
-    passed.history = history;
+    passed.continue_at(last_seen, history);
     *position = stream.position(last_seen.stream_seq, last_seen);
     Start { reason: StartReason::Recognized, ..start }
 }
@@ -198,24 +259,64 @@ struct Rollback {
     last_seen: MessageMarker,
     /// When the stream stored its first message after the rollback, or else the present.
     reused_at: Option<Millis>,
+    reread: Option<Reread>,
+}
+
+impl Rollback {
+    /// Moves the start back to the sequence `end`, unless it is there or earlier. `lost` is a message after `end`.
+    fn limited_to(self, end: u64, lost: MessageMarker) -> Self {
+        if self.last_empty <= end {
+            return self;
+        }
+        Self { last_kept: self.last_kept.min(end), last_empty: end, last_seen: placeholder(end, lost), ..self }
+    }
+}
+
+/// Stands for a message that the stream has removed. Any message at its sequence shows the next rollback.
+fn placeholder(stream_seq: u64, lost: MessageMarker) -> MessageMarker {
+    if stream_seq > 0 { MessageMarker { stream_seq, ..lost } } else { MessageMarker::default() }
 }
 
 /// Finds out whether the stream has lost the last seen message, and if so, where the loss begins.
 fn find_rollback(
     last_seen: MessageMarker,
-    history: &ConsumerHistory,
+    passed: &Passed,
     stream: StreamFacts<'_>,
 ) -> Result<Option<Rollback>, Unread> {
-    if last_seen.stream_seq == 0 {
+    if last_seen.stream_seq == 0 || !has_lost(last_seen, stream)? {
         return Ok(None);
     }
-    if !has_lost(last_seen, stream)? {
-        return Ok(None);
+    let by_time = search_by_time(last_seen, &passed.history, stream)?;
+    let mut lost = last_seen;
+    for checkpoint in passed.checkpoints_before(last_seen.stream_seq) {
+        let seq = checkpoint.stream_seq;
+        let reread = Some(Reread { after: checkpoint, before: lost });
+        if seq < stream.first_seq {
+            let end = (stream.first_seq - 1).min(lost.stream_seq - 1);
+            return Ok(Some(Rollback { reread, ..by_time.limited_to(end, lost) }));
+        }
+        let found = stream.first_from(seq)?.filter(|message| message.stream_seq == seq);
+        if found == Some(checkpoint) {
+            return Ok(Some(Rollback { last_kept: seq, last_empty: seq, last_seen: checkpoint, reread, ..by_time }));
+        }
+        // An empty sequence proves nothing, because the message may have been deleted.
+        if found.is_some() || seq > stream.last_seq {
+            lost = checkpoint;
+        }
     }
+    Ok(Some(by_time.limited_to(lost.stream_seq - 1, lost)))
+}
+
+/// Finds where a loss begins, provided that the server's clock has not gone back.
+fn search_by_time(
+    last_seen: MessageMarker,
+    history: &ConsumerHistory,
+    stream: StreamFacts<'_>,
+) -> Result<Rollback, Unread> {
     let is_older = |message: MessageMarker| message.stored_at <= last_seen.stored_at;
     // If an earlier store has returned, its messages are older than those that the consumer saw at the same sequences.
     let was_seen = |message: MessageMarker| {
-        is_older(message) && message.stream_seq < last_seen.stream_seq && history.is_in_order(message)
+        is_older(message) && message.stream_seq < last_seen.stream_seq && history.admits_message(message)
     };
     let (kept, mut next) = partition(stream, was_seen)?;
     let first_unseen = next.map_or(stream.last_seq.saturating_add(1), |next| next.stream_seq).min(last_seen.stream_seq);
@@ -227,11 +328,9 @@ fn find_rollback(
     let reused_at = next.map(passed::millis).or(stream.now);
     let last_seen = match kept {
         Some(kept) if kept.stream_seq == last_empty => kept,
-        // The stream has removed that message, so any message at its sequence shows the next rollback.
-        _ if last_empty > 0 => MessageMarker { stream_seq: last_empty, ..last_seen },
-        _ => MessageMarker::default(),
+        _ => placeholder(last_empty, last_seen),
     };
-    Ok(Some(Rollback { last_kept, last_empty, last_seen, reused_at }))
+    Ok(Rollback { last_kept, last_empty, last_seen, reused_at, reread: None })
 }
 
 /// Returns whether the stream ends before the last seen message, or has reused a sequence up to that message.
@@ -282,7 +381,7 @@ fn change_stream(recorded: &Progress, stream: StreamFacts<'_>, policy: StartPoli
     let (known, wanted_read) = or_wanted_read(find_known_message(passed.ranges.iter(), stream));
     let reason = if known.is_some() { StartReason::Recognized } else { StartReason::Recreated };
     let (last_seen, history) = known.unwrap_or_default();
-    passed.history = history;
+    passed.continue_at(last_seen, history);
     let position = stream.position(last_seen.stream_seq, last_seen);
     Start { progress: Progress { position, passed }, reason, wanted_read }
 }

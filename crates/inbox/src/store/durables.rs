@@ -1,16 +1,15 @@
 //! Decides which inbox a durable consumer belongs to, after any number of renames.
 //!
 //! The durables of an inbox are those that have run under its name and, for the inbox with unprefixed keys, all that
-//! have written such keys. Another inbox with a new name has no earlier durable, and applies every event.
+//! have written such keys. The inbox's position is stored under one of them. A rename [moves](super::rename) it, but the
+//! renames of earlier releases have each left a position behind.
 
-use rusqlite::{Connection, Row};
+use rusqlite::Connection;
 
-use crate::store::position;
-use crate::types::{InboxPosition, InboxSettings, unprefixed_index};
+use crate::types::{InboxSettings, unprefixed_index};
 use outboxd_store::schema::meta;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
-use outboxd_store::sqlite::values::sql_seq;
 
 const STEP: &str = "read the durable consumers of the inbox";
 
@@ -23,37 +22,68 @@ macro_rules! is_of_inbox {
     };
 }
 
-/// Returns the durable whose dedupe records a new durable is about to take over, although `inbox.name` does not say so.
-pub fn unnamed_predecessor(conn: &Connection, settings: &InboxSettings) -> Result<Option<String>> {
-    const SQL: &str = "SELECT durable FROM outboxd_inbox_position WHERE NOT own_ids ORDER BY seen_at DESC";
-    let is_named = settings.name != settings.durable;
-    if is_named || !settings.has_unprefixed_keys || position::read(conn, &settings.durable)?.is_some() {
-        return Ok(None);
+/// Returns the durable under which the inbox's position is stored, or `None` if the inbox is new.
+///
+/// That is the configured durable if it has a position, and otherwise the one that has seen the newest message. The
+/// position of the configured durable is outdated if a durable with the same `inbox.name` has read further.
+pub(crate) fn holder(conn: &Connection, settings: &InboxSettings) -> Result<Option<String>> {
+    const HAS_POSITION: &str = "SELECT 1 FROM outboxd_inbox_position WHERE durable = ?1";
+    const NEWEST: &str = concat!(
+        "SELECT durable FROM outboxd_inbox_position WHERE ",
+        is_of_inbox!(),
+        " ORDER BY seen_at DESC, settled_seq DESC"
+    );
+    const FURTHER: &str = concat!(
+        "SELECT durable FROM outboxd_inbox_position AS other WHERE ",
+        is_of_inbox!(),
+        " AND EXISTS (SELECT 1 FROM outboxd_inbox_position AS own WHERE own.durable = ?4
+            AND own.stream_created = other.stream_created AND own.settled_seq < other.settled_seq
+            AND own.seen_at <= other.seen_at)
+        ORDER BY settled_seq DESC"
+    );
+    let InboxSettings { name, durable, has_unprefixed_keys, .. } = settings;
+    let prefix = meta::INBOX_NAME.prefix();
+    if !conn.exists(HAS_POSITION, [durable]).step(STEP)? {
+        return conn.fetch_optional(NEWEST, (name, has_unprefixed_keys, prefix), |row| row.get(0)).step(STEP);
     }
-    conn.fetch_optional(SQL, [], |row| row.get(0)).step(STEP)
+    let further = conn.fetch_optional(FURTHER, (name, false, prefix, durable), |row| row.get(0)).step(STEP)?;
+    Ok(Some(further.unwrap_or_else(|| durable.clone())))
 }
 
 /// Returns the current and the earlier durables of an inbox. The first inbox also has the empty name, under which early
 /// schemas stored their dead letters.
 pub(crate) fn all_of(conn: &Connection, settings: &InboxSettings) -> Result<Vec<String>> {
-    const SQL: &str = concat!("SELECT durable FROM outboxd_inbox_position WHERE ", is_of_inbox!());
-    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix());
+    const SQL: &str = concat!(
+        "SELECT durable FROM outboxd_inbox_position WHERE ",
+        is_of_inbox!(),
+        " UNION SELECT substr(key, length(?3) + 1) FROM outboxd_meta
+            WHERE key > ?3 AND key < ?3 || char(0x10FFFF)
+                AND value IN (?1, (SELECT value FROM outboxd_meta WHERE key = ?3 || ?4))
+        UNION SELECT ?4"
+    );
+    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix(), &settings.durable);
     let mut durables: Vec<String> = conn.fetch_all(SQL, values, |row| row.get(0)).step(STEP)?;
     durables.extend(settings.has_unprefixed_keys.then(String::new));
     Ok(durables)
 }
 
-/// Returns the durables of an inbox that have read further in the stream than `at`, each with its position.
-pub(super) fn ahead_of(conn: &Connection, settings: &InboxSettings, at: &InboxPosition) -> Result<Vec<(String, u64)>> {
-    const SQL: &str = concat!(
-        "SELECT durable, settled_seq FROM outboxd_inbox_position WHERE ",
-        is_of_inbox!(),
-        " AND settled_seq > ?4 AND stream_created = ?5"
-    );
-    let after = sql_seq(at.acked_seq);
-    let values = (&settings.name, settings.has_unprefixed_keys, meta::INBOX_NAME.prefix(), after, &at.stream_created);
-    let read = |row: &Row<'_>| Ok((row.get(0)?, row.get::<_, i64>(1)?.unsigned_abs()));
-    conn.fetch_all(SQL, values, read).step(STEP)
+/// Returns the names of the inboxes that have a position and are not among `inboxes`, most recently used first.
+pub(crate) fn unclaimed(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Vec<String>> {
+    const SQL: &str = "SELECT durable, coalesce((SELECT value FROM outboxd_meta WHERE key = ?1 || durable), durable)
+        FROM outboxd_inbox_position ORDER BY seen_at DESC";
+    let mut claimed = Vec::new();
+    for settings in inboxes {
+        claimed.extend(all_of(conn, settings)?);
+    }
+    let positions: Vec<(String, String)> =
+        conn.fetch_all(SQL, [meta::INBOX_NAME.prefix()], |row| row.try_into()).step(STEP)?;
+    let mut names = Vec::new();
+    for (durable, name) in positions {
+        if !claimed.contains(&durable) && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    Ok(names)
 }
 
 /// Returns the index of the inbox that is responsible for what `durable` has stored. A sole inbox is also responsible
@@ -75,15 +105,10 @@ pub(crate) fn owner_of(conn: &Connection, inboxes: &[&InboxSettings], durable: &
     Ok(None)
 }
 
-/// Returns the stored name of the inbox if its durable is still the original one. A record that names an inbox but no
-/// durable belongs to the original durable.
-pub(super) fn inbox_of_unnamed_records(settings: &InboxSettings) -> Option<&str> {
-    (settings.name == settings.durable).then(|| settings.stored_name())
-}
-
 /// Returns the index of the inbox whose dedupe keys are unprefixed (see [`unprefixed_index`]).
 ///
 /// `inboxes` must be in configuration order. A new durable inherits the key format of the earlier ones with its name.
+/// A new inbox never gets the keys of one that is no longer configured.
 pub(crate) fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> Result<Option<usize>> {
     const SQL: &str = concat!(
         "SELECT own_ids FROM outboxd_inbox_position WHERE durable = ?4 OR ",
@@ -94,5 +119,7 @@ pub(crate) fn unprefixed_inbox(conn: &Connection, inboxes: &[InboxSettings]) -> 
         let values = (&settings.name, false, meta::INBOX_NAME.prefix(), &settings.durable);
         conn.fetch_optional(SQL, values, |row| row.get::<_, bool>(0)).step(STEP)
     };
-    Ok(unprefixed_index(&inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?))
+    let formats = inboxes.iter().map(is_prefixed).collect::<Result<Vec<_>>>()?;
+    let are_keys_taken = conn.exists("SELECT 1 FROM outboxd_inbox_position WHERE NOT own_ids", []).step(STEP)?;
+    Ok(unprefixed_index(&formats).filter(|index| formats[*index].is_some() || !are_keys_taken))
 }

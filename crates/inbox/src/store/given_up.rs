@@ -1,4 +1,4 @@
-//! Recognizes, by source and id, the events that a durable consumer has given up: its dead letters, the events that an
+//! Recognizes, by source and id, the events that an inbox has given up: its dead letters, the events that an
 //! operator has discarded or erased, and refilled events without a handler. Such an event must not take effect when its
 //! sender refills the stream, or when the lost original returns.
 //!
@@ -38,24 +38,47 @@ pub fn record_dead_letter(tx: &Transaction<'_>, id: i64) -> Result<()> {
     record(tx, &durable, Fingerprint::new(&source, &event_id))
 }
 
-pub(crate) fn is_recorded(conn: &Connection, durable: &str, event: Fingerprint) -> Result<bool> {
-    conn.exists("SELECT 1 FROM processed_events WHERE event_id = ?1", [key(durable, event)]).step(READ)
+/// The events that an inbox has given up under any of its durables, as of one transaction.
+pub(crate) struct GivenUpEvents {
+    durables: Vec<String>,
+    /// The dead letters, and the discarded events that the audit log still has. The audit log is the only trace of an
+    /// event that an earlier release has discarded.
+    listed: HashSet<Fingerprint>,
 }
 
-/// Returns the dead letters of a durable consumer, and the discarded events that the audit log still has. The audit log
-/// is the only trace of an event that an earlier release has discarded.
-pub(crate) fn listed(conn: &Connection, settings: &InboxSettings) -> Result<HashSet<Fingerprint>> {
-    // A waiting event names only its inbox, and a dead letter of an early schema names nothing, as if it belonged to the
-    // first inbox.
-    const SQL: &str = "SELECT coalesce(source, ''), event_id FROM (
-            SELECT source, event_id, durable, '' AS inbox FROM inbox_events WHERE state = 'dead'
-            UNION ALL
-            SELECT detail ->> '$.message.source', detail ->> '$.message.event_id',
-                coalesce(detail ->> '$.message.durable', ''), coalesce(detail ->> '$.message.inbox', '')
-            FROM outboxd_audit WHERE verb = 'inbox discard' AND json_valid(detail))
-        WHERE typeof(event_id) = 'text' AND (durable = ?1 OR durable = '' AND inbox = ?2)";
-    let inbox = durables::inbox_of_unnamed_records(settings);
-    let read = |row: &rusqlite::Row<'_>| Ok(Fingerprint::new(row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?));
-    let events = conn.fetch_all(SQL, (&settings.durable, inbox), read).step(READ)?;
-    Ok(events.into_iter().collect())
+impl GivenUpEvents {
+    pub(crate) fn read(conn: &Connection, settings: &InboxSettings) -> Result<Self> {
+        // A waiting event names only its inbox, and a dead letter of an early schema names nothing, as if it belonged to
+        // the first inbox.
+        const SQL: &str = "SELECT coalesce(source, ''), event_id FROM (
+                SELECT source, event_id, durable, '' AS inbox FROM inbox_events WHERE state = 'dead'
+                UNION ALL
+                SELECT detail ->> '$.message.source', detail ->> '$.message.event_id',
+                    coalesce(detail ->> '$.message.durable', ''), coalesce(detail ->> '$.message.inbox', '')
+                FROM outboxd_audit WHERE verb = 'inbox discard' AND json_valid(detail))
+            WHERE typeof(event_id) = 'text' AND iif(durable = '', inbox = ?2, durable IN (SELECT value FROM json_each(?1)))";
+        let durables = durables::all_of(conn, settings)?;
+        let names = serde_json::json!(durables).to_string();
+        let read = |row: &rusqlite::Row<'_>| Ok(Fingerprint::new(row.get_ref(0)?.as_str()?, row.get_ref(1)?.as_str()?));
+        let events = conn.fetch_all(SQL, (names, settings.stored_name()), read).step(READ)?;
+        Ok(Self { durables, listed: events.into_iter().collect() })
+    }
+
+    /// Adds a dead letter that the transaction has stored.
+    pub(crate) fn insert(&mut self, event: Fingerprint) {
+        self.listed.insert(event);
+    }
+
+    pub(crate) fn contains(&self, conn: &Connection, event: Fingerprint) -> Result<bool> {
+        const SQL: &str = "SELECT 1 FROM processed_events WHERE event_id = ?1";
+        if self.listed.contains(&event) {
+            return Ok(true);
+        }
+        for durable in &self.durables {
+            if conn.exists(SQL, [key(durable, event)]).step(READ)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }

@@ -1,4 +1,5 @@
-//! The `outboxd_inbox_position` table, which records how far each durable consumer has processed its stream.
+//! The `outboxd_inbox_position` table, which records how far each inbox has processed its stream, under the
+//! name of its durable consumer.
 //!
 //! The position is written in the same transaction as the handlers' changes, so a recreated consumer can resume exactly
 //! where the database left off.
@@ -56,14 +57,22 @@ pub(crate) fn reset(tx: &Transaction<'_>, settings: &InboxSettings, position: &I
         SET stream = excluded.stream, stream_created = excluded.stream_created, settled_seq = excluded.settled_seq,
             seen_seq = excluded.seen_seq, seen_at = excluded.seen_at, own_ids = excluded.own_ids";
     let durable = &settings.durable;
-    if settings.name != *durable {
-        meta::INBOX_NAME.of(durable).set(tx, &settings.name)?;
+    if read(tx, durable)?.is_none() {
+        // Another inbox may have had this durable before a rename.
+        meta::INBOX_NAME.of(durable).delete(tx)?;
     }
+    record_name(tx, settings)?;
     let InboxPosition { stream, stream_created, acked_seq, last_seen } = position;
     let settled = sql_seq(*acked_seq);
     let seen_seq = sql_seq(last_seen.stream_seq);
     let row = (durable, stream, stream_created, settled, seen_seq, last_seen.stored_at, !settings.has_unprefixed_keys);
     tx.execute(SQL, row).step("record the position of the inbox").map(drop)
+}
+
+/// Records which inbox the configured durable belongs to, unless the durable's name says so.
+pub(crate) fn record_name(tx: &Transaction<'_>, settings: &InboxSettings) -> Result<()> {
+    let InboxSettings { name, durable, .. } = settings;
+    if name == durable { Ok(()) } else { meta::INBOX_NAME.of(durable).set(tx, name) }
 }
 
 /// Returns the position of a durable consumer in the stream with this creation time.

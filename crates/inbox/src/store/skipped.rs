@@ -31,6 +31,14 @@ pub(crate) fn add(tx: &Transaction<'_>, durable: &str, skipped: SkippedCounts) -
     Ok(())
 }
 
+/// Moves the counts of the durable consumer `from` to another one.
+pub(super) fn transfer(tx: &Transaction<'_>, from: &str, to: &str) -> Result<()> {
+    let skipped = read(tx, from)?;
+    add(tx, to, skipped)?;
+    meta::INBOX_SKIPPED_OWN.of(from).delete(tx)?;
+    meta::INBOX_SKIPPED_UNMATCHED.of(from).delete(tx)
+}
+
 /// Returns the counts of a durable consumer.
 pub fn read(conn: &Connection, durable: &str) -> Result<SkippedCounts> {
     let read = |counts: Family<Integer>| counts.of(durable).get(conn).map(|events| events.map_or(0, i64::unsigned_abs));

@@ -11,6 +11,7 @@
 //! waits. No header name contains a colon and every release ignores a member that is an object, so files of earlier
 //! releases need no new columns.
 
+pub(crate) mod earlier;
 pub(crate) mod index;
 pub mod state;
 pub mod summary;

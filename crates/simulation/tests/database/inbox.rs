@@ -4,6 +4,7 @@ mod backlog;
 mod changes;
 mod emits;
 mod order;
+mod renames;
 mod replays;
 mod returning;
 
@@ -36,8 +37,8 @@ use outboxd_inbox::store::replay::{self, Replay};
 use outboxd_inbox::store::{messages, position};
 use outboxd_inbox::types::{Backlog, Disposition, MessageMarker};
 use outboxd_inbox::types::{
-    HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OwnEventsPolicy,
-    RECHECK_INTERVAL, UnmatchedPolicy,
+    HandlerAction, HandlerRetryPolicy, HttpTarget, InboxPosition, InboxSettings, MAX_RETRY_DELAY, OnFailedPolicy,
+    OwnEventsPolicy, RECHECK_INTERVAL, UnmatchedPolicy,
 };
 use outboxd_store::sqlite::error::StoreError;
 use outboxd_store::sqlite::error::{Result, Step};
@@ -61,7 +62,7 @@ fn inbox_settings(handlers: &[(&str, HandlerAction)]) -> InboxSettings {
         own_source: "hub".into(),
         own_events: OwnEventsPolicy::Skip,
         unmatched: UnmatchedPolicy::Skip,
-        hold: false,
+        on_failed: OnFailedPolicy::Skip,
         retry: HandlerRetryPolicy::new(3),
         dedupe_retention: Duration::ZERO,
         handlers: handlers.iter().map(|(pattern, action)| ((*pattern).to_owned(), action.clone())).collect(),
@@ -79,6 +80,10 @@ fn retry_waiting(
     let request =
         RetryRequest { completed: completed.to_vec(), blocked_after: Some(0), limit: 100, forced_failure: None };
     ConsumerJob { work: ConsumerWork::Retry(request), pace: Pace::Backlog, previous: None }.run(tx, inbox, now, BUDGET)
+}
+
+fn on_failed(hold: bool) -> OnFailedPolicy {
+    if hold { OnFailedPolicy::Hold } else { OnFailedPolicy::Skip }
 }
 
 fn sql(text: &str) -> HandlerAction {
@@ -378,42 +383,6 @@ fn dropped_messages_are_counted_only_without_a_filter() {
 }
 
 #[test]
-fn new_durable_skips_messages_whose_dedupe_record_expired() {
-    const DAY: Duration = Duration::from_secs(86_400);
-    let stored = |seq: u64, days: u32| {
-        let at = i64::try_from((DAY * days).as_millis()).unwrap();
-        InboundMessage { stored_at: (NOW - at) * 1_000_000, ..event(seq, "a", seq.cast_signed()) }
-    };
-    let messages = || vec![stored(1, 40), stored(2, 40), stored(3, 20), stored(4, 35)];
-    let handlers = [("*", HandlerAction::Store)];
-    let mut fixture = Fixture::new(inbox_settings(&handlers));
-    assert_eq!(fixture.apply(messages()[..3].to_vec()), [const { Disposition::Stored }; 3]);
-    // The retention worker does this after 30 days.
-    fixture.conn.execute("DELETE FROM processed_events WHERE event_id IN ('plant:e-a-1', 'plant:e-a-2')", []).unwrap();
-    let empty = "UPDATE inbox_events SET state = 'dead', headers_json = '{}', payload = x'' WHERE stream_seq = 2";
-    assert_eq!(fixture.conn.execute(empty, []).unwrap(), 1);
-
-    fixture.inbox = Inbox::new(
-        InboxSettings { durable: "hub-2".into(), dedupe_retention: DAY * 30, ..inbox_settings(&handlers) },
-        &Handlers::new(),
-        &TableCopier,
-    );
-    let begin = InboxPosition {
-        stream: "EVENTS".into(),
-        stream_created: "t1".into(),
-        acked_seq: 0,
-        last_seen: MessageMarker::default(),
-    };
-    let batch = InboundBatch { previous_seq: 0, ..fixture.batch(messages()) };
-    let again = fixture.write(|tx, inbox, now| {
-        session::reset(tx, inbox, &begin)?;
-        apply(tx, inbox, &batch, 0..4, None, now, BUDGET)
-    });
-    let expected = [Disposition::Duplicate, Disposition::Stored, Disposition::Duplicate, Disposition::Stored];
-    assert_eq!(again.unwrap(), expected, "the second was an emptied dead letter and the last is new");
-}
-
-#[test]
 fn failing_handler_is_retried_with_backoff_then_dead_lettered() {
     let statements =
         "INSERT INTO stock VALUES (:event_id, 1); UPDATE stock SET n = :aggregate_version WHERE id = :event_id";
@@ -480,7 +449,7 @@ fn failing_event_blocks_only_its_aggregate() {
 #[test]
 fn dead_letter_blocks_its_aggregate_until_resolved() {
     let mut holding = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
-    holding.hold = true;
+    holding.on_failed = OnFailedPolicy::Auto;
     holding.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(holding);
     let rest = |id: &'static str, from| (0..2u64).map(move |n| event(from + n, id, 1 + n.cast_signed()));
@@ -504,7 +473,7 @@ fn dead_letter_blocks_its_aggregate_until_resolved() {
         "e-a-100,e-a-1,e-a-2"
     );
     // Turning the setting off unblocks the remaining aggregate.
-    fixture.inbox.settings.hold = false;
+    fixture.inbox.settings.on_failed = OnFailedPolicy::Skip;
     assert_eq!(fixture.after(Duration::ZERO), [const { Disposition::Applied }; 2]);
     assert_eq!(fixture.int("SELECT count(*) FROM outboxd_inbox_waiting"), 0);
 }
@@ -757,7 +726,7 @@ fn stale_dead_letter_stays_dead_after_a_retry() {
 #[test]
 fn resolving_a_dead_letter_does_not_retry_the_next_one() {
     let mut held = inbox_settings(&[("order.*", HandlerAction::Store)]);
-    held.hold = true;
+    held.on_failed = OnFailedPolicy::Hold;
     held.unmatched = UnmatchedPolicy::Dead;
     let mut fixture = Fixture::new(held);
     assert!(fixture.apply(vec![event(1, "a", 1), event(2, "a", 2)]).iter().all(|v| matches!(v, Disposition::Dead(_))));
@@ -771,7 +740,7 @@ fn resolving_a_dead_letter_does_not_retry_the_next_one() {
 #[test]
 fn deleting_a_dead_letter_with_sql_unblocks_its_aggregate() {
     let mut held = inbox_settings(&[("*", sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)"))]);
-    held.hold = true;
+    held.on_failed = OnFailedPolicy::Hold;
     held.retry = HandlerRetryPolicy::new(1);
     let mut fixture = Fixture::new(held);
     let dispositions = fixture.apply(vec![event(1, "a", 100), event(2, "a", 2)]);
@@ -829,7 +798,7 @@ impl Fixture {
         let target = HttpTarget { url: "http://127.0.0.1:3000".into(), ..HttpTarget::default() };
         let stock = sql("INSERT INTO stock VALUES (:event_id, :aggregate_version)");
         let inbox_settings = inbox_settings(&[("asset.*", HandlerAction::Http(target)), ("*", stock)]);
-        Self::new(InboxSettings { hold, retry: HandlerRetryPolicy::new(2), ..inbox_settings })
+        Self::new(InboxSettings { on_failed: on_failed(hold), retry: HandlerRetryPolicy::new(2), ..inbox_settings })
     }
 
     /// Returns the row id and event id of each event that is ready for delivery.

@@ -13,7 +13,8 @@ use rusqlite::Connection;
 fn code_blocks(language: &str) -> Vec<String> {
     let page = concat!(
         include_str!("../../../../docs/consuming.md"),
-        include_str!("../../../../docs/consuming/other-producers.md")
+        include_str!("../../../../docs/consuming/other-producers.md"),
+        include_str!("../../../../docs/consuming/replay.md")
     );
     let start = format!("```{language}\n");
     let blocks = page.split(&start).skip(1).map(|rest| rest.split("\n```").next().unwrap().to_owned());
@@ -49,19 +50,20 @@ fn example_sql_statements_work() {
     let conn = Connection::open(&path).unwrap();
     conn.execute_batch("CREATE TABLE order_totals (order_id TEXT PRIMARY KEY, total REAL)").unwrap();
     let statements = code_blocks("sql");
-    assert_eq!(statements.len(), 5);
+    assert_eq!(statements.len(), 6);
     conn.execute_batch("CREATE TABLE prices (id TEXT PRIMARY KEY, price REAL, version INTEGER)").unwrap();
     assert_eq!(sql::check(&conn, &statements[0]), []);
     assert_eq!(sql::check(&conn, &statements[1]), []);
-    conn.execute_batch(&statements[2]).unwrap();
-    assert_eq!(sql::check(&conn, &statements[3]), []);
+    assert_eq!(sql::check(&conn, &statements[2]), []);
+    conn.execute_batch(&statements[4]).unwrap();
+    assert_eq!(sql::check(&conn, &statements[5]), []);
 
     conn.execute(
         "INSERT INTO inbox_events (id, event_type, subject, payload, state) VALUES (1, 'order.placed', 's', '{}', 'stored')",
         [],
     )
     .unwrap();
-    conn.execute_batch(&statements[4]).unwrap();
+    conn.execute_batch(&statements[3]).unwrap();
     let (state, done_at): (String, String) =
         conn.query_row("SELECT state, done_at FROM inbox_events", [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap();
     assert_eq!((state.as_str(), done_at.len()), ("done", 23));

@@ -63,7 +63,7 @@ fn measure(ctx: &BenchContext<'_>, waiting: usize, samples: usize) -> Result<Cos
 
 fn retry_cost(ctx: &BenchContext<'_>, fixture: &BenchFixture, letters: usize, samples: usize) -> Result<f64, LabError> {
     let mut node = receiver(ctx, fixture, "holding", ("sql", "INSERT INTO invoices VALUES ((SELECT rate FROM tax))"))?;
-    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1);
+    node.set("inbox.max_deliver", 1);
     node.write_config()?;
     let database = application::open(&node.database())?;
     let execute = |sql| database.execute_batch(sql).map_err(cannot("change the tables"));

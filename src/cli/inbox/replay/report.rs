@@ -147,7 +147,7 @@ fn repeat_warnings(plan: &ReplayPlan) -> Vec<String> {
         warnings.push(format!(
             "emitting handlers would get {} older than retention.published. The outbox has forgotten what they \
              emitted then, and receivers forget too, so even derived ids can take effect twice. Make sure that the \
-             handlers keep their own record, as in docs/consuming.md#emit-an-event",
+             handlers keep their own record, as in docs/consuming/replay.md#handlers-that-emit-events",
             count(*old_emitting_events, "event")
         ));
     }
@@ -203,7 +203,7 @@ fn describe_stream_head(plan: &ReplayPlan) -> Option<String> {
 
 fn describe_repeat(handler: &HandlerForecast) -> Option<String> {
     let effect = match handler.side_effect? {
-        SideEffect::Emits => "may emit its events again, and receivers take one with a new id for a new event",
+        SideEffect::Emits => "may emit its events again, with the same default ids, by which receivers skip them",
         SideEffect::Stores => "stores the events again, and the application will process them again",
         SideEffect::Posts => "posts the events again, with the same webhook-id, by which the application may skip them",
     };

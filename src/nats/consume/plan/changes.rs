@@ -5,12 +5,12 @@
 //! | A setting that the server can update | It is updated. |
 //! | A filter that covers the old one | It is changed, except on a work queue or for a consumer that is not ours. |
 //! | Any other filter | Refused. It may be a typo, and the position would move past the events that it leaves out. |
-//! | `inbox.deliver` | Refused, because it has no effect. The exception is to accept the lack of a lost history. |
+//! | `inbox.deliver` | Refused, because it has no effect. `new` is accepted as the answer to an unknown position. |
 //! | A push consumer, or another ack policy | Refused. |
 //! | The source of another database | Refused, unless the consumer is idle and this database has its position. |
 
 use super::{ConsumerInfo, DELIVER_KEY, Owner, Refusal, SOURCE_KEY, covers, deliver_name, max_ack_pending};
-use crate::config::Inbox;
+use crate::config::{Deliver, Inbox};
 use crate::nats::api::{StreamInfo, nanos};
 use outboxd_inbox::rules::start::Progress;
 
@@ -23,6 +23,7 @@ pub(super) struct ExistingConsumer<'a> {
     pub(super) inbox: &'a Inbox,
     pub(super) owner: Owner<'a>,
     pub(super) stream: &'a StreamInfo,
+    /// The inbox's progress, if it was made with this consumer's name and stream.
     pub(super) recorded: Option<&'a Progress>,
     pub(super) consumer: &'a ConsumerInfo,
 }
@@ -105,7 +106,8 @@ impl ExistingConsumer<'_> {
             ),
             advice: format!(
                 "set a different inbox.durable for this database, or run `nats consumer rm {stream} {durable}` if the \
-                 other database is gone"
+                 other database is gone; either applies every event of the stream, so if these tables already have \
+                 them, first set inbox.deliver = \"new\""
             ),
         })
     }
@@ -119,7 +121,9 @@ impl ExistingConsumer<'_> {
         };
         let requested = deliver_name(self.inbox.deliver);
         let Some(previous) = previous.filter(|previous| *previous != requested) else { return Ok(false) };
-        if self.recorded.is_some_and(|recorded| recorded.passed.unread_until().is_some()) {
+        let is_settled = self.recorded.is_some_and(|recorded| recorded.passed.has_settled_start());
+        let settles_position = self.recorded.is_none() && self.is_ours() && self.inbox.deliver == Deliver::New;
+        if is_settled || settles_position {
             return Ok(true);
         }
         if self.recorded.is_none() {

@@ -22,8 +22,8 @@ fn plan_start(
     position: Option<&InboxPosition>,
     consumer: Option<&ConsumerInfo>,
 ) -> Result<StartPlan, String> {
-    let recorded = position.cloned().map(Progress::from);
-    let plan = plan_session(inbox, owner, stream, &StreamReads::new(), recorded.as_ref(), consumer);
+    let recorded = Recorded { progress: position.cloned().map(Progress::from), ..Recorded::default() };
+    let plan = plan_session(inbox, owner, stream, &StreamReads::new(), &recorded, consumer);
     plan.map_err(|refusal| refusal.to_string())
 }
 
@@ -123,14 +123,14 @@ fn recreated_or_rolled_back_stream_is_detected() {
 #[test]
 fn prepared_consumer_starts_where_it_says_although_its_ack_floor_is_0() {
     let start = |position, consumer| plan_start(&inbox(), HUB, &stream(100), position, Some(consumer)).unwrap();
-    let mut unused = consumer(50, 0, 0, 0);
+    let mut unused = prepared(50, 0, 0);
     unused.delivered.consumer_seq = 0;
     assert_eq!((start(None, &unused).start_after, start(None, &unused).recreate), (50, false));
     let stored = at(42);
     assert_eq!(start(Some(&stored), &unused).start_after, 42, "the stored position decides");
-    let unacked = consumer(60, 0, 60, 0);
+    let unacked = prepared(60, 0, 60);
     assert_eq!(start(None, &unacked).start_after, 0, "nothing that was only delivered is skipped");
-    let mut started_later = consumer(60, 0, 10, 0);
+    let mut started_later = prepared(60, 0, 10);
     started_later.config.opt_start_seq = Some(51);
     assert_eq!(start(None, &started_later).start_after, 50);
 }
@@ -146,7 +146,7 @@ fn prepared_consumer_with_another_policy_is_refused_with_the_matching_setting() 
 
 #[test]
 fn consumer_unknown_to_the_database_keeps_its_position() {
-    let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&consumer(60, 60, 0, 0))).unwrap();
+    let p = plan_start(&inbox(), HUB, &stream(100), None, Some(&prepared(60, 60, 0))).unwrap();
     assert_eq!((p.start_after, p.recreate, p.new_position()), (60, false, Some(at(60))));
     let moved = InboxPosition { stream: "OTHER".into(), ..at(7) };
     assert_eq!(plan_start(&inbox(), HUB, &stream(100), Some(&moved), None).unwrap().start_after, 4);
@@ -347,33 +347,87 @@ fn only_a_stream_with_its_own_subjects_rules_out_a_filter() {
     }
 }
 
-#[test]
-fn successor_of_a_lost_database_reports_the_unread_history_until_it_wants_only_new_events() {
-    let ours = consumer(60, 60, 0, 0);
-    let first = plan_start(&inbox(), HUB, &stream(100), None, Some(&ours)).unwrap();
-    assert_eq!(first.unread_until, Some(60));
-    let recorded = first.new_progress.unwrap();
-    let restart = |deliver| {
-        let inbox = Inbox { deliver, ..inbox() };
-        plan_session(&inbox, HUB, &stream(100), &StreamReads::new(), Some(&recorded), Some(&ours)).unwrap()
-    };
-    assert_eq!(restart(Deliver::All).unread_until, Some(60));
-    let only_new = restart(Deliver::New);
-    assert_eq!((only_new.unread_until, only_new.start_after), (None, 60));
-    assert_eq!(only_new.fields_to_update, ["metadata"]);
+/// Returns a consumer that no outboxd has used.
+fn prepared(delivered: u64, acked: u64, pending: u64) -> ConsumerInfo {
+    let mut prepared = consumer(delivered, acked, pending, 0);
+    prepared.config.metadata.clear();
+    prepared
+}
+
+fn plan_for(inbox: &Inbox, recorded: &Recorded, consumer: Option<&ConsumerInfo>) -> Result<StartPlan, Refusal> {
+    plan_session(inbox, HUB, &stream(100), &StreamReads::new(), recorded, consumer)
+}
+
+fn only_new() -> Inbox {
+    Inbox { deliver: Deliver::New, ..inbox() }
 }
 
 #[test]
-fn adoption_is_not_reported_if_no_history_is_missing() {
-    let unread = |inbox: &Inbox, stream: &StreamInfo, consumer: &ConsumerInfo| {
-        plan_start(inbox, HUB, stream, None, Some(consumer)).unwrap().unread_until
+fn successor_of_a_lost_database_is_refused_until_it_wants_only_new_events() {
+    let ours = consumer(60, 60, 0, 0);
+    let refusal = plan_for(&inbox(), &Recorded::default(), Some(&ours)).unwrap_err();
+    assert!(refusal.problem.contains("up to sequence 60"), "{refusal}");
+    let first = plan_for(&only_new(), &Recorded::default(), Some(&ours)).unwrap();
+    assert_eq!((first.start_after, first.fields_to_update), (60, vec!["metadata"]));
+    // The daemon may crash before it has updated the consumer. 0.1.4 has recorded the same without being told to.
+    let recorded = Recorded { progress: first.new_progress, ..Recorded::default() };
+    for inbox in [only_new(), inbox()] {
+        assert_eq!(plan_for(&inbox, &recorded, Some(&ours)).unwrap().start_after, 60);
+    }
+}
+
+#[test]
+fn consumer_is_adopted_if_no_history_is_missing() {
+    let start = |inbox: &Inbox, stream: &StreamInfo, consumer: &ConsumerInfo| {
+        plan_start(inbox, HUB, stream, None, Some(consumer)).unwrap().start_after
     };
-    let mut classic = consumer(60, 60, 0, 0);
-    classic.config.metadata.clear();
-    assert_eq!(unread(&inbox(), &stream(100), &classic), None, "another program has applied those events");
-    assert_eq!(unread(&inbox(), &stream(100), &consumer(4, 4, 0, 0)), None, "the stream no longer has them");
-    assert_eq!(unread(&inbox(), &stream_with("workqueue"), &consumer(60, 60, 0, 0)), None);
-    let new = Inbox { deliver: Deliver::New, ..inbox() };
-    let config = serde_json::from_value(consumer_config(&new, HUB, &stream(0), 0)).unwrap();
-    assert_eq!(unread(&new, &stream(100), &ConsumerInfo { config, ..consumer(60, 60, 0, 0) }), None);
+    let classic = prepared(60, 60, 0);
+    assert_eq!(start(&inbox(), &stream(100), &classic), 60, "another program has applied those events");
+    assert_eq!(start(&inbox(), &stream(100), &consumer(4, 4, 0, 0)), 4, "the stream no longer has them");
+    assert_eq!(start(&inbox(), &stream_with("workqueue"), &consumer(60, 60, 0, 0)), 60);
+    let config = serde_json::from_value(consumer_config(&only_new(), HUB, &stream(0), 0)).unwrap();
+    assert_eq!(start(&only_new(), &stream(100), &ConsumerInfo { config, ..consumer(60, 60, 0, 0) }), 60);
+}
+
+#[test]
+fn renamed_durable_continues_at_the_position_and_takes_no_consumer_from_another_database() {
+    let renamed = Recorded { progress: Some(at(60).into()), former_durable: Some("old".into()), ..Recorded::default() };
+    for inbox in [inbox(), only_new()] {
+        assert_eq!(plan_for(&inbox, &renamed, None).unwrap().new_position(), Some(at(60)));
+    }
+    let idle = consumer(70, 70, 0, 0);
+    let refusal = plan_session(&inbox(), OTHER, &stream(100), &StreamReads::new(), &renamed, Some(&idle)).unwrap_err();
+    assert!(refusal.problem.contains("belongs to another database"), "{refusal}");
+}
+
+#[test]
+fn new_name_beside_an_unclaimed_position_has_to_be_written() {
+    let new = Recorded { unclaimed: vec!["old".into()], ..Recorded::default() };
+    let advice = plan_for(&inbox(), &new, None).unwrap_err().advice;
+    assert!(advice.contains(r#"inbox.name = "old""#) && advice.contains(r#"inbox.name = "outboxd""#), "{advice}");
+    assert_eq!(plan_for(&Inbox { name: "outboxd".into(), ..inbox() }, &new, None).unwrap().start_after, 4);
+    let running = Recorded { progress: Some(at(60).into()), ..new };
+    assert_eq!(plan_for(&inbox(), &running, None).unwrap().start_after, 60);
+}
+
+#[test]
+fn only_a_stream_with_another_name_is_checked_for_events_whose_records_have_expired() {
+    let is_checked = |inbox: &Inbox, position: InboxPosition, pruned_until| {
+        let recorded = Recorded { progress: Some(position.into()), pruned_until, ..Recorded::default() };
+        plan_for(inbox, &recorded, None).unwrap().stream_change.is_some()
+    };
+    let elsewhere = InboxPosition { stream: "OLD".into(), ..at(60) };
+    assert!(is_checked(&inbox(), elsewhere.clone(), Some(1)));
+    assert!(!is_checked(&inbox(), elsewhere.clone(), None));
+    assert!(!is_checked(&only_new(), elsewhere, Some(1)));
+    assert!(!is_checked(&inbox(), InboxPosition { stream_created: "t0".into(), ..at(60) }, Some(1)));
+}
+
+#[test]
+fn other_stream_is_read_from_its_beginning_wherever_an_old_consumer_is() {
+    let elsewhere = InboxPosition { stream: "OTHER".into(), ..at(7) };
+    for inbox in [inbox(), only_new()] {
+        let plan = plan_start(&inbox, HUB, &stream(100), Some(&elsewhere), Some(&consumer(60, 60, 0, 0))).unwrap();
+        assert_eq!((plan.start_after, plan.recreate), (4, true));
+    }
 }

@@ -24,8 +24,8 @@ const BATCH_TIME: Duration = Duration::from_secs(1);
 /// How far a direct read has got.
 struct DirectRead {
     position: u64,
-    /// Why it has stopped early.
-    refusal: Option<RequestError>,
+    /// Why it has stopped early: a refusal, or a message that does not get through.
+    obstacle: Option<RequestError>,
 }
 
 impl SessionSetup<'_> {
@@ -33,7 +33,7 @@ impl SessionSetup<'_> {
     pub(super) async fn read_past_unparsable(&mut self, start: &RecordedStart) -> Result<u64, SessionEnd> {
         let read = self.read_directly(start, start.plan.start_after.saturating_add(1)).await?;
         // This user may be unable to read the stream. Mention that only if the connection breaks again.
-        self.history.direct_read_error = read.refusal.map_or_else(String::new, |fault| {
+        self.history.direct_read_error = read.obstacle.map_or_else(String::new, |fault| {
             format!(", possibly because of an unparsable message; reading the stream directly failed: {fault}")
         });
         Ok(read.position)
@@ -58,7 +58,10 @@ impl SessionSetup<'_> {
                 Ok(None) | Err(_) => {}
             }
         }
-        if let Some(fault) = self.read_directly(start, until).await?.refusal {
+        if let Some(fault) = self.read_directly(start, until).await?.obstacle {
+            if !fault.is_refusal() {
+                return Err(fault.into());
+            }
             let durable = &self.settings.inbox.durable;
             tracing::warn!(durable, %fault, "inbox: cannot read the messages that the earlier filter has passed over");
             self.history.passed_over_refusal = Some(fault);
@@ -74,8 +77,8 @@ impl SessionSetup<'_> {
         while position < until {
             let mut batch = Vec::new();
             match self.read_batch(&reader, position, &mut batch).await {
-                Err(fault) if batch.is_empty() && fault.is_refusal() => {
-                    return Ok(DirectRead { position, refusal: Some(fault) });
+                Err(fault) if batch.is_empty() && is_obstacle(&fault) => {
+                    return Ok(DirectRead { position, obstacle: Some(fault) });
                 }
                 Err(fault) if batch.is_empty() => return Err(fault.into()),
                 // What was read is committed. An error that lasts ends the next batch.
@@ -94,7 +97,7 @@ impl SessionSetup<'_> {
                 return Err(SessionEnd::Stopped);
             }
         }
-        Ok(DirectRead { position, refusal: None })
+        Ok(DirectRead { position, obstacle: None })
     }
 
     /// Reads up to one batch of messages with sequences above `after`.
@@ -146,6 +149,11 @@ impl SessionSetup<'_> {
         self.history.progressed = true;
         Ok(())
     }
+}
+
+/// Returns whether repeating a direct read would not help for now. A consumer may still deliver the message.
+fn is_obstacle(fault: &RequestError) -> bool {
+    fault.is_refusal() || matches!(fault, RequestError::Unreadable { .. })
 }
 
 /// Returns whether the client would fail to parse the message. It splits the control line at any Unicode whitespace.

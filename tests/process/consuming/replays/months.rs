@@ -48,7 +48,7 @@ fn follow_the_manual(node: &mut Node) -> String {
 fn documented_repair_charges_nothing_again_after_both_retentions_have_expired() {
     const TOTALS: &str = "SELECT group_concat(id || '=' || total, ' ' ORDER BY id) FROM order_totals";
     const CHARGES: &str = "SELECT count(*) FROM charges";
-    let manual = page("docs/consuming.md");
+    let manual = page("docs/consuming/replay.md");
     let charge = code_block(&manual, "sql", "charge.requested");
     let handler =
         |total: &str| format!("{charge}\nINSERT INTO order_totals VALUES (:source || '/' || :aggregate_id, {total})");
@@ -97,7 +97,7 @@ fn documented_repair_charges_nothing_again_after_both_retentions_have_expired() 
 
 #[test]
 fn documented_guard_by_time_keeps_only_the_earlier_events_from_emitting() {
-    let manual = page("docs/consuming.md");
+    let manual = page("docs/consuming/replay.md");
     let upgrade = page("docs/reference/earlier-versions.md");
     let guard = upgrade.lines().find(|line| line.contains("AND julianday(")).expect("the condition");
     let handler =
@@ -123,7 +123,7 @@ fn replay_repairs_the_aggregates_that_a_skipped_event_has_left_held() {
     let shop = world.started_node("shop");
     let mut node = world.node("billing");
     execute(&node, "CREATE TABLE effects (n INTEGER PRIMARY KEY, event_id TEXT NOT NULL)");
-    node.set("inbox.on_failed", "hold").set("inbox.max_deliver", 1);
+    node.set("inbox.max_deliver", 1);
     node.add_handler("order.paid", "sql", STEP).add_handler("order.shipped", "sql", STEP);
     node.start().expect("start daemon");
     for event_type in ["order.placed", "order.paid", "order.shipped"] {

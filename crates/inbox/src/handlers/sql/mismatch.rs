@@ -12,7 +12,8 @@ use crate::handlers::is_missing_object_error;
 pub enum SqlProblemKind {
     /// The database lacks a table, a column or an extension.
     Missing,
-    /// The tables exist, and the statement does not fit them, for example in its number of values or its conflict target.
+    /// The tables exist, and the statement does not fit them, for example in its number of values or its conflict target,
+    /// or because its `REPLACE` would delete rows of a child table.
     Mismatch,
     /// No migration can help.
     Invalid,
@@ -52,7 +53,7 @@ pub(super) fn cannot_prepare(conn: &Connection, sql: &str, cause: &Error) -> Opt
 }
 
 /// Returns the message of an `SQLITE_ERROR`, as opposed to a constraint violation or a failure of the database.
-fn logic_error(error: &Error) -> Option<&str> {
+pub(super) fn logic_error(error: &Error) -> Option<&str> {
     let (code, message) = match error {
         Error::SqlInputError { error, msg, .. } => (error, msg),
         Error::SqliteFailure(error, Some(msg)) => (error, msg),

@@ -91,12 +91,12 @@ impl ConsumerHistory {
     }
 
     /// Returns whether the consumer may have seen this message.
-    pub(super) fn admits_message(&self, message: MessageMarker) -> bool {
+    pub(crate) fn admits_message(&self, message: MessageMarker) -> bool {
         !self.has_gap_at(message.stream_seq) && self.is_in_order(message)
     }
 
     /// Returns whether the time of a message fits its sequence, given the messages that the consumer has seen.
-    pub(crate) fn is_in_order(&self, message: MessageMarker) -> bool {
+    fn is_in_order(&self, message: MessageMarker) -> bool {
         let fits = |marker: &MessageMarker| {
             let by_time = message.stored_at.cmp(&marker.stored_at);
             by_time.is_eq() || by_time == message.stream_seq.cmp(&marker.stream_seq)
@@ -108,7 +108,7 @@ impl ConsumerHistory {
         self.markers.iter().copied()
     }
 
-    fn has_gap_at(&self, seq: u64) -> bool {
+    pub(crate) fn has_gap_at(&self, seq: u64) -> bool {
         self.gaps.iter().any(|gap| gap.contains(&seq))
     }
 }

@@ -31,7 +31,11 @@ impl Rig {
     /// Starts an inbox whose failed events hold their aggregates at once.
     fn holding() -> Self {
         let settings = inbox_settings(&[("*", sql(STOCK))]);
-        Self::start(Fixture::new(InboxSettings { hold: true, retry: HandlerRetryPolicy::new(1), ..settings }))
+        Self::start(Fixture::new(InboxSettings {
+            on_failed: OnFailedPolicy::Auto,
+            retry: HandlerRetryPolicy::new(1),
+            ..settings
+        }))
     }
 
     fn monotonic(&self) -> Duration {

@@ -10,7 +10,8 @@ const WAITING: &str = "SELECT count(*) FROM outboxd_inbox_waiting";
 /// Returns an inbox in which `e-a-1` waits for a retry, `o-2` is dead letter 1, and `e-a-3` waits behind them.
 fn with_unmatched_dead_letter(hold: bool) -> Fixture {
     let settings = inbox_settings(&[("asset.*", sql(FAIL))]);
-    let mut fixture = Fixture::new(InboxSettings { hold, unmatched: UnmatchedPolicy::Dead, ..settings });
+    let mut fixture =
+        Fixture::new(InboxSettings { on_failed: on_failed(hold), unmatched: UnmatchedPolicy::Dead, ..settings });
     fixture.apply(vec![event(1, "a", 1), named(2, "o-2", "order.placed", "a", 2), event(3, "a", 3)]);
     fixture
 }
@@ -72,7 +73,7 @@ fn second_inbox_retries_a_held_dead_letter_after_two_renames() {
         durable: durable.into(),
         name: "a".into(),
         has_unprefixed_keys: false,
-        hold: true,
+        on_failed: OnFailedPolicy::Auto,
         retry: HandlerRetryPolicy::new(1),
         ..inbox_settings(&[("*", sql(statements))])
     };
@@ -90,4 +91,33 @@ fn second_inbox_retries_a_held_dead_letter_after_two_renames() {
     fixture.change(|settings| *settings = second("c", RECORD));
     fixture.after(Duration::ZERO);
     assert_eq!(fixture.text(APPLIED), "e-a-1 e-a-2");
+}
+
+#[test]
+fn by_default_a_dead_letter_holds_unless_its_event_has_no_handler() {
+    let settings = InboxSettings {
+        on_failed: OnFailedPolicy::default(),
+        unmatched: UnmatchedPolicy::Dead,
+        retry: HandlerRetryPolicy::new(1),
+        ..inbox_settings(&[("asset.*", sql(RECORD)), ("bad", sql(FAIL))])
+    };
+    let mut fixture = Fixture::new(settings);
+    fixture.apply(vec![named(1, "a-1", "bad", "a", 1), named(2, "b-1", "unknown", "b", 1)]);
+    fixture.apply(vec![event(3, "a", 2), event(4, "b", 2)]);
+    fixture.after(MAX_RETRY_DELAY);
+    assert_eq!(fixture.text(APPLIED), "e-b-2");
+}
+
+#[test]
+fn operator_retries_nothing_while_a_handler_is_unreachable() {
+    let mut fixture = with_unmatched_dead_letter(false);
+    fixture.change(|settings| settings.handlers = vec![("*".into(), sql(RECORD)); 2]);
+    let settings = vec![fixture.inbox.settings.clone()];
+    let inboxes = Inboxes::new(&fixture.conn, settings, &Handlers::new(), &TableCopier).unwrap();
+    let tx = fixture.conn.transaction().unwrap();
+    let refusal = dead_letters::retry(&tx, &inboxes, 1, NOW).unwrap_err().to_string();
+    let (state, detail) = commands::waiting::retry(&tx, &inboxes, commands::browse::WaitingId(1), NOW).unwrap();
+    tx.commit().unwrap();
+    assert!(refusal.contains("two handlers") && detail.contains("two handlers"), "{refusal}, {detail}");
+    assert_eq!((state, fixture.text(APPLIED)), (RetryState::Left, String::new()));
 }

@@ -177,7 +177,7 @@ fn failing_event_keeps_a_single_dead_letter_and_its_place() {
     let stream = stream_of(&["a1", "a2", "a1"]);
     for (max_deliver, hold) in [(1, false), (2, false), (1, true), (2, true)] {
         let mut fixture = having_read(&stream, "*", FAIL);
-        fixture.change(|settings| settings.hold = hold);
+        fixture.change(|settings| settings.on_failed = on_failed(hold));
         fixture.change(|settings| settings.retry = HandlerRetryPolicy::new(max_deliver));
         fixture.set_handler("*", "INSERT INTO log VALUES (nullif(:event_id, 'a1'))");
         fixture.replay(&stream, again());

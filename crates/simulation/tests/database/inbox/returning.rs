@@ -1,5 +1,8 @@
 //! Tests for events that return with a refilled, rolled-back or restored stream.
 
+mod clock;
+mod unreadable;
+
 use super::*;
 use outboxd_event::jetstream::first_stored::{self, StreamLocation};
 use outboxd_inbox::commands::browse::WaitingId;
@@ -80,6 +83,14 @@ impl Site {
         std::mem::replace(&mut self.stream, empty)
     }
 
+    /// Like [`Self::lose_stream`], but the old stream has had another name.
+    fn rename_stream(&mut self) -> Stream {
+        const SQL: &str = "UPDATE outboxd_inbox_position SET stream = 'FORMER';
+            UPDATE outboxd_inbox_waiting SET stream = 'FORMER'";
+        self.db.conn.execute_batch(SQL).unwrap();
+        self.lose_stream()
+    }
+
     fn roll_back(&mut self, last_seq: u64, outage: Millis) {
         self.now += outage;
         self.stream.last_seq = last_seq;
@@ -125,17 +136,24 @@ impl Site {
     }
 
     fn connect(&mut self) -> StartReason {
-        let recorded = position::read_progress(&self.db.conn, &self.db.inbox.settings.durable).unwrap();
+        self.connect_without(&[])
+    }
+
+    /// Starts a session in which the messages at these sequences are read only if nothing may be assumed instead.
+    fn connect_without(&mut self, unreadable: &[u64]) -> StartReason {
+        let recorded = session::read_recorded(&self.db.conn, &self.db.inbox).unwrap();
         let Backlog { first_seq, last_seq } = self.backlog();
         let created = &self.stream.created;
         let mut reads = StreamReads::new();
         let start = loop {
             let stream =
                 StreamFacts { name: "EVENTS", created, first_seq, last_seq, now: Some(self.now), reads: &reads };
-            let start = start::decide(recorded.as_ref(), stream, self.policy);
+            let start = start::decide(recorded.progress.as_ref(), stream, self.policy);
             let Some(seq) = start.wanted_read else { break start };
             let found = self.stream.messages.iter().find(|message| message.stream_seq >= seq);
-            reads.insert(seq, found.map(MessageMarker::of));
+            let is_unreadable = found.is_some_and(|message| unreadable.contains(&message.stream_seq));
+            let assumed = start::assume_unseen(&recorded, created, seq).filter(|_| is_unreadable);
+            reads.insert(seq, assumed.or(found.map(MessageMarker::of)));
         };
         let tx = self.db.conn.transaction().unwrap();
         session::write_progress(&tx, &self.db.inbox, &start.progress).unwrap();
@@ -249,7 +267,7 @@ fn second_loss_changes_nothing_whether_or_not_the_first_refill_was_read() {
 }
 
 #[test]
-fn new_durable_gets_all_of_a_refill() {
+fn renamed_durable_knows_what_the_inbox_has_passed() {
     let mut site = having_passed("a");
     site.publish("B");
     site.consume();
@@ -257,7 +275,43 @@ fn new_durable_gets_all_of_a_refill() {
     site.lose_stream();
     site.refill("aB");
     site.configure(InboxSettings { durable: "hub-2".into(), ..site.db.inbox.settings.clone() });
-    assert_eq!(site.consume(), "aB");
+    site.publish("c");
+    assert_eq!(site.consume(), "c");
+}
+
+#[test]
+fn stream_with_another_name_queues_no_waiting_event_twice() {
+    let mut site = Site::new(ALL);
+    site.configure(inbox_settings(&[("*", sql("INSERT INTO absent VALUES (1)"))]));
+    site.publish("a");
+    site.consume();
+    site.rename_stream();
+    site.publish("ba");
+    site.consume();
+    assert_eq!(site.db.int("SELECT count(*) FROM outboxd_inbox_waiting"), 2);
+}
+
+#[test]
+fn stream_with_another_name_brings_an_inbox_for_new_events_what_it_had_not_reached() {
+    let mut site = having_begun_after("a");
+    site.publish("b");
+    site.consume();
+    site.publish("c");
+    let mirrored = site.rename_stream();
+    site.stream = Stream { created: site.stream.created, ..mirrored };
+    assert_eq!(site.consume(), "c");
+}
+
+#[test]
+fn stream_with_another_name_revives_no_dead_or_discarded_event() {
+    let mut site = having_passed("");
+    site.publish("ABc");
+    site.consume();
+    site.operate(|tx, _| dead_letters::discard(tx, &TableCopier, 1));
+    site.repair_table();
+    site.rename_stream();
+    site.publish("ABcd");
+    assert_eq!(site.consume(), "d");
 }
 
 #[test]
@@ -617,7 +671,7 @@ fn waiting_event_is_applied_once() {
 fn dead_letters_are_recognized_by_source_and_id() {
     for hold in [false, true] {
         let mut site = having_passed("");
-        site.configure(InboxSettings { hold, ..site.db.inbox.settings.clone() });
+        site.configure(InboxSettings { on_failed: on_failed(hold), ..site.db.inbox.settings.clone() });
         site.publish("ABC");
         site.consume();
         site.operate(|tx, _| dead_letters::discard(tx, &TableCopier, 2));

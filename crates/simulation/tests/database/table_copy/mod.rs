@@ -32,7 +32,7 @@ use outboxd_inbox::handlers::Handlers;
 use outboxd_inbox::handlers::inboxes::{Inbox, Inboxes};
 use outboxd_inbox::types::{
     Disposition, HandlerAction, HandlerRetryPolicy, InboxPosition, InboxSettings, MAX_RETRY_DELAY, MessageMarker,
-    OwnEventsPolicy, TableTarget, UnmatchedPolicy,
+    OnFailedPolicy, OwnEventsPolicy, TableTarget, UnmatchedPolicy,
 };
 use outboxd_store::schema;
 use outboxd_store::schema::captures;
@@ -179,7 +179,7 @@ impl Receiver {
             own_source: source.into(),
             own_events: OwnEventsPolicy::Skip,
             unmatched: UnmatchedPolicy::Skip,
-            hold: false,
+            on_failed: OnFailedPolicy::default(),
             retry: HandlerRetryPolicy::new(1),
             dedupe_retention: Duration::ZERO,
             handlers,

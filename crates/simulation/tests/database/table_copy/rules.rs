@@ -1,7 +1,7 @@
 //! The receiver's unique constraints, foreign keys and triggers.
 
 use outboxd_capture::CaptureOptions;
-use outboxd_inbox::types::{Disposition, HandlerAction, TableTarget};
+use outboxd_inbox::types::{Disposition, HandlerAction, OnFailedPolicy, TableTarget};
 
 use super::{Receiver, Site};
 
@@ -132,7 +132,7 @@ fn only_search_indexes_and_inbound_captures_fire_by_default() {
     last.assert_equals(&source, "notes");
 
     assert_eq!(middle.site.change("UPDATE notes SET body = 'own'").len(), 2, "each trigger fires once again");
-    assert_eq!(middle.site.texts("SELECT name FROM sqlite_temp_master"), [""; 0]);
+    assert_eq!(middle.site.texts("SELECT name FROM sqlite_temp_master"), ["outboxd_derive_id"]);
 }
 
 #[test]
@@ -140,4 +140,16 @@ fn all_triggers_fire_on_request() {
     let mut copy = Receiver::with_target(NOTES, TableTarget { fires_triggers: true, ..TableTarget::default() });
     copy.apply(&Site::captured(NOTES).change(EDITS));
     assert_eq!(copy.site.texts("SELECT body || edits FROM notes"), ["blue2"]);
+}
+
+#[test]
+fn next_event_heals_the_row_of_a_dead_letter_unless_hold_is_written() {
+    for (on_failed, rows) in [(OnFailedPolicy::default(), vec!["y"]), (OnFailedPolicy::Hold, vec![])] {
+        let mut source = Site::captured(SEATS);
+        let mut copy = Receiver::new("CREATE TABLE seats (id INTEGER PRIMARY KEY, code TEXT CHECK (code <> 'x'))");
+        copy.inbox.settings.on_failed = on_failed;
+        let dispositions = copy.apply(&source.change("INSERT INTO seats VALUES (1, 'x'); UPDATE seats SET code = 'y'"));
+        assert!(matches!(dispositions[0], Disposition::Dead(_)), "{dispositions:?}");
+        assert_eq!(copy.site.texts("SELECT code FROM seats"), rows);
+    }
 }

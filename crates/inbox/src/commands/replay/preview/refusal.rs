@@ -27,7 +27,7 @@ pub enum Refusal {
         "{aggregates} of the selected aggregates have waiting events that have no place in the stream's order, as after \
          the stream has lost messages; `{list}` shows what they wait for. Fix that, and retry the dead letters. If \
          only a replay can fix it, set inbox.on_failed = \"skip\" and inbox.max_deliver = 1, run `{reload}`, rebuild \
-         with --again once no event waits, and set both back. That releases every held aggregate of this inbox",
+         with --again once no event waits, and undo both changes. That releases every held aggregate of this inbox",
         list = suggest!(InboxList), reload = suggest!(Reload)
     )]
     UnplacedEvents { aggregates: u64 },

@@ -18,7 +18,7 @@ fn of_type(event_type: &str) -> Selection {
 /// Returns an inbox with `hold` that has read the stream without a handler for the type `x`, and has one now.
 fn holding(stream: &[InboundMessage], failing: &[&str]) -> Fixture {
     let mut fixture = having_read(&[], "y", CHECKED);
-    fixture.change(|settings| settings.hold = true);
+    fixture.change(|settings| settings.on_failed = OnFailedPolicy::Auto);
     fixture.conn.execute_batch("CREATE TABLE failing (id)").unwrap();
     fixture.fail(failing);
     fixture.apply(stream.to_vec());
@@ -153,7 +153,7 @@ fn sequences_of_a_lost_stream_prevent_only_a_replay_of_their_aggregate_and_the_a
     let refusal = fixture.refusal(&refilled, of_type("x"));
     assert!(refusal.contains("on_failed = \"skip\"") && !refusal.contains("discard"), "{refusal}");
 
-    fixture.change(|settings| settings.hold = false);
+    fixture.change(|settings| settings.on_failed = OnFailedPolicy::Skip);
     fixture.after(MAX_RETRY_DELAY);
     fixture.take_log();
     fixture.fail(&[]);
