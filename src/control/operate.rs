@@ -26,6 +26,7 @@ use outboxd_inbox::commands::replay::preview::Refusal;
 use outboxd_inbox::handlers::inboxes::Inboxes;
 use outboxd_inbox::store::replay::ReplayStatus;
 use outboxd_relay::webhook::{operations as webhook_operations, store};
+use outboxd_store::outbox::operations::OperationResult;
 use outboxd_store::outbox::pause;
 use outboxd_store::outbox::replay::{self, ReplaySettings};
 use outboxd_store::sqlite::error::{Result, StoreError, chain};
@@ -118,14 +119,20 @@ pub(crate) fn execute(
             webhooks::mention_failures(tx, &mut rows)?;
             Outcome::Rows(rows)
         }
-        Request::EventsDiscard { ids, reason, even_if_stored, is_backlog, dry_run } => {
-            let changed = if *dry_run {
-                webhook_operations::would_discard_everywhere(tx, ids, *even_if_stored)?
-            } else if *is_backlog {
-                webhook_operations::discard_backlog(tx, actor, None, ids, reason, *even_if_stored, now)?
+        Request::EventsDiscard { ids, reason, even_if_stored, even_if_undelivered, is_backlog, dry_run } => {
+            let OperationResult { done: ids, left: skipped } = if *even_if_undelivered || *is_backlog {
+                OperationResult { done: ids.clone(), left: Vec::new() }
             } else {
-                webhook_operations::discard_everywhere(tx, actor, ids, reason, *even_if_stored)?
+                webhook_operations::skip_undelivered(tx, ids)?
             };
+            let mut changed = if *dry_run {
+                webhook_operations::would_discard_everywhere(tx, &ids, *even_if_stored)?
+            } else if *is_backlog {
+                webhook_operations::discard_backlog(tx, actor, None, &ids, reason, *even_if_stored, now)?
+            } else {
+                webhook_operations::discard_everywhere(tx, actor, &ids, reason, *even_if_stored)?
+            };
+            changed.left.extend(skipped);
             let deleted = changed.done.len();
             let mut rows = RowOutcome::list(changed, RowState::Discarded, *dry_run);
             webhooks::mention_failures(tx, &mut rows[deleted..])?;

@@ -21,6 +21,7 @@ use crate::ports::{WebhookEndpoint, WebhookEndpoints};
 use crate::telemetry::shared_status::SharedStatus;
 use logged::LoggedEndpoint;
 use outboxd_admin::reports::statistics::WebhookBacklog;
+use outboxd_relay::webhook::settings::{UrlDigest, WebhookSettings};
 use outboxd_relay::webhook::store::is_summarizing;
 use outboxd_store::outbox::private_stream;
 use outboxd_store::outbox::stream_history::published_stream;
@@ -32,6 +33,17 @@ type Clients = BTreeMap<String, Arc<LoggedEndpoint>>;
 
 /// Clients that have been built and checked, but are not in use yet.
 pub(super) struct PreparedClients(Clients, Vec<WebhookTester>);
+
+impl PreparedClients {
+    /// Returns the value for [`Config::url_digests`].
+    pub(super) fn url_digests(&self) -> BTreeMap<String, UrlDigest> {
+        url_digests(&self.0)
+    }
+}
+
+fn url_digests(clients: &Clients) -> BTreeMap<String, UrlDigest> {
+    clients.iter().filter_map(|(name, it)| Some((name.clone(), it.client.url_digest()?))).collect()
+}
 
 /// The clients in use, and the channel through which the relay receives them.
 pub(super) struct WebhookClients {
@@ -62,6 +74,11 @@ impl WebhookClients {
     /// Returns the webhooks for `outboxd webhook test`.
     pub(super) fn testers(&self) -> watch::Receiver<Vec<WebhookTester>> {
         self.testers.subscribe()
+    }
+
+    /// Returns the value for [`Config::url_digests`].
+    pub(super) fn url_digests(&self) -> BTreeMap<String, UrlDigest> {
+        url_digests(&self.clients)
     }
 
     /// Builds the clients of `config`. A webhook that `plan` does not affect keeps its client, and so its connections.
@@ -121,13 +138,22 @@ impl WebhookClients {
     }
 }
 
+/// Returns the settings of the configured webhooks, with the digests of their URLs.
+pub(super) fn settings(config: &Config) -> Vec<Arc<WebhookSettings>> {
+    let with_digest = |webhook: &Webhook| {
+        let url_digest = config.url_digests.get(&webhook.name).cloned();
+        Arc::new(WebhookSettings { url_digest, ..webhook.settings() })
+    };
+    config.webhooks.iter().map(with_digest).collect()
+}
+
 /// A webhook that a reload has taken out of the configuration. It is displayed as a warning with what to do.
 pub(super) struct WebhookRemoval<'a> {
     pub(super) name: &'a str,
     /// `None` if it is not known.
     pub(super) backlog: Option<WebhookBacklog>,
-    /// Whether the same reload has added a webhook.
-    pub(super) may_be_renamed: bool,
+    /// Whether the same reload has added a webhook that continues no other.
+    pub(super) has_new_webhook: bool,
     pub(super) has_stream: bool,
 }
 
@@ -145,9 +171,9 @@ impl fmt::Display for WebhookRemoval<'_> {
             }
             None => write!(f, ", and any backlog that it has is not sent")?,
         }
-        if self.may_be_renamed {
+        if self.has_new_webhook {
             let missed = if self.has_stream { "events that the stream has published" } else { "the failed events" };
-            write!(f, "; a renamed webhook is a new one, and does not get {missed}")?;
+            write!(f, "; the added webhook is a new one, and does not get {missed}")?;
         }
         write!(f, "; configure it again as {name} to continue, or discard its events with {command}")
     }

@@ -40,7 +40,7 @@ pub(super) const MAX_BODY_BYTES: usize = 1_024 * 1_024;
 #[serde(tag = "verb", rename_all = "snake_case", deny_unknown_fields)]
 enum OperateCommand {
     EventsRetry { ids: Vec<String>, webhook: Option<String> },
-    EventsDiscard { ids: Vec<String>, reason: String, webhook: Option<String> },
+    EventsDiscard { ids: Vec<String>, reason: String, webhook: Option<String>, even_if_undelivered: Option<bool> },
     EventsReplay { ids: Vec<String>, webhook: Option<String> },
     InboxRetry { ids: Vec<i64> },
     InboxDiscard { ids: Vec<i64>, reason: String },
@@ -61,10 +61,11 @@ impl OperateCommand {
             Self::EventsRetry { ids, webhook } => {
                 Request::EventsRetry { ids: validate_ids(ids)?, dry_run: false }.narrowed(webhook.as_deref())
             }
-            Self::EventsDiscard { ids, reason, webhook } => Request::EventsDiscard {
+            Self::EventsDiscard { ids, reason, webhook, even_if_undelivered } => Request::EventsDiscard {
                 ids: validate_ids(ids)?,
                 reason: validate_reason(reason)?,
                 even_if_stored: false,
+                even_if_undelivered: even_if_undelivered.unwrap_or(false),
                 is_backlog: false,
                 dry_run: false,
             }

@@ -77,6 +77,7 @@ fn each_table_has_its_own_values() {
     let [billing, chat] = &loaded.config.webhooks[..] else { panic!("expected two webhooks") };
     let expected = WebhookSettings {
         name: "billing".into(),
+        url_digest: None,
         event_types: vec!["order.*".into(), "*.refunded".into()],
         filter: Some("json_extract(:data, '$.total') > 100".into()),
         body: Some("json_object('text', 'Order ' || :aggregate_id || ' paid')".into()),
@@ -162,6 +163,8 @@ fn invalid_value_is_reported_at_its_own_table() {
         (&too_long, "at most 100 durations"),
         ("event_types = []", "not an empty list"),
         ("event_types = ['order.>']", "use '*'"),
+        ("event_types = ['order.#']", "use '*'"),
+        ("event_types = 'a, order.%'", "use '*'"),
         ("filter = 'total >'", "webhook.filter must be a string (an SQL expression"),
         ("filter = ':evnt_type = 1'", ":evnt_type"),
         ("body = '(SELECT name FROM users)'", "users"),
@@ -246,6 +249,12 @@ fn misspelled_table_gets_a_suggestion() {
     assert_one(&problems("[[webhooks]]\nname = 'a'\n"), "1:3: ", &["unknown table", "did you mean \"webhook\"?"]);
     assert_one(&problems("'webhook.name' = 'a'\n"), "1:1: ", &["unknown key"]);
     assert_one(&problems("'webhook.max_rate' = 1\n"), "1:1: ", &["unknown key"]);
+}
+
+#[test]
+fn entry_with_a_comma_and_a_capital_letter_is_both_a_type_and_a_list() {
+    let loaded = parse(&webhook("a", "event_types = ['Shop.Placed, Shop']")).unwrap();
+    assert_eq!(loaded.config.webhooks[0].settings().event_types, ["Shop.Placed, Shop", "Shop.Placed", "Shop"]);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod maintenance;
 mod operations;
 mod outcomes;
 mod recipes;
+mod renames;
 mod request_log;
 mod stalls;
 mod status;

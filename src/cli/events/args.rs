@@ -101,6 +101,9 @@ pub(in crate::cli) struct DiscardOptions {
     /// Also discard events that are or may be in the stream, to free their ID or version
     #[arg(long, conflicts_with = "webhook")]
     pub(super) even_if_stored: bool,
+    /// Also discard events that have failed at the stream and are still pending at a webhook
+    #[arg(long, conflicts_with_all = ["webhook", "pending"])]
+    pub(super) even_if_undelivered: bool,
     #[command(flatten)]
     pub(super) change: ChangeFlags,
     #[command(flatten)]

@@ -50,12 +50,13 @@ pub(super) fn retry(
 
 /// Runs `events discard`.
 pub(super) fn discard(context: &Context, options: &DiscardOptions) -> Result<RowsReport, CliError> {
-    let DiscardOptions { ref which, pending: is_backlog, even_if_stored, change, .. } = *options;
+    let DiscardOptions { ref which, pending: is_backlog, even_if_stored, even_if_undelivered, change, .. } = *options;
     let reason = options.reason.clone().map_or_else(|| default_reason(context, which), Ok)?;
     let request = |ids| Request::EventsDiscard {
         ids,
         reason: reason.clone(),
         even_if_stored,
+        even_if_undelivered,
         is_backlog,
         dry_run: change.dry_run,
     };

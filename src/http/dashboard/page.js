@@ -521,16 +521,23 @@ function confirm({ name, verb, why, noun, ids, isAll, webhook }) {
     ? "Discarded events are not sent to this webhook. Other destinations are not affected."
     : "Discarded items are never published or applied. Their payloads are kept in the audit log.";
   const reason = { name: "reason", required: true, maxlength: 500, autofocus: true, autocomplete: "off" };
+  const canOverride = verb === "events_discard" && !webhook && known.status?.webhooks.length > 0;
+  const override = h(
+    "label",
+    { class: "option" },
+    h("input", { type: "checkbox", name: "undelivered" }),
+    "Even if undelivered: also discard failed events that are still pending at a webhook",
+  );
   const asked = {
     title: `${name} ${many}${webhook ? ` at webhook ${webhook}` : ""}?`,
     text: h("p", {}, isDiscard ? kept : why),
-    fields: isDiscard && h("label", {}, "Reason", h("input", reason)),
+    fields: isDiscard && [h("label", {}, "Reason", h("input", reason)), canOverride && override],
     send: `${name} ${many}`,
     cancel: "Cancel",
     ...(isDiscard ? { class: "danger" } : { autofocus: true }),
   };
   question("confirming", asked, (given) =>
-    order(isDiscard ? { verb, ids, webhook, reason: given.reason.value } : { verb, ids, webhook }),
+    order({ verb, ids, webhook, reason: given.reason?.value, even_if_undelivered: given.undelivered?.checked }),
   );
 }
 

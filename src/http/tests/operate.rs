@@ -142,6 +142,25 @@ async fn invalid_filters_and_ids_are_rejected() {
 }
 
 #[tokio::test]
+async fn failed_event_that_is_pending_at_a_webhook_is_discarded_only_on_request() {
+    use outboxd_relay::webhook::{settings::WebhookSettings, store};
+
+    let server = start_server("127.0.0.1:0").await;
+    let mut database = rusqlite::Connection::open(server.dir.path().join("app.db")).unwrap();
+    let tx = database.transaction().unwrap();
+    store::register(&tx, &[WebhookSettings::new("crm").into()], true).unwrap();
+    tx.commit().unwrap();
+    insert_failed_event(&server);
+    let key = bearer(&server.services.keys.issue("uid 7").unwrap());
+
+    let mut command = json!({"verb": "events_discard", "ids": ["evt-1"], "reason": "too large"});
+    let skipped = operate(&server, &key, &command.to_string()).await.json();
+    assert!(skipped[0]["detail"].as_str().unwrap().contains("still pending at crm"), "{skipped}");
+    command["even_if_undelivered"] = true.into();
+    assert_eq!(operate(&server, &key, &command.to_string()).await.json()[0]["state"], "discarded");
+}
+
+#[tokio::test]
 async fn webhook_parameter_narrows_lists_and_commands() {
     use outboxd_relay::webhook::{settings::WebhookSettings, store};
 

@@ -12,7 +12,9 @@ use crate::database::{ActorResult, DatabaseContext};
 use crate::relay::{RelayArgs, RelayMsg};
 use crate::telemetry::routine;
 use outboxd_relay::leader::election::WebhookCommand;
+use outboxd_relay::webhook::settings::WebhookSettings;
 use outboxd_relay::webhook::state_machine::{WebhookInput, WebhookStateMachine};
+use outboxd_relay::webhook::store::renames::is_same_receiver;
 use outboxd_store::schema::migration_tools;
 
 /// The webhook actors of one relay.
@@ -22,8 +24,14 @@ pub(in crate::relay) struct WebhookActors {
     running: BTreeMap<String, ActorRef<WebhookMsg>>,
     /// Actors of webhooks that are no longer configured, which may still be draining.
     retired: Vec<ActorRef<WebhookMsg>>,
-    /// The lock that each webhook's actors and tasks hold in turn.
-    turns: BTreeMap<String, Weak<Mutex<()>>>,
+    /// By the name of the webhook.
+    turns: BTreeMap<String, Turn>,
+}
+
+/// The lock that a webhook's actors and tasks hold in turn, with the latest settings of that webhook.
+struct Turn {
+    lock: Weak<Mutex<()>>,
+    settings: Arc<WebhookSettings>,
 }
 
 impl WebhookActors {
@@ -38,14 +46,12 @@ impl WebhookActors {
         match command {
             WebhookCommand::Start(assignment) => {
                 let name = assignment.settings.name.clone();
+                let turn = self.turn_for(&assignment.settings);
                 if let Some(suspended) = self.running.get(&name) {
                     let _ = suspended.cast(WebhookMsg::SetBarrier(args.settings.barrier));
                     let _ = suspended.cast(WebhookMsg::Input(WebhookInput::Reassign(assignment)));
                     return Ok(());
                 }
-                self.turns.retain(|_, turn| turn.strong_count() > 0);
-                let turn = self.turns.get(&name).and_then(Weak::upgrade).unwrap_or_default();
-                self.turns.insert(name.clone(), Arc::downgrade(&turn));
                 context.shared_status.update(|status| {
                     let live = status.webhooks.entry(name.clone()).or_default();
                     live.outage = None;
@@ -56,6 +62,9 @@ impl WebhookActors {
                 self.running.insert(name, Webhook::spawn_linked(None, Webhook, args, supervisor.get_cell()).await?.0);
             }
             WebhookCommand::Reconfigure(settings) => {
+                if let Some(turn) = self.turns.get_mut(&settings.name) {
+                    turn.settings = settings.clone();
+                }
                 if let Some(actor) = self.running.get(&settings.name) {
                     let _ = actor.cast(WebhookMsg::SetBarrier(args.settings.barrier));
                     let _ = actor.cast(WebhookMsg::Input(WebhookInput::Reconfigure(settings)));
@@ -91,6 +100,20 @@ impl WebhookActors {
             }
         }
         Ok(())
+    }
+
+    /// Returns the lock of a webhook. A renamed webhook inherits the lock of its old name, whose requests may still be in
+    /// flight.
+    fn turn_for(&mut self, settings: &Arc<WebhookSettings>) -> Arc<Mutex<()>> {
+        self.turns.retain(|_, turn| turn.lock.strong_count() > 0);
+        let is_old_name = |name: &String, turn: &mut Turn| {
+            !self.running.contains_key(name) && is_same_receiver(&turn.settings, settings)
+        };
+        let own = self.turns.remove(&settings.name);
+        let turn = own.or_else(|| self.turns.extract_if(.., is_old_name).next().map(|(_, turn)| turn));
+        let lock = turn.and_then(|turn| turn.lock.upgrade()).unwrap_or_default();
+        self.turns.insert(settings.name.clone(), Turn { lock: Arc::downgrade(&lock), settings: settings.clone() });
+        lock
     }
 
     /// Forgets an actor that has exited, and returns its name if it should be running.

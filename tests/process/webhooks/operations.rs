@@ -395,13 +395,38 @@ fn new_webhook_gets_the_old_pending_events_but_not_the_history_after_them() {
 }
 
 #[test]
-fn reload_says_what_a_removed_or_renamed_webhook_leaves_behind() {
+fn discard_skips_an_event_that_has_failed_at_the_stream_until_the_webhook_has_it() {
+    let world = World::new();
+    let mut node = world.node("shop");
+    let crm = add_tls_webhook(&mut node, "crm", &Authority::new());
+    node.start().expect("start");
+    run(&node, "pause --webhook crm");
+    node.stop(TIMEOUT).expect("stop");
+    for id in ["a", "b"] {
+        emit_event(&node, id, id, "order.placed", "{}");
+    }
+    execute(&node, "UPDATE outbox_events SET status = 'failed', last_error = 'too large'");
+    for command in ["events discard a --dry-run", "events discard a", "events discard --all --reason test"] {
+        assert_contains(&run_expecting(&node, command, 1), &["still pending at crm", "--even-if-undelivered"]);
+    }
+    run(&node, "events discard b --even-if-undelivered");
+
+    run(&node, "resume --webhook crm");
+    node.start().expect("start");
+    await_drained(&node, "crm");
+    assert_eq!(crm.accepted_ids(), ["a"]);
+    run(&node, "events discard a");
+    assert_eq!(query_i64(&node, "SELECT count(*) FROM outbox_events"), 0);
+}
+
+#[test]
+fn reload_says_what_a_removed_or_replaced_webhook_leaves_behind() {
     let site = Site::new();
     let (mut node, _easy, _picky) = start_with_failure(&site);
     node.remove_webhook("picky");
-    let _renamed = site.webhook(&mut node, "fussy");
+    let _with_other_url = site.webhook(&mut node, "fussy");
     let output = run_expecting(&node, "reload", 0);
-    for part in ["1 pending and 1 failed events", "a renamed webhook is a new one", "`outboxd webhook remove picky`"] {
+    for part in ["1 pending and 1 failed events", "the added webhook is a new one", "`outboxd webhook remove picky`"] {
         assert!(output.contains(part) && node.log().contains(part), "{part}: {output}{}", node.log());
     }
     node.remove_webhook("easy").write_config().expect("write config");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rusqlite::{Connection, ErrorCode, Row, Transaction};
+use rusqlite::{Connection, Row, Transaction};
 
 use super::deletions::{self, Deletion, is_reduced};
 use super::places::{self, Eraser};
@@ -17,7 +17,7 @@ use outboxd_store::outbox::rows::{self, StoredText};
 use outboxd_store::outbox::submit::SubjectRule;
 use outboxd_store::outbox::{destinations, operations, origin, status, stream_history, subjects};
 use outboxd_store::schema::{meta, webhooks};
-use outboxd_store::sqlite::error::{Result, Step};
+use outboxd_store::sqlite::error::{Result, Step, StoreError};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::sqlite::values::{optional_text, text};
 
@@ -183,11 +183,14 @@ fn delete_deliveries(Eraser { tx, webhooks, .. }: &Eraser<'_>, seq: Seq) -> Resu
 
 /// Deletes a row if it was emptied.
 pub(super) fn prune(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
-    const SQL: &str = concat!("DELETE FROM outbox_events WHERE seq = ?1 AND status = 'published' AND ", is_erased!());
-    match tx.execute_cached(SQL, [seq]) {
+    const SQL: &str = concat!("SELECT 1 FROM outbox_events WHERE seq = ?1 AND status = 'published' AND ", is_erased!());
+    if !tx.exists(SQL, [seq]).step(ERASE)? {
+        return Ok(());
+    }
+    match webhooks::delete_event_row(tx, seq) {
         // A trigger of the application protects it.
-        Err(error) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => Ok(()),
-        result => result.map(drop).step(ERASE),
+        Err(StoreError::Constraint(_)) => Ok(()),
+        result => result,
     }
 }
 

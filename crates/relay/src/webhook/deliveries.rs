@@ -8,9 +8,10 @@
 //! | `discarded` | discarded before the position reached it, and deleted when it does | 0 | NULL |
 //!
 //! The head of a queue is its first row with `blocks = 1`. Whoever changes a queue must call [`promote`] afterwards.
+//! If lower versions of its aggregate were inserted after the head, the `order` module lets them go first.
 
 use foldhash::HashSet;
-use rusqlite::{Connection, Transaction};
+use rusqlite::{Connection, Row, Transaction};
 
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::rows;
@@ -69,15 +70,40 @@ pub fn insert(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Op
 
 /// Gives an event a fresh delivery at its place in its queue, which may be in front of the head.
 pub fn requeue(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq, scheduled_at: Option<Millis>) -> Result<()> {
-    const DEMOTE: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
-    if scheduled_at.is_none()
-        && let Some(head) = head(tx, queue)?.filter(|head| *head > seq)
-    {
-        tx.execute_cached(DEMOTE, (queue.webhook, head)).step(STEP)?;
+    if scheduled_at.is_none() {
+        demote_behind(tx, queue, seq)?;
     }
     delete(tx, queue.webhook, seq)?;
     insert(tx, queue, seq, scheduled_at)?;
     promote(tx, queue)
+}
+
+/// Makes the head of the queue wait, if `seq` is about to be queued in front of it.
+fn demote_behind(tx: &Transaction<'_>, queue: Queue<'_>, seq: Seq) -> Result<()> {
+    const SQL: &str = "UPDATE outboxd_webhook_deliveries SET due_at = NULL WHERE webhook = ?1 AND seq = ?2";
+    if let Some(head) = head(tx, queue)?.filter(|head| *head > seq) {
+        tx.execute_cached(SQL, (queue.webhook, head)).step(STEP)?;
+    }
+    Ok(())
+}
+
+/// Moves up to `limit` deliveries to another webhook, and returns whether none is left. The newest go first, so that the
+/// queues of both webhooks have a valid head after each call.
+pub(super) fn transfer(tx: &Transaction<'_>, from: &str, to: &str, limit: u32) -> Result<bool> {
+    const NEWEST: &str = "SELECT seq, aggregate_type, aggregate_id, blocks FROM outboxd_webhook_deliveries
+        WHERE webhook = ?1 ORDER BY seq DESC LIMIT ?2";
+    const MOVE: &str = "UPDATE OR REPLACE outboxd_webhook_deliveries SET webhook = ?2 WHERE webhook = ?1 AND seq = ?3";
+    let read = |row: &Row<'_>| Ok((row.get::<_, Seq>(0)?, rows::key(row, 1)?, row.get::<_, bool>(3)?));
+    let newest = tx.fetch_all(NEWEST, (from, limit), read).step(STEP)?;
+    for (seq, key, blocks) in &newest {
+        let queue = Queue { webhook: to, key };
+        if *blocks {
+            demote_behind(tx, queue, *seq)?;
+        }
+        tx.execute_cached(MOVE, (from, to, seq)).step(STEP)?;
+        promote(tx, queue)?;
+    }
+    Ok(newest.len() < limit as usize)
 }
 
 /// Makes a delivery that waits for a retry due now. It keeps its attempts and its last error.

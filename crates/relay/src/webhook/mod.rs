@@ -35,6 +35,7 @@ pub mod headers;
 mod health;
 pub mod members;
 pub mod operations;
+mod order;
 pub mod read;
 pub mod removal;
 pub mod request;

@@ -21,7 +21,7 @@ use rusqlite::{Connection, Transaction};
 use serde_json::{Value, json};
 
 use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::event_state::EventState;
+use crate::webhook::event_state::{EventState, EventStatus};
 use crate::webhook::store::outcomes::{Changes, Entry};
 use crate::webhook::{store, summary};
 pub use backlog::discard_backlog;
@@ -281,10 +281,11 @@ pub fn discard_everywhere(
     reason: &str,
     even_if_stored: bool,
 ) -> Result<OperationResult> {
+    stream::require_reason(reason)?;
     let allowed = would_discard_everywhere(tx, ids, even_if_stored)?;
     let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
-    stream::delete_events(tx, actor, &allowed.done, reason)?;
     dequeue_everywhere(tx, &selection)?;
+    stream::delete_events(tx, actor, &allowed.done, reason)?;
     Ok(allowed)
 }
 
@@ -308,6 +309,28 @@ pub fn would_discard_everywhere(conn: &Connection, ids: &[String], even_if_store
     let selection = Selection::read(conn, &store::list(conn)?, ids, |event| {
         let is_unfinished = event.status != "published" || event.states.iter().any(|(_, state)| state.is_unfinished());
         if is_unfinished || even_if_stored { Ok(()) } else { Err(stream::ALREADY_PUBLISHED.into()) }
+    });
+    selection.map(Selection::into_result)
+}
+
+/// Skips the events that have failed at the stream and are pending at a webhook, and returns the others as done. A
+/// failure at one destination is no reason to take an event from another.
+pub fn skip_undelivered(conn: &Connection, ids: &[String]) -> Result<OperationResult> {
+    let webhooks = store::list(conn)?;
+    if webhooks.is_empty() {
+        return Ok(OperationResult { done: ids.to_vec(), left: Vec::new() });
+    }
+    let selection = Selection::read(conn, &webhooks, ids, |event| {
+        let pending = event.states.iter().filter(|(_, state)| EventStatus::from(state) == EventStatus::Pending);
+        let names = Vec::from_iter(pending.map(|(name, _)| name.as_str()));
+        if names.is_empty() || !has_failed_elsewhere(event) {
+            return Ok(());
+        }
+        Err(format!(
+            "it is still pending at {}; discard it after its delivery there, or now for every destination with \
+             --even-if-undelivered",
+            names.join(", ")
+        ))
     });
     selection.map(Selection::into_result)
 }

@@ -5,12 +5,14 @@ use rusqlite::Connection;
 
 use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
+use crate::webhook::order;
 use crate::webhook::sweep::{self, SweepCursor};
 use crate::webhook::types::{Lane, Prepared};
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 use outboxd_store::outbox::generation::OutboxGeneration;
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::rows::{self, HasEvents};
+use outboxd_store::outbox::version_order::OrderCheck;
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 
@@ -25,6 +27,7 @@ pub struct ReadJob {
     pub new_after: Option<Seq>,
     /// The maximum number of new events.
     pub limit: usize,
+    pub order_check: OrderCheck,
     /// Read these due deliveries, except those of the aggregates in `except`.
     pub due: Vec<DueRead>,
     pub except: HashSet<AggregateKey>,
@@ -117,6 +120,8 @@ pub enum Eligibility {
     Ready,
     /// Its aggregate has earlier deliveries that are unfinished or have failed.
     Queued,
+    /// An event that was inserted later may precede it.
+    Displaced,
     Scheduled,
     Discarded,
 }
@@ -219,12 +224,15 @@ impl ReadJob {
         // Listing a few queues is cheaper than looking up each event's.
         let queued = deliveries::queued_aggregates(conn, webhook, events.len().div_ceil(4))?;
         let may_be_queued = |key: &AggregateKey| queued.as_ref().is_none_or(|keys| keys.contains(key));
+        let displaced = self.order_check.find_displaced(conn, events.iter().map(|event| &**event), has_more)?;
         output.has_more_new = has_more;
         for event in events {
             let eligibility = if discarded.binary_search(&event.seq).is_ok() {
                 Eligibility::Discarded
             } else if is_scheduled(conn, &event, self.now)? {
                 Eligibility::Scheduled
+            } else if displaced.binary_search(&event.seq).is_ok() {
+                Eligibility::Displaced
             } else if may_be_queued(&event.key) && deliveries::head(conn, Queue { webhook, key: &event.key })?.is_some()
             {
                 Eligibility::Queued
@@ -264,9 +272,9 @@ impl ReadJob {
                 continue;
             }
             count += 1;
-            // An operator may have queued an earlier event in front of this one.
-            let is_head = is_pending && deliveries::head(conn, Queue { webhook, key: &key })? == Some(seq);
-            match if is_head { rows::read_event(conn, seq)? } else { None } {
+            // An operator may have queued an earlier event in front of this one, or this one may be displaced.
+            let is_next = is_pending && order::is_next(conn, Queue { webhook, key: &key }, seq)?;
+            match if is_next { rows::read_event(conn, seq)? } else { None } {
                 Some(event) if !is_scheduled(conn, &event, self.now)? => {
                     bytes += event.approx_size();
                     let attempts: u32 = row.get(5).step(STEP)?;

@@ -8,6 +8,7 @@ use rusqlite::{Connection, Transaction};
 use serde::{Deserialize, Serialize};
 
 use crate::webhook::operations::find_webhook;
+use crate::webhook::store::renames::{self, Rename};
 use crate::webhook::store::{self, StoredWebhook};
 use crate::webhook::{deliveries, summary};
 use outboxd_event::{Millis, Seq};
@@ -48,12 +49,18 @@ pub struct RemovalStep {
 /// Returns the webhook if it may be removed. For `is_unconfigured`, see [`RemovalStep`].
 ///
 /// # Errors
-/// Returns [`StoreError::NotFound`] for an unknown webhook, and [`StoreError::Refused`] for one that is configured.
+/// Returns [`StoreError::NotFound`] for an unknown webhook, and [`StoreError::Refused`] for one that is configured
+/// or is being renamed.
 pub fn find_removable(conn: &Connection, name: &str, is_unconfigured: bool) -> Result<StoredWebhook> {
     let webhook = find_webhook(conn, name)?;
     if webhook.is_configured && (!is_unconfigured || lock_file::has_leader(conn)) {
         let remedy = remedy_if_configured(is_only_destination(conn)?);
         return Err(StoreError::Refused(format!("webhook {name} is still configured; {remedy}")));
+    }
+    if let Some(Rename { new, .. }) = renames::unfinished(conn)?.iter().find(|rename| rename.old == name) {
+        return Err(StoreError::Refused(format!(
+            "webhook {name} was renamed to {new}, and disappears once the daemon has moved its events there"
+        )));
     }
     Ok(webhook)
 }

@@ -5,6 +5,7 @@
 //! because a producer must not be able to set headers such as `Authorization` or `Host`. The item of a batch has
 //! no headers.
 
+use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::webhook::headers::{HeadersBuilder, RequestHeaders};
 use crate::webhook::route::Route;
 use crate::webhook::settings::{WebhookSettings, matches_event_type};
 use crate::webhook::types::{EventLabel, Prepared, RequestKind, WebhookRequest};
-use outboxd_event::inbound::identity::{InboundEvent, read_body, webhook_id};
+use outboxd_event::inbound::identity::{EventBody, InboundEvent, read_body, webhook_id};
 use outboxd_event::time::to_rfc3339;
 use outboxd_event::wire::body::{BodyFormat, JSON, encode_body};
 use outboxd_event::wire::escape::all_bytes;
@@ -107,7 +108,9 @@ impl RequestBuilder {
                 let data_type = data_type.as_deref().unwrap_or(JSON);
                 let format = self.settings.format;
                 let time = if format == BodyFormat::CloudEvents { time.as_deref() } else { None };
-                let encoded = encode_body(event, &self.source, format, time, data_type);
+                let has_batch_body = self.settings.batch.is_some() && self.batch_body.is_some();
+                let corrected = if has_batch_body { with_corrected_payload(event) } else { None };
+                let encoded = encode_body(corrected.as_ref().unwrap_or(event), &self.source, format, time, data_type);
                 Some(encoded.map_err(|error| error.to_string())?)
             }
         };
@@ -184,6 +187,14 @@ impl RequestBuilder {
 impl fmt::Debug for RequestBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RequestBuilder").field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+/// Returns the event with its payload as expressions read it, if that differs from the stored one.
+fn with_corrected_payload(event: &PendingEvent) -> Option<PendingEvent> {
+    match read_body(&event.payload, &event.event_id) {
+        EventBody::Json { event: Cow::Owned(text), .. } => Some(PendingEvent { payload: text.into(), ..event.clone() }),
+        _ => None,
     }
 }
 

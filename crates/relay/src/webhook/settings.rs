@@ -13,6 +13,8 @@ use outboxd_event::wire::body::BodyFormat;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebhookSettings {
     pub name: String,
+    /// `None` if the URL is not known.
+    pub url_digest: Option<UrlDigest>,
     /// Patterns for [`matches_event_type`].
     pub event_types: Vec<String>,
     /// An SQL expression that selects events.
@@ -44,6 +46,10 @@ pub struct WebhookSettings {
     pub max_rate: RequestRate,
 }
 
+/// A cryptographic hash of a webhook's URL. The database stores it in place of the URL, which may be a secret.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct UrlDigest(pub String);
+
 /// Statuses that have a meaning for the requests with any method, or with certain ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MethodStatuses {
@@ -71,6 +77,7 @@ impl WebhookSettings {
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
+            url_digest: None,
             event_types: vec!["*".into()],
             filter: None,
             method: "POST".into(),

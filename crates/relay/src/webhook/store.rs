@@ -2,14 +2,14 @@
 
 pub mod outcomes;
 mod pages;
+pub mod renames;
 mod start;
 
 use std::sync::Arc;
 
 use rusqlite::{Connection, Row, Transaction};
 
-use crate::webhook::settings::WebhookSettings;
-use crate::webhook::settings::matches_event_type;
+use crate::webhook::settings::{UrlDigest, WebhookSettings, matches_event_type};
 use outboxd_event::{Millis, Seq};
 use outboxd_store::outbox::generation::highest_seq;
 use outboxd_store::outbox::status;
@@ -37,7 +37,8 @@ pub struct StoredWebhook {
     pub revision: i64,
     /// Whether the leader has seen this revision, is paused and has no request in flight.
     pub is_idle: bool,
-    /// Whether [`register`] has yet to queue some of the events that were pending when it was added. It must not send.
+    /// Whether [`register`] has yet to queue some of the events that were pending when it was added, or to move some from
+    /// its old name. It must not send.
     pub is_starting: bool,
 }
 
@@ -103,7 +104,8 @@ pub fn is_summarizing(conn: &Connection) -> Result<bool> {
 /// Records the leader's webhooks, and returns whether a table had to be created.
 ///
 /// A new webhook is owed the pending events and all later ones. The call must be repeated in another transaction while
-/// one [is starting](StoredWebhook::is_starting). A webhook that is no longer configured keeps its position and rows.
+/// one [is starting](StoredWebhook::is_starting). A webhook that is no longer configured keeps its position and rows,
+/// unless it was [renamed](renames).
 pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_stream: bool) -> Result<bool> {
     const UPDATE: &str = "UPDATE outboxd_webhooks SET event_types = ?2, configured = 1 WHERE name = ?1";
     const STEP: &str = "register the webhooks";
@@ -113,23 +115,49 @@ pub fn register(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>], has_s
     let has_new_table = webhooks::create(tx)?;
     set_summarizing(tx, !has_stream)?;
     rewind_after_reset(tx)?;
+    follow_renames(tx, configured)?;
     tx.execute("UPDATE outboxd_webhooks SET configured = 0, idle_revision = NULL", []).step(STEP)?;
     for webhook in configured {
         let event_types = serde_json::Value::from(webhook.event_types.clone()).to_string();
         if tx.execute_cached(UPDATE, (&webhook.name, &event_types)).step(STEP)? == 0 {
             start::insert(tx, &webhook.name, &event_types)?;
         }
+        if let Some(UrlDigest(digest)) = &webhook.url_digest {
+            meta::WEBHOOK_URL.of(&webhook.name).set(tx, digest)?;
+        }
     }
     for webhook in list(tx)?.iter().filter(|webhook| webhook.is_configured && webhook.is_starting) {
-        start::step(tx, webhook)?;
+        if !meta::WEBHOOK_RENAMED.of(&webhook.name).exists(tx)? {
+            start::step(tx, webhook)?;
+        }
     }
     Ok(has_new_table)
+}
+
+/// Begins the renames that the configuration implies, and continues the unfinished ones.
+fn follow_renames(tx: &Transaction<'_>, configured: &[Arc<WebhookSettings>]) -> Result<()> {
+    let is_configured = |name: &str| configured.iter().any(|webhook| webhook.name == name);
+    // If the names have changed again, the next change applies to the whole backlog.
+    for rename in renames::unfinished(tx)? {
+        if is_configured(&rename.old) || !is_configured(&rename.new) {
+            renames::finish(tx, &rename)?;
+        }
+    }
+    for rename in renames::find(tx, configured)? {
+        renames::begin(tx, &rename)?;
+    }
+    for rename in renames::unfinished(tx)? {
+        renames::step(tx, &rename)?;
+    }
+    Ok(())
 }
 
 /// Deletes the row of a webhook that has no deliveries left.
 pub(super) fn delete(tx: &Transaction<'_>, name: &str) -> Result<()> {
     tx.execute("DELETE FROM outboxd_webhooks WHERE name = ?1", [name]).step("remove the webhook")?;
     meta::WEBHOOK_RESUMES.of(name).delete(tx)?;
+    meta::WEBHOOK_URL.of(name).delete(tx)?;
+    meta::WEBHOOK_RENAMED.of(name).delete(tx)?;
     outcomes::delete(tx, name)?;
     meta::WEBHOOK_START.of(name).delete(tx)
 }

@@ -7,7 +7,7 @@
 use rusqlite::{Connection, Row, Transaction};
 
 use crate::webhook::deliveries::{self, Queue};
-use crate::webhook::store;
+use crate::webhook::{order, store};
 use outboxd_event::{Millis, Seq, limits};
 use outboxd_store::outbox::rows;
 use outboxd_store::schema::webhooks::{self, SUMMARY_MARKER};
@@ -71,6 +71,11 @@ impl StoredDelivery {
         Ok(Self { seq, is_pending, is_scheduled, due_at: row.get(3)?, failed_at: row.get(4)? })
     }
 
+    /// Returns whether it waits for a [predecessor](order) that has not been read, and may have been deleted since.
+    fn awaits_position(&self) -> bool {
+        self.due_at.is_some_and(Millis::is_negative)
+    }
+
     /// Returns whether the clock was set back after the retry was scheduled, which would delay it by as much.
     fn is_from_the_future(&self, now: Millis) -> bool {
         self.is_pending && self.failed_at.is_some_and(|at| at > now)
@@ -101,7 +106,7 @@ pub fn scan(
             for delivery in &page {
                 let is_outdated = event_facts(conn, delivery.seq, now)?
                     .is_none_or(|event| delivery.is_scheduled && event.scheduled_at != delivery.due_at);
-                if is_outdated || delivery.is_from_the_future(now) {
+                if is_outdated || delivery.is_from_the_future(now) || delivery.awaits_position() {
                     outdated.push(delivery.seq);
                 }
             }
@@ -138,13 +143,13 @@ pub(super) fn repair(tx: &Transaction<'_>, webhook: &str, seq: Seq, now: Millis)
             deliveries::reset(tx, webhook, seq, event.scheduled_at)?;
         }
         Some(_) if delivery.is_pending => {
-            let is_valid = !delivery.is_from_the_future(now) && deliveries::head(tx, queue)? == Some(seq);
+            let is_valid = !delivery.is_from_the_future(now) && order::is_next(tx, queue, seq)?;
             let due_at = if is_valid { delivery.due_at } else { None };
             tx.execute_cached(SET_DUE, (webhook, seq, due_at, now)).step(STEP)?;
         }
         Some(_) => {}
     }
-    deliveries::promote(tx, queue)
+    order::promote(tx, queue)
 }
 
 /// Follows a manual reset to pending: retries the event where it has failed, or else replays it to every webhook.

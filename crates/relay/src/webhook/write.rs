@@ -12,7 +12,7 @@ use crate::webhook::deliveries::{self, Queue};
 use crate::webhook::fence::{Control, Fence};
 use crate::webhook::read::DueTimes;
 use crate::webhook::store::outcomes::{Changes, Entry};
-use crate::webhook::{store, summary, sweep};
+use crate::webhook::{order, store, summary, sweep};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::lease::Fenced;
 use outboxd_store::outbox::{audit, status};
@@ -134,6 +134,7 @@ impl WriteJob {
         for key in changed_queues {
             deliveries::promote(tx, Queue { webhook, key })?;
         }
+        order::on_advanced(tx, webhook, self.to)?;
         self.outdated.iter().try_for_each(|seq| sweep::repair(tx, webhook, *seq, self.now))
     }
 

@@ -1,5 +1,7 @@
 //! Retention, checks, backups, schema repair and uninstall in a database that has webhooks.
 
+mod renames;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,8 +13,9 @@ use outboxd_admin::reports::diagnostics;
 use outboxd_core::maintenance::{self, backup, direct, dropped_tables};
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_relay::webhook::deliveries::{self, Queue};
+use outboxd_relay::webhook::removal::{self, RemovalStep};
 use outboxd_relay::webhook::settings::WebhookSettings;
-use outboxd_relay::webhook::{store, summary};
+use outboxd_relay::webhook::{operations as webhook_operations, store, summary};
 use outboxd_store::outbox::reconcile::Reconciliation;
 use outboxd_store::outbox::{operations, replay};
 use outboxd_store::schema::{self, repair, webhooks};
@@ -123,6 +126,12 @@ impl TestDb {
     /// Applies retention and returns the `seq` of the remaining events.
     fn prune(&self) -> String {
         retention::prune(&self.path, &[(RetentionClass::Published, LATER)], "test", |_| ()).unwrap();
+        self.list("SELECT seq FROM outbox_events ORDER BY seq")
+    }
+
+    /// Runs an application's own cleanup job and returns the `seq` of the remaining events.
+    fn clean_up(&self) -> String {
+        self.run("DELETE FROM outbox_events WHERE status = 'published'");
         self.list("SELECT seq FROM outbox_events ORDER BY seq")
     }
 
@@ -269,6 +278,70 @@ fn suggested_statement_releases_a_stuck_queue() {
     db.run("UPDATE outboxd_webhook_deliveries SET due_at = NULL");
     db.run(db.problems()[0].fix.split_once(": ").unwrap().1);
     assert_eq!(db.list("SELECT seq FROM outboxd_webhook_deliveries WHERE due_at IS NOT NULL ORDER BY seq"), "1,3");
+}
+
+#[test]
+fn cleanup_job_keeps_only_the_published_events_that_a_webhook_lacks() {
+    let db = TestDb::with_stream(&["billing", "removed"]);
+    db.emit("abcdefg");
+    db.advance("billing", 4, &[2, 3]);
+    db.fail(3);
+    db.advance("removed", 7, &[4]);
+    db.register(&["billing"], true).unwrap();
+    let sixth = [db.list("SELECT event_id FROM outbox_events WHERE seq = 6")];
+    db.write(|tx| webhook_operations::discard(tx, "ann", "billing", &sixth, "test", NOW));
+    db.run("DELETE FROM outbox_events WHERE seq = 7");
+    assert_eq!(db.list("SELECT count(*) FROM outbox_events"), "6", "a pending event can be cancelled");
+    db.publish_to_stream();
+    assert_eq!(db.clean_up(), "2,3,4,5");
+    db.write(|tx| removal::remove_step(tx, "ann", "removed", RemovalStep::default(), NOW));
+    assert_eq!(db.clean_up(), "2,3,5");
+}
+
+#[test]
+fn cleanup_job_matches_event_types_as_the_webhook_does() {
+    for (event_types, remaining) in [
+        (r#"["x", "o.*"]"#, "1"),
+        (r#"["o.made"]"#, "1"),
+        (r#"["O.*", "o", "o?made", "[o].made"]"#, ""),
+        ("unreadable", "1"),
+    ] {
+        let db = TestDb::with_stream(&["billing"]);
+        db.run(&format!("UPDATE outboxd_webhooks SET event_types = '{event_types}'"));
+        db.emit("a");
+        db.publish_to_stream();
+        assert_eq!(db.clean_up(), remaining, "{event_types}");
+    }
+}
+
+#[test]
+fn operator_can_delete_a_published_event_that_a_webhook_lacks() {
+    let db = TestDb::with_stream(&["billing", "idle"]);
+    db.emit("aaab");
+    db.advance("billing", 2, &[1, 2]);
+    db.publish_to_stream();
+    let ids = [1, 3].map(|seq| db.list(&format!("SELECT event_id FROM outbox_events WHERE seq = {seq}")));
+    db.write(|tx| webhook_operations::discard_everywhere(tx, "ann", &ids, "forged", true));
+    assert_eq!(db.list("SELECT seq FROM outbox_events ORDER BY seq"), "2,4");
+    assert_eq!((db.deliveries(), db.problems()), ("billing 2 pending".into(), Vec::new()));
+}
+
+#[test]
+fn trigger_is_added_to_an_earlier_database_and_restored_by_the_repair() {
+    const DROP: &str = "DROP TRIGGER outboxd_keep_undelivered";
+    let db = TestDb::with_stream(&["billing"]);
+    db.emit("a");
+    db.publish_to_stream();
+    db.run(&format!("{DROP}; DELETE FROM outboxd_meta WHERE key = 'webhook_trigger'"));
+    assert_eq!(db.problems(), []);
+    db.register(&["billing"], true).unwrap();
+    assert_eq!(db.clean_up(), "1");
+
+    db.run(DROP);
+    db.register(&["billing"], true).unwrap();
+    assert_eq!(repair::describe(&repair::missing(&db.conn()).unwrap()), "trigger outboxd_keep_undelivered");
+    db.write(|tx| dropped_tables::restore_objects(tx, "test"));
+    assert_eq!(db.clean_up(), "1");
 }
 
 #[test]

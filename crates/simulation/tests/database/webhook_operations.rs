@@ -331,6 +331,20 @@ fn plain_discard_deletes_the_event_and_unblocks_every_webhook() {
 }
 
 #[test]
+fn failure_at_the_stream_is_skipped_only_while_the_event_is_pending_at_a_webhook() {
+    // At `picky`, `a1` has failed, `a2` and `a3` are queued, and `b1` is delivered.
+    let mut db = TestDb::with_failure(true);
+    db.insert("c1", "user.added");
+    db.advance("easy", 5, &[]);
+    db.insert("d1", "order.paid");
+    db.run("UPDATE outbox_events SET status = 'failed' WHERE event_id <> 'a3'");
+    let result = operations::skip_undelivered(&db.conn, &ids(&["a1", "a2", "a3", "b1", "c1", "d1"])).unwrap();
+    assert_eq!(result.done, ["a1", "a3", "b1", "c1"]);
+    assert!(result.left[0].1.starts_with("it is still pending at picky;"), "{result:?}");
+    assert!(result.left[1].1.starts_with("it is still pending at easy, picky;"), "{result:?}");
+}
+
+#[test]
 fn unknown_webhook_lists_the_known_ones() {
     let mut db = TestDb::with_failure(true);
     let filter = EventFilter { webhook: Some("pick".into()), ..EventFilter::default() };

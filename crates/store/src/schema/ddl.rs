@@ -78,7 +78,7 @@ pub(super) const fn table(sql: &'static str) -> SchemaObject {
 pub(super) const fn index(sql: &'static str) -> SchemaObject {
     SchemaObject::new("index", sql)
 }
-const fn trigger(sql: &'static str) -> SchemaObject {
+pub(super) const fn trigger(sql: &'static str) -> SchemaObject {
     SchemaObject::new("trigger", sql)
 }
 const fn view(sql: &'static str) -> SchemaObject {

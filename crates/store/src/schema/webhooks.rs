@@ -7,11 +7,12 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use rusqlite::{Connection, Transaction};
 
-use crate::schema::ddl::{SchemaObject, index, table};
+use crate::schema::ddl::{SchemaObject, index, table, trigger};
 use crate::schema::meta;
 use crate::sqlite::error::{Result, Step, StoreError};
 use crate::sqlite::statements::CachedStatements;
 use crate::suggest;
+use outboxd_event::Seq;
 
 pub mod resumes;
 
@@ -50,7 +51,26 @@ pub const DELIVERIES: SchemaObject = table(
 ) WITHOUT ROWID",
 );
 
-/// The tables and their indexes, in creation order.
+/// Makes a DELETE skip the published events that a webhook is owed, or that have failed at one. Applications often have
+/// a job that deletes published rows, and with a stream that status says nothing about the webhooks.
+///
+/// Only `*` is special in `event_types`, so GLOB's other wildcards are escaped. An unreadable list matches every event.
+const KEEP_UNDELIVERED: SchemaObject = trigger(
+    "CREATE TRIGGER outboxd_keep_undelivered BEFORE DELETE ON outbox_events
+WHEN OLD.status = 'published'
+BEGIN
+    SELECT RAISE(IGNORE) FROM outboxd_webhooks w
+    LEFT JOIN outboxd_webhook_deliveries d ON d.webhook = w.name AND d.seq = OLD.seq
+    WHERE CASE
+        WHEN d.state IS NOT NULL THEN d.state <> 'discarded'
+        WHEN w.position >= OLD.seq THEN 0
+        WHEN NOT json_valid(w.event_types) THEN 1
+        ELSE EXISTS (SELECT 1 FROM json_each(w.event_types)
+            WHERE OLD.event_type GLOB replace(replace(value, '[', '[[]'), '?', '[?]')) END;
+END",
+);
+
+/// The tables, their indexes and the trigger, in creation order.
 pub static OBJECTS: &[SchemaObject] = &[
     WEBHOOKS,
     DELIVERIES,
@@ -63,6 +83,7 @@ pub static OBJECTS: &[SchemaObject] = &[
         "CREATE INDEX outboxd_webhook_inactive ON outboxd_webhook_deliveries (webhook, state, seq) \
          WHERE state <> 'pending'",
     ),
+    KEEP_UNDELIVERED,
 ];
 
 /// Returns whether both tables exist. Check this before running any statement that names them.
@@ -72,11 +93,24 @@ pub fn exist(conn: &Connection) -> Result<bool> {
 }
 
 /// Returns the objects that this database should have: all of them once it has had the tables, and otherwise none.
+/// The database of an earlier release is complete without the trigger, until [`create`] adds it.
 pub fn expected(conn: &Connection) -> Result<&'static [SchemaObject]> {
-    let was_created = has_table(conn, WEBHOOKS.name)?
+    if !were_created(conn)? {
+        return Ok(&[]);
+    }
+    let had_trigger = has_table(conn, "outboxd_meta")? && meta::WEBHOOK_TRIGGER.exists(conn)?;
+    Ok(if had_trigger { OBJECTS } else { without_trigger() })
+}
+
+fn without_trigger() -> &'static [SchemaObject] {
+    &OBJECTS[..OBJECTS.len() - 1]
+}
+
+/// Returns whether the database has ever had the tables.
+fn were_created(conn: &Connection) -> Result<bool> {
+    Ok(has_table(conn, WEBHOOKS.name)?
         || has_table(conn, DELIVERIES.name)?
-        || has_table(conn, "outboxd_meta")? && meta::WEBHOOK_TABLES.exists(conn)?;
-    Ok(if was_created { OBJECTS } else { &[] })
+        || has_table(conn, "outboxd_meta")? && meta::WEBHOOK_TABLES.exists(conn)?)
 }
 
 /// Does not scan `sqlite_master`, which is large if many tables are captured.
@@ -89,7 +123,7 @@ fn has_table(conn: &Connection, name: &str) -> Result<bool> {
 /// # Errors
 /// Returns [`StoreError::Refused`] if a table was dropped.
 pub fn exist_unless_dropped(conn: &Connection) -> Result<bool> {
-    if expected(conn)?.is_empty() {
+    if !were_created(conn)? {
         return Ok(false);
     }
     for table in [WEBHOOKS.name, DELIVERIES.name] {
@@ -144,13 +178,34 @@ pub fn rewind(tx: &Transaction<'_>, position: i64) -> Result<()> {
 /// Dropped tables are left to `db init`, which tells the operator what was lost. See [`exist_unless_dropped`].
 pub fn create(tx: &Transaction<'_>) -> Result<bool> {
     let existed = exist_unless_dropped(tx)?;
-    for object in OBJECTS {
+    // A migration that has dropped the trigger may create it again, so restoring it is left to the delayed repair.
+    let objects = if meta::WEBHOOK_TRIGGER.exists(tx)? { without_trigger() } else { OBJECTS };
+    for object in objects {
         if super::stored_sql(tx, object.name)?.is_none() {
             tx.execute_batch(object.sql).step("create the webhook tables")?;
         }
     }
     meta::WEBHOOK_TABLES.set(tx)?;
+    meta::WEBHOOK_TRIGGER.set(tx)?;
     Ok(!existed)
+}
+
+/// Deletes the row of an event, even if a webhook has not reached it yet. The caller has deleted its deliveries.
+pub fn delete_event_row(tx: &Transaction<'_>, seq: Seq) -> Result<()> {
+    const DELETE: &str = "DELETE FROM outbox_events WHERE seq = ?1";
+    const DISCARD: &str =
+        "INSERT OR IGNORE INTO outboxd_webhook_deliveries (webhook, seq, aggregate_type, aggregate_id, state, blocks)
+        SELECT w.name, e.seq, e.aggregate_type, e.aggregate_id, 'discarded', 0
+        FROM outbox_events e CROSS JOIN outboxd_webhooks w WHERE e.seq = ?1 AND w.position < ?1";
+    const FORGET: &str =
+        "DELETE FROM outboxd_webhook_deliveries WHERE webhook IN (SELECT name FROM outboxd_webhooks) AND seq = ?1";
+    const STEP: &str = "delete an event";
+    let is_deleted = tx.execute_cached(DELETE, [seq]).step(STEP)? > 0;
+    if is_deleted || !exist(tx)? {
+        return Ok(());
+    }
+    // The trigger has kept the row, and lets it go once it is discarded at every webhook.
+    [DISCARD, DELETE, FORGET].into_iter().try_for_each(|sql| tx.execute_cached(sql, [seq]).map(drop).step(STEP))
 }
 
 /// Tells the leader that an operator has changed something that affects one webhook, or all if `name` is `None`.

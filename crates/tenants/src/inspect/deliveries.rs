@@ -7,10 +7,10 @@ use rusqlite::Connection;
 use super::{DueWork, InspectSettings, Inspector, add_task, insert_count};
 use crate::types::{FileState, Task};
 use outboxd_event::{Millis, limits};
-use outboxd_relay::webhook::store::{self, StoredWebhook};
+use outboxd_relay::webhook::store::{self, StoredWebhook, renames};
 use outboxd_relay::webhook::sweep::{self, SweepCursor};
 use outboxd_store::outbox::generation;
-use outboxd_store::schema::webhooks;
+use outboxd_store::schema::{meta, webhooks};
 use outboxd_store::sqlite::error::{Result, Step};
 use outboxd_store::sqlite::statements::CachedStatements;
 
@@ -50,9 +50,11 @@ impl Inspector<'_> {
         let is_summary_current = !has_tables || store::is_summarizing(conn)? != settings.has_stream;
         // Once is enough. Two daemons with different webhooks would otherwise take turns at registering them.
         let hash = Some(hash_registration(settings));
-        if is_summary_current && is_registered(settings, &stored) {
+        let is_known = checks.registered == hash;
+        if !is_known && is_summary_current && is_registered(settings, &stored) && has_records(conn, settings, &stored)?
+        {
             checks.registered = hash;
-        } else if checks.registered != hash {
+        } else if !is_known {
             add_task(state, Task::Housekeeping, Some(0), now);
         }
         if is_paused {
@@ -85,8 +87,20 @@ fn is_registered(settings: &InspectSettings, stored: &[StoredWebhook]) -> bool {
         })
 }
 
+/// Returns whether the file has what a registration records besides the rows of its webhooks.
+fn has_records(conn: &Connection, settings: &InspectSettings, stored: &[StoredWebhook]) -> Result<bool> {
+    for webhook in settings.webhooks.iter().filter(|webhook| webhook.url_digest.is_some()) {
+        if renames::url_digest(conn, &webhook.name)? != webhook.url_digest {
+            return Ok(false);
+        }
+    }
+    Ok(stored.is_empty() || meta::WEBHOOK_TRIGGER.exists(conn)? && renames::unfinished(conn)?.is_empty())
+}
+
 fn hash_registration(settings: &InspectSettings) -> u64 {
-    let webhooks = Vec::from_iter(settings.webhooks.iter().map(|webhook| (&webhook.name, &webhook.event_types)));
+    let webhooks = Vec::from_iter(
+        settings.webhooks.iter().map(|webhook| (&webhook.name, &webhook.event_types, &webhook.url_digest)),
+    );
     BuildHasherDefault::<DefaultHasher>::default().hash_one((settings.has_stream, webhooks))
 }
 

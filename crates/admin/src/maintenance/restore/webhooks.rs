@@ -17,19 +17,38 @@ use outboxd_event::text::{count, count_with};
 use outboxd_event::{Millis, limits};
 use outboxd_relay::webhook::removal::{self, UnfinishedCounts};
 use outboxd_relay::webhook::settings::WebhookSettings;
-use outboxd_relay::webhook::store::{self, StoredWebhook};
+use outboxd_relay::webhook::store::{self, StoredWebhook, renames};
 use outboxd_store::outbox::{generation, reconcile, versions};
 use outboxd_store::sqlite::error::{Result, Step, chain};
 use outboxd_store::sqlite::statements::CachedStatements;
 use outboxd_store::suggest;
 
+/// What the daemon of a database has last registered.
+struct Registration {
+    webhooks: Vec<StoredWebhook>,
+    configured: Vec<Arc<WebhookSettings>>,
+    has_stream: bool,
+}
+
+impl Registration {
+    fn read(conn: &Connection) -> Result<Self> {
+        let webhooks = store::list(conn)?;
+        let mut configured = Vec::new();
+        for webhook in webhooks.iter().filter(|webhook| webhook.is_configured) {
+            // A webhook with unreadable event types is left to the daemon, which has them in its configuration.
+            configured.extend(renames::recorded_settings(conn, webhook)?.map(Arc::new));
+        }
+        Ok(Self { webhooks, configured, has_stream: !store::is_summarizing(conn)? })
+    }
+}
+
 /// Prepares the copy of a backup in `file` to replace a database, and returns messages for the operator. `replaced` may
 /// be corrupt. Nothing is done if neither database has a webhook.
 pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<String>> {
-    let current = replaced.and_then(|conn| Some((store::list(conn).ok()?, store::is_summarizing(conn).ok()?)));
-    let current = current.filter(|(webhooks, _)| !webhooks.is_empty());
-    if let Some((webhooks, is_summarizing)) = &current {
-        direct::write(file, |tx| keep_webhooks(tx, webhooks, !is_summarizing))?;
+    let current = replaced.and_then(|conn| Registration::read(conn).ok());
+    let current = current.filter(|current| !current.webhooks.is_empty());
+    if let Some(current) = &current {
+        direct::write(file, |tx| keep_webhooks(tx, current))?;
     }
     let mut notes = direct::read(file, describe_backlogs)?;
     if notes.is_empty() {
@@ -57,14 +76,11 @@ pub(super) fn prepare(file: &Path, replaced: Option<&Connection>) -> Result<Vec<
 }
 
 /// Registers the webhooks of the replaced database, as its daemon would, and keeps their current pauses.
-fn keep_webhooks(tx: &Transaction<'_>, webhooks: &[StoredWebhook], has_stream: bool) -> Result<()> {
-    // A webhook with unreadable event types is left to the daemon, which has them in its configuration.
-    let settings = |webhook: &StoredWebhook| {
-        let event_types = webhook.event_types.clone().ok()?;
-        Some(Arc::new(WebhookSettings { event_types, ..WebhookSettings::new(&webhook.name) }))
-    };
-    let configured: Vec<_> = webhooks.iter().filter(|webhook| webhook.is_configured).filter_map(settings).collect();
-    store::register(tx, &configured, has_stream)?;
+fn keep_webhooks(tx: &Transaction<'_>, Registration { webhooks, configured, has_stream }: &Registration) -> Result<()> {
+    store::register(tx, configured, *has_stream)?;
+    for rename in renames::unfinished(tx)? {
+        renames::finish(tx, &rename)?;
+    }
     for restored in store::list(tx)? {
         if let Some(current) = webhooks.iter().find(|webhook| webhook.name == restored.name) {
             store::set_pause(tx, &current.name, current.paused_until, current.pause_reason.as_deref())?;

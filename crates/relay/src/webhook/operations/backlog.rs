@@ -53,10 +53,10 @@ fn delete(tx: &Transaction<'_>, ids: &[String], even_if_stored: bool) -> Result<
     let selection = Selection::read(tx, &store::list(tx)?, &allowed.done, |_| Ok(()))?;
     let seqs = selection.seqs();
     let last_modification = rows::last_modification_id(tx)?;
+    dequeue_everywhere(tx, &selection)?;
     for seq in &seqs {
         stream::delete_event(tx, *seq)?;
     }
-    dequeue_everywhere(tx, &selection)?;
     // A trigger logs each aggregate for the leader, which deletes the entries. The next leader does not need them.
     if !lock_file::has_leader(tx) {
         tx.execute_cached("DELETE FROM outboxd_touched WHERE id > ?1", [last_modification]).step("discard events")?;

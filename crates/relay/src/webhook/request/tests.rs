@@ -285,3 +285,21 @@ fn batch_body_replaces_the_body_and_its_type() {
         assert_eq!(Vec::from_iter(request.headers.iter()), [("Content-Type", content_type)]);
     }
 }
+
+#[test]
+fn only_expressions_get_the_corrected_payload() {
+    let payload = json!(r#"{"event_id":"evt-1","data":{"text":"a\ud83c"}}"#).to_string();
+    let event = PendingEvent { payload: payload.clone().into(), ..event() };
+    assert_eq!(sent(with_filter(":data ->> 'text' LIKE 'a_'").prepare(&event)).body, payload);
+    assert_eq!(sent(with_body(":event ->> '$.data.text'").prepare(&event)).body, "a\u{fffd}");
+    for (batch_body, expected) in
+        [(None, format!("[{payload}]")), (Some(":batch ->> '$[0].data.text'"), "a\u{fffd}".into())]
+    {
+        let builder = builder(|settings| {
+            settings.batch = Some(10);
+            settings.batch_body = batch_body.map(String::from);
+        });
+        let joined = batch::join(&[&sent(builder.prepare(&event))], &builder.settings);
+        assert_eq!(builder.apply_batch_body(joined).unwrap().body, expected);
+    }
+}

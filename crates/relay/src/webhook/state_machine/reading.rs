@@ -19,6 +19,7 @@ use crate::webhook::window::{Delivery, Origin};
 use crate::webhook::write::{DeliveryUpdate, Unfinished};
 use outboxd_event::{AggregateKey, Millis, limits};
 use outboxd_store::outbox::lease::Fenced;
+use outboxd_store::outbox::version_order::OrderCheck;
 use outboxd_store::sqlite::error::Result;
 
 /// More events are read when fewer than this are ready, or fewer than the concurrency or a batch if that is higher.
@@ -46,6 +47,7 @@ pub(super) struct Reader {
     pub(super) has_new: bool,
     /// The aggregate of the next new event, if that was left in the outbox because its predecessor was active.
     awaited: Option<AggregateKey>,
+    order_check: OrderCheck,
     /// The stored state must be read even if there is nothing to send.
     pub(super) needs_control: bool,
     next_due: DueTimes,
@@ -81,6 +83,7 @@ impl Default for Reader {
         Self {
             has_new: true,
             awaited: None,
+            order_check: OrderCheck::default(),
             needs_control: true,
             next_due: DueTimes::NOW,
             scheduled_until: 0,
@@ -244,6 +247,7 @@ impl WebhookStateMachine {
             now: step.now,
             new_after: None,
             limit: limits::WEBHOOK_READ.max(self.batch_size()),
+            order_check: self.reader.order_check.clone(),
             due: Vec::new(),
             except: HashSet::default(),
             scheduled_after: None,
@@ -333,7 +337,8 @@ impl WebhookStateMachine {
             self.window.pass(event.seq);
             let is_scheduled = event.eligibility == Eligibility::Scheduled;
             match event.content {
-                Prepared::Skip => {}
+                // The row of a displaced event keeps the higher versions behind its predecessors.
+                Prepared::Skip if event.eligibility != Eligibility::Displaced => {}
                 _ if has_capacity && event.eligibility == Eligibility::Ready && !self.window.holds(&event.key) => {
                     self.activate(event, Origin::Outbox, read, step);
                 }

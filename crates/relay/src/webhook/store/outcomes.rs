@@ -215,6 +215,11 @@ pub fn prune(tx: &Transaction<'_>, first: Seq, last: Seq) -> Result<()> {
     Ok(())
 }
 
+/// Moves some pages of a webhook's record to another webhook, and returns whether none is left.
+pub(super) fn transfer(tx: &Transaction<'_>, from: &str, to: &str, limit: u32) -> Result<bool> {
+    Ok(OUTCOMES.transfer(tx, from, to, limit)? && SKIPPED.transfer(tx, from, to, limit)?)
+}
+
 /// Deletes the record of a webhook.
 pub(super) fn delete(tx: &Transaction<'_>, webhook: &str) -> Result<()> {
     OUTCOMES.delete_all(tx, webhook)?;

@@ -46,6 +46,16 @@ impl Pages {
         tx.execute_cached(SQL, values).map(drop).step(WRITE)
     }
 
+    /// Moves up to `limit` pages to another webhook, and returns whether none is left.
+    pub(super) fn transfer(&self, tx: &Transaction<'_>, from: &str, to: &str, limit: u32) -> Result<bool> {
+        const SQL: &str = "UPDATE OR REPLACE outboxd_meta SET key = ?3 || substr(key, length(?1) + 1)
+            WHERE key IN (SELECT key FROM outboxd_meta WHERE key BETWEEN ?1 AND ?2 LIMIT ?4)";
+        let [old_prefix, new_prefix] = [from, to].map(|webhook| self.keys.of(format_args!("{webhook}:")));
+        let last = self.key(from, Seq::MAX);
+        let moved = tx.execute_cached(SQL, (old_prefix.name(), last.name(), new_prefix.name(), limit)).step(WRITE)?;
+        Ok(moved < limit as usize)
+    }
+
     pub(super) fn delete_all(&self, tx: &Transaction<'_>, webhook: &str) -> Result<()> {
         const SQL: &str = "DELETE FROM outboxd_meta WHERE key BETWEEN ?1 AND ?2";
         let first = self.keys.of(format_args!("{webhook}:"));

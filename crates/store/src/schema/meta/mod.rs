@@ -87,7 +87,7 @@ keys! {
     /// The number of the last replay under new message ids.
     pub(crate) REPLAYS: Key<Integer> = "replays";
     /// The stream to which the acks refer. Without the record, a check leaves missing events to the operator, and
-    /// only `verify` finds a hole.
+    /// no ack is provisional.
     pub(crate) CHECKED_STREAM: Key<Cache> = "checked_stream";
     /// By `seq`: where a stream had stored an event that it has lost. Without the record, the event is published
     /// without the header that lets consumers pass over it.
@@ -118,10 +118,16 @@ keys! {
 
     /// The webhook tables were created, so that their loss is noticed.
     pub(crate) WEBHOOK_TABLES: Key<Flag> = "webhook_tables";
+    /// The trigger that keeps undelivered events was created, so that its loss is noticed. Earlier releases lack it.
+    pub WEBHOOK_TRIGGER: Key<Flag> = "webhook_trigger";
     /// The relay has no stream, so that an event's status summarizes the webhooks.
     pub WEBHOOKS_ONLY: Key<Flag> = "webhooks_only";
     /// By webhook, while it is starting: the pending events up to this `seq` have yet to be queued.
     pub WEBHOOK_START: Family<Integer> = "webhook_start:";
+    /// By webhook: a digest of its URL, by which it is recognized under a new name.
+    pub WEBHOOK_URL: Family<Text> = "webhook_url:";
+    /// By webhook, while it is being renamed: its old name, which still has some of its rows.
+    pub WEBHOOK_RENAMED: Family<Text> = "webhook_renamed:";
     /// By webhook: how often it has been resumed.
     pub WEBHOOK_RESUMES: Family<Integer> = "webhook_resumes:";
     /// By `WEBHOOK:SEQ`: a page of the outcomes of finished events.
@@ -183,7 +189,7 @@ keys! {
     /// By durable consumer: what it has passed in earlier streams. Without the record, no event counts as passed, so
     /// none is lost.
     pub INBOX_PASSED: Family<Cache> = "inbox_passed:";
-    /// By durable consumer: the name of its inbox, if that is not its own name.
+    /// By current or earlier durable consumer: the name of its inbox. Without the record, that is the durable's name.
     pub INBOX_NAME: Family<Text> = "inbox_name:";
     /// By the stored name of an inbox: its replay in progress.
     pub INBOX_REPLAY: Family<Json> = "inbox_replay:";
