@@ -253,7 +253,8 @@ impl PublisherStateMachine {
         response: Result<LookupResponse, LookupError>,
         cx: &mut StepContext<'_>,
     ) {
-        let LookupResponse { stream, results } = match response {
+        let response = response.and_then(|response| self.reject_other_stream(response, cx));
+        let LookupResponse { stream, results, .. } = match response {
             Ok(response) => response,
             Err(error) => {
                 let reason = error.to_string();
@@ -279,6 +280,20 @@ impl PublisherStateMachine {
                 self.on_lookup_results(request, row_results, cx);
             }
         }
+    }
+
+    /// A stream that has replaced ours during a lookup has not been checked for lost events. A sequence from that
+    /// stream would later be attributed to ours.
+    fn reject_other_stream(
+        &self,
+        response: LookupResponse,
+        cx: &mut StepContext<'_>,
+    ) -> Result<LookupResponse, LookupError> {
+        if response.stream_created == self.stream.created() {
+            return Ok(response);
+        }
+        cx.push(PublisherEffect::CheckStream);
+        Err(LookupError(format!("stream {} was created again", response.stream)))
     }
 
     fn on_lookup_results(

@@ -24,6 +24,7 @@ use crate::publisher::state_machine::{DATABASE_RETRY_DELAY, PublisherEffect, Pub
 use outboxd_event::{AggregateKey, Millis, Seq};
 use outboxd_store::outbox::lease::{Fenced, LeaseGrant, LeaseRequest};
 use outboxd_store::outbox::rows::{PendingRow, ReadAhead, ReadScope, RowLookup};
+use outboxd_store::outbox::version_order::OrderCheck;
 use outboxd_store::sqlite::error::{Result, StoreError};
 
 /// The maximum number of rows and bytes that are read while holding the write lock.
@@ -54,6 +55,7 @@ pub(super) struct Fetcher {
     last_read_admitted_none: bool,
     /// The highest `seq` leased so far.
     leased_up_to: Seq,
+    order_check: OrderCheck,
 }
 
 #[derive(Debug, Default)]
@@ -180,6 +182,7 @@ impl PublisherStateMachine {
             seqs,
             after: ahead.then_some(after),
             scope,
+            order_check: self.fetcher.order_check.clone(),
         }));
         self.fetcher.state = FetchState::Reading { requested, stale, rewinds };
     }
@@ -299,7 +302,7 @@ impl PublisherStateMachine {
         };
         self.outbox_generation = outbox_generation;
         for aggregate in reloaded {
-            self.queues.reload(&aggregate.key, aggregate.blocked, &aggregate.seqs, aggregate.more);
+            self.queues.reload(&aggregate.key, aggregate.blocked_from, &aggregate.seqs, aggregate.more);
         }
         let mut to_lease = Vec::new();
         for (requested, row) in requested.iter().zip(rows) {
@@ -311,9 +314,13 @@ impl PublisherStateMachine {
                 RowLookup::Pending(found) => {
                     if self.queues.observe_modification(&found.event, found.modification_id) {
                         self.queues.request_again(requested, cx.now);
-                    } else if self.queues.admit_requested(requested, Some((&found.event, found.blocked)), cx.now)
-                        == Admission::Lease
-                    {
+                        continue;
+                    }
+                    if found.may_be_displaced && requested.key.is_none() {
+                        self.queues.reorder(&found.event.key);
+                    }
+                    let admission = self.queues.admit_requested(requested, Some((&found.event, found.blocked)), cx.now);
+                    if admission == Admission::Lease {
                         to_lease.push(found);
                     }
                 }
@@ -345,6 +352,9 @@ impl PublisherStateMachine {
         let mut rows = ahead.rows;
         rows.retain(|found| {
             let is_modified = self.queues.observe_modification(&found.event, found.modification_id);
+            if found.may_be_displaced {
+                self.queues.observe_displaced(&found.event, found.blocked);
+            }
             !is_modified && self.queues.admit(&found.event, found.blocked, now) == Admission::Lease
         });
         self.fetcher.last_read_admitted_none = rows.is_empty();

@@ -18,6 +18,7 @@ use outboxd_store::outbox::lease::{
 };
 use outboxd_store::outbox::pause;
 use outboxd_store::outbox::rows::{self, HasEvents, ReadAhead, ReadScope, ReloadedAggregate, RowLookup};
+use outboxd_store::outbox::version_order::OrderCheck;
 use outboxd_store::sqlite::error::Result;
 
 /// Reads rows without leasing them. Runs on a read-only connection.
@@ -31,6 +32,7 @@ pub struct ReadJob {
     /// If set, new rows after this `seq` are read as well.
     pub after: Option<Seq>,
     pub scope: ReadScope,
+    pub order_check: OrderCheck,
 }
 
 /// The result of a [`ReadJob`].
@@ -60,6 +62,7 @@ impl ReadJob {
             let reloaded = rows::reload_aggregates(conn, &self.stale, limits::AGGREGATE_QUEUE_LEN)?;
             let requested = rows::read_rows(conn, &self.seqs, self.scope.bytes)?;
             let ahead = self.after.map(|after| rows::read_ahead(conn, self.scope, after)).transpose()?;
+            let ahead = ahead.map(|ahead| ahead.check_order(conn, &self.order_check)).transpose()?;
             Ok(Fenced::Applied(ReadOutput {
                 outbox_generation: OutboxGeneration::read(conn)?,
                 reloaded,
@@ -104,7 +107,7 @@ impl ReadAndLeaseJob {
     pub fn run(&self, tx: &Transaction<'_>) -> Result<Fenced<ReadAndLeaseOutput>> {
         self.outbox_generation.fence(tx, || {
             let outbox_generation = OutboxGeneration::read(tx)?;
-            let ahead = rows::read_ahead(tx, self.scope, self.after)?;
+            let ahead = rows::read_ahead(tx, self.scope, self.after)?.check_order(tx, &OrderCheck::default())?;
             let seqs: Vec<Seq> = sendable_events(&ahead, self.lease.now).map(|event| event.seq).collect();
             let future_seqs = if seqs.is_empty() && !self.expects_rows {
                 0..0
@@ -141,7 +144,7 @@ impl ReadUnderOpenLeaseJob {
             if !lease::is_current_epoch(conn, self.epoch)? {
                 return Ok(Fenced::Lost);
             }
-            let ahead = rows::read_ahead(conn, self.scope, self.after)?;
+            let ahead = rows::read_ahead(conn, self.scope, self.after)?.check_order(conn, &OrderCheck::default())?;
             let covered =
                 sendable_events(&ahead, self.now).filter(|event| self.open_range.contains(event.seq, event.created));
             let seqs = covered.map(|event| event.seq).collect();

@@ -81,7 +81,9 @@ mod tests {
             duplicate_window: Duration::ZERO,
             server_version: String::new(),
             replicas: 1,
+            replica_shortage: None,
             round_trip: Duration::ZERO,
+            store: Default::default(),
         }
     }
 

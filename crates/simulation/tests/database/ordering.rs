@@ -54,7 +54,7 @@ enum Update {
 
 /// The result of a read that has not been delivered to the queues yet.
 struct Snapshot {
-    reloaded: Vec<(AggregateKey, bool, Vec<Seq>)>,
+    reloaded: Vec<(AggregateKey, Option<usize>, Vec<Seq>)>,
     requested: Vec<(RequestedRow, Option<(PendingEvent, bool)>)>,
     ahead: Vec<(PendingEvent, bool)>,
     rewinds: u64,
@@ -191,8 +191,8 @@ impl Model {
             let number: u8 = aggregate.id.parse().unwrap();
             let seqs: Vec<Seq> = self.pending.iter().filter(|(_, row)| row.0 == number).map(|(s, _)| *s).collect();
             let blocker = self.failed.iter().filter(|(a, _)| *a == number).map(|(_, s)| *s).min();
-            let blocked = blocker.is_some_and(|h| seqs.first().is_none_or(|first| *first > h));
-            (aggregate, blocked, seqs)
+            let blocked_from = blocker.and_then(|blocker| seqs.iter().position(|seq| *seq > blocker));
+            (aggregate, blocked_from, seqs)
         });
         let reloaded = reloaded.collect();
         let requested = self.queues.request_rows(rows, self.now);
@@ -210,8 +210,8 @@ impl Model {
 
     fn deliver(&mut self) {
         let Some(Snapshot { reloaded, requested, ahead, rewinds }) = self.snapshot.take() else { return };
-        for (aggregate, blocked, seqs) in reloaded {
-            self.queues.reload(&aggregate, blocked, &seqs, false);
+        for (aggregate, blocked_from, seqs) in reloaded {
+            self.queues.reload(&aggregate, blocked_from, &seqs, false);
         }
         let mut taken = Vec::new();
         for (row, found) in requested {

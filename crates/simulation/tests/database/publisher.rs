@@ -70,7 +70,9 @@ pub(crate) fn up(generation: u64) -> ConnectionState {
         duplicate_window: Duration::from_secs(120),
         server_version: String::new(),
         replicas: 1,
+        replica_shortage: None,
         round_trip: Duration::ZERO,
+        store: Default::default(),
     };
     ConnectionState::Up { generation, capabilities: Arc::new(capabilities), unconfirmed_outage: None }
 }
@@ -546,7 +548,11 @@ fn missing_event_is_looked_up_again_after_a_reconnect() {
     let found = |groups| {
         PublisherInput::LookupCompleted(
             groups,
-            Ok(LookupResponse { stream: "EVENTS".into(), results: vec![LookupResult::Missing] }),
+            Ok(LookupResponse {
+                stream: "EVENTS".into(),
+                stream_created: "then".into(),
+                results: vec![LookupResult::Missing],
+            }),
         )
     };
     let mut groups = None;

@@ -6,7 +6,8 @@
 //!
 //! A queue has at most one request in flight, and that request always holds its earliest unfinished events (invariant
 //! I5). An event that waits for a retry or is parked blocks its successors. Events that the application scheduled for
-//! later stay outside the queues until they are due.
+//! later stay outside the queues until they are due. If an aggregate's versions were inserted out of order, its queue
+//! is reloaded, and `slots` keeps the order that the reload has returned.
 //!
 //! A row goes through these calls:
 //!
@@ -19,6 +20,7 @@
 
 mod reading;
 mod sending;
+mod slots;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use foldhash::HashMap;
 
+use self::slots::Slots;
 use outboxd_event::jetstream::in_flight::InFlightMap;
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 use outboxd_store::outbox::lease::LeaseToken;
@@ -106,7 +109,7 @@ pub struct RequestedRow {
 enum BlockState {
     #[default]
     Unblocked,
-    /// Rows with a `seq` of `from` or higher wait until `due`, for a retry or because the aggregate is `parked`.
+    /// Rows with a slot of `from` or higher wait until `due`, for a retry or because the aggregate is `parked`.
     /// Earlier rows may be sent.
     Until { from: Seq, due: Millis, parked: bool },
     /// The head has failed and blocks its successors.
@@ -134,8 +137,10 @@ struct AggregateQueue {
     leasing: usize,
     /// The number of rows whose update is not committed yet.
     unrecorded: usize,
-    /// Rows known only by `seq`. They follow all rows in memory, except while the head waits for a retry.
+    /// The slots of the rows known only by `seq`. They follow all rows in memory, except while the head waits for a
+    /// retry.
     deferred: BTreeSet<Seq>,
+    slots: Slots,
     /// The number of `deferred` rows that are being read.
     requested: usize,
     /// Whether rows were dropped because `deferred` was full. The queue is then reloaded once it is empty.
@@ -146,7 +151,7 @@ struct AggregateQueue {
     /// The highest `seq` seen.
     tail: Seq,
     block: BlockState,
-    /// Rows up to this `seq` are sent individually, because a batch of them was rejected.
+    /// Rows up to this slot are sent individually, because a batch of them was rejected.
     unbatched_until: Seq,
     /// Whether a row had [`UNBATCHED_CRASHES`]. All in-doubt rows are then sent individually.
     has_repeated_crashes: bool,
@@ -166,7 +171,7 @@ impl AggregateQueue {
     fn allows(&self, seq: Seq) -> bool {
         match &self.block {
             BlockState::Unblocked => true,
-            BlockState::Until { from, .. } => seq < *from,
+            BlockState::Until { from, .. } => self.slots.of(seq) < *from,
             BlockState::BehindFailed => false,
         }
     }
@@ -176,13 +181,19 @@ impl AggregateQueue {
         !self.has_request_in_flight && self.ready.front().is_some_and(|row| self.allows(row.event.seq))
     }
 
+    /// Returns the `seq` of the deferred rows, in order.
+    fn deferred_rows(&self) -> impl Iterator<Item = Seq> {
+        self.deferred.iter().map(|slot| self.slots.row_in(*slot))
+    }
+
     /// Remembers a row by `seq`, to be read again later.
     fn defer(&mut self, seq: Seq) {
         self.tail = self.tail.max(seq);
-        if self.overflow && self.deferred.last().is_none_or(|last| seq > *last) {
+        let slot = self.slots.of(seq);
+        if self.overflow && self.deferred.last().is_none_or(|last| slot > *last) {
             return;
         }
-        self.deferred.insert(seq);
+        self.deferred.insert(slot);
         if self.deferred.len() > limits::AGGREGATE_QUEUE_LEN {
             self.deferred.pop_last();
             self.overflow = true;
@@ -424,7 +435,7 @@ impl AggregateQueues {
     fn block(&mut self, key: &AggregateKey, from: Seq, due: Millis, parked: bool) {
         self.unblock(key);
         if let Some(queue) = self.queues.get_mut(key) {
-            queue.block = BlockState::Until { from, due, parked };
+            queue.block = BlockState::Until { from: queue.slots.of(from), due, parked };
         }
     }
 
@@ -480,7 +491,7 @@ impl AggregateQueues {
             return;
         }
         let unblocked = queue.block == BlockState::Unblocked;
-        if queue.requested == 0 && queue.deferred.first().is_some_and(|seq| queue.allows(*seq)) {
+        if queue.requested == 0 && queue.deferred_rows().next().is_some_and(|seq| queue.allows(seq)) {
             self.loadable.insert(key.clone());
         } else if unblocked && idle && queue.overflow {
             queue.freshness = Freshness::Stale;

@@ -3,8 +3,8 @@
 use std::ops::Bound;
 
 use crate::publisher::queues::{
-    Admission, AggregateQueue, AggregateQueues, BlockState, Freshness, LeasedEvent, RequestedRow, UNBATCHED_CRASHES,
-    pop_due, quarantine_delay,
+    Admission, AggregateQueue, AggregateQueues, BlockState, Freshness, LeasedEvent, RequestedRow, Slots,
+    UNBATCHED_CRASHES, pop_due, quarantine_delay,
 };
 use outboxd_event::{AggregateKey, Millis, PendingEvent, Seq, limits};
 
@@ -177,10 +177,12 @@ impl AggregateQueues {
         while requested.len() < limit {
             let Some(key) = self.next_loadable() else { break };
             let Some(queue) = self.queues.get_mut(&key) else { continue };
-            let unblocked = queue.deferred.iter().copied().take_while(|seq| queue.allows(*seq));
+            let unblocked = queue.deferred_rows().take_while(|seq| queue.allows(*seq));
             // A parked aggregate is retried with its head alone, so that its other rows do not fill the memory.
             let is_retry = self.park_history.contains_key(&key);
             let room = if is_retry { usize::from(queue.is_idle()) } else { limit - requested.len() };
+            // Sorted aggregates share a read. One after the other, those that get no reply would each cost a timeout.
+            let room = if queue.slots.are_exchanged() { room.div_ceil(self.loadable.len() + 1) } else { room };
             let seqs: Vec<Seq> = unblocked.take(room).collect();
             if seqs.is_empty() {
                 // The queue is blocked, or its retry is in progress. It becomes loadable again when that ends.
@@ -218,22 +220,23 @@ impl AggregateQueues {
         };
         let Some(queue) = self.queues.get_mut(key) else { return Admission::Known };
         queue.requested = queue.requested.saturating_sub(1);
-        let first = queue.deferred.first() == Some(&requested.seq);
+        let slot = queue.slots.of(requested.seq);
+        let first = queue.deferred.first() == Some(&slot);
         let admission = match found {
             None => {
-                queue.deferred.remove(&requested.seq);
+                queue.deferred.remove(&slot);
                 Admission::Known
             }
             Some((event, _)) if event.is_scheduled(now) => {
-                queue.deferred.remove(&requested.seq);
+                queue.deferred.remove(&slot);
                 self.schedule(event.seq, event.due_at.unwrap_or(now))
             }
             Some((_, true)) if self.ordered && self.block_on_failure => {
-                queue.deferred.remove(&requested.seq);
+                queue.deferred.remove(&slot);
                 Admission::Blocked
             }
             Some((event, _)) if first && queue.allows(event.seq) && queue.freshness == Freshness::Fresh => {
-                queue.deferred.remove(&requested.seq);
+                queue.deferred.remove(&slot);
                 self.admit_next(key, event, now)
             }
             Some(_) => Admission::Deferred,
@@ -296,8 +299,9 @@ impl AggregateQueues {
         queue.leasing = queue.leasing.saturating_sub(1);
         queue.has_repeated_crashes |= row.event.crashes >= UNBATCHED_CRASHES;
         let seq = row.event.seq;
+        let slot = queue.slots.of(seq);
         // While this lease was being written, the head may have been rejected and already finished its delay.
-        let is_behind = queue.deferred.first().is_some_and(|first| *first < seq);
+        let is_behind = queue.deferred.first().is_some_and(|first| *first < slot);
         let to_release = if queue.block == BlockState::BehindFailed {
             // The row may precede the failed event. Reading it again shows whether it is blocked.
             self.schedule(seq, 0);
@@ -308,7 +312,7 @@ impl AggregateQueues {
         } else {
             self.ready_rows += 1;
             self.bytes += row.event.approx_size();
-            let position = queue.ready.partition_point(|r| r.event.seq < seq);
+            let position = queue.ready.partition_point(|other| queue.slots.of(other.event.seq) < slot);
             queue.ready.insert(position, row);
             None
         };
@@ -334,6 +338,23 @@ impl AggregateQueues {
         }
         self.queues.entry(key.clone()).or_default().freshness = Freshness::Stale;
         self.reschedule(key);
+    }
+
+    /// Must be called before a row from a read ahead is offered, if a row that was inserted later may precede it.
+    pub(crate) fn observe_displaced(&mut self, event: &PendingEvent, behind_failed: bool) {
+        // A queue that has overflowed is reloaded before it takes another row.
+        let has_order = |queue: &AggregateQueue| event.seq <= queue.tail || queue.overflow;
+        let is_blocked = behind_failed && self.block_on_failure;
+        if !is_blocked && !self.queues.get(&event.key).is_some_and(has_order) {
+            self.reorder(&event.key);
+        }
+    }
+
+    /// Makes an aggregate take no further row until a reload has put its rows in order.
+    pub(crate) fn reorder(&mut self, key: &AggregateKey) {
+        if self.ordered {
+            self.invalidate(key);
+        }
     }
 
     /// Returns whether the aggregate is waiting to be reloaded.
@@ -373,19 +394,18 @@ impl AggregateQueues {
     }
 
     /// Replaces the contents of a stale queue with the `seq` of its pending rows, in order. `has_more` says that the
-    /// list is incomplete.
-    pub fn reload(&mut self, key: &AggregateKey, behind_failed: bool, seqs: &[Seq], has_more: bool) {
+    /// list is incomplete. The rows from the index `blocked_from` on follow a failed event.
+    pub fn reload(&mut self, key: &AggregateKey, blocked_from: Option<usize>, seqs: &[Seq], has_more: bool) {
         let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.freshness == Freshness::Reloading) else {
             return;
         };
         queue.freshness = Freshness::Fresh;
-        queue.overflow = has_more;
-        queue.deferred = seqs.iter().copied().collect();
-        queue.tail = queue.tail.max(seqs.last().copied().unwrap_or(0));
-        if behind_failed && self.block_on_failure {
-            queue.deferred.clear();
-            queue.overflow = false;
-        }
+        let blocked_from = blocked_from.filter(|_| self.block_on_failure);
+        let unblocked = &seqs[..blocked_from.unwrap_or(seqs.len())];
+        queue.overflow = has_more && blocked_from.is_none();
+        queue.deferred = unblocked.iter().copied().collect();
+        queue.slots = Slots::new(unblocked);
+        queue.tail = seqs.iter().copied().fold(queue.tail, Seq::max);
         if queue.block == BlockState::BehindFailed {
             // The failed event may have been retried or discarded.
             queue.block = BlockState::Unblocked;

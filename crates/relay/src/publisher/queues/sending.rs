@@ -15,7 +15,7 @@ impl AggregateQueue {
     /// the duplicate ID rejects the batch. But a batch hides which of its events crashes the daemon.
     fn may_batch(&self, row: &LeasedEvent) -> bool {
         let may_cause_crash = self.has_repeated_crashes && row.event.in_doubt.is_some();
-        !may_cause_crash && row.event.seq > self.unbatched_until
+        !may_cause_crash && self.slots.of(row.event.seq) > self.unbatched_until
     }
 }
 
@@ -217,7 +217,7 @@ impl AggregateQueues {
     /// Makes a queue send its events individually up to the row `until`.
     pub fn disable_batching(&mut self, key: &AggregateKey, until: Seq) {
         if let Some(queue) = self.queues.get_mut(key) {
-            queue.unbatched_until = until;
+            queue.unbatched_until = queue.slots.of(until);
         }
     }
 
@@ -244,8 +244,11 @@ impl AggregateQueues {
             queue.block = BlockState::BehindFailed;
             queue.overflow = false;
             // Scheduled rows that became due late precede the head, so it does not block them.
-            for seq in std::mem::take(&mut queue.deferred).range(..head) {
-                self.schedule(*seq, now);
+            let deferred = std::mem::take(&mut queue.deferred);
+            let earlier = deferred.range(..queue.slots.of(head));
+            let earlier: Vec<Seq> = earlier.map(|slot| queue.slots.row_in(*slot)).collect();
+            for seq in earlier {
+                self.schedule(seq, now);
             }
         }
         self.reschedule(key);

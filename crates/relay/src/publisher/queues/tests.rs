@@ -160,7 +160,7 @@ fn scheduled_row_does_not_overtake_after_a_rewind() {
     let requested = queues.request_rows(9, NOW + 1);
     assert_eq!(queues.admit_requested(&requested[0], Some((&late, true)), NOW + 1), Admission::Deferred);
     assert_eq!(queues.take_stale(9), std::slice::from_ref(&late.key));
-    queues.reload(&late.key, true, &[1, 2], false);
+    queues.reload(&late.key, Some(0), &[1, 2], false);
     let requested = queues.request_rows(9, NOW + 1);
     let admissions = [&first, &late].into_iter().zip(&requested);
     let admissions: Vec<_> =
