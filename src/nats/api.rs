@@ -25,6 +25,7 @@ use crate::nats::connect::PermissionErrors;
 pub(super) use error::{RequestError, none_if_missing};
 use outboxd_event::jetstream::error_codes::{ApiError, NO_MESSAGE_FOUND, STREAM_NOT_FOUND};
 use outboxd_event::jetstream::inbound::InboundMessage;
+use outboxd_event::jetstream::types::{Gaps, StoreState};
 use outboxd_inbox::consumer::raw_headers;
 pub(super) use read_window::Measurement;
 use read_window::ReadWindow;
@@ -279,10 +280,23 @@ impl StreamInfo {
         same_domain && (same_cluster || self.cluster.leader == server.server_name)
     }
 
+    /// `server` is the connected server, whose id changes with each start.
+    pub(super) fn store_state(&self, server: &ServerInfo) -> StoreState {
+        let StreamState { messages, first_seq, last_seq, .. } = self.state;
+        let is_remote = !self.is_local(server);
+        let server_run = if !self.cluster.leader_since.is_empty() {
+            Some(self.cluster.leader_since.clone())
+        } else {
+            (!is_remote && self.cluster.leader == server.server_name).then(|| server.server_id.clone())
+        };
+        let sequences = if messages == 0 { 0 } else { last_seq.saturating_sub(first_seq) + 1 };
+        StoreState { server_run, is_remote, gaps: Gaps { first_seq, missing: sequences.saturating_sub(messages) } }
+    }
+
     /// Returns whether the stream's leader has responded. A response lists the replicas other than its sender, so a
     /// follower's response either lists the leader or names none.
     pub(super) fn is_from_leader(&self) -> bool {
-        let Cluster { name, leader, replicas } = &self.cluster;
+        let Cluster { name, leader, replicas, .. } = &self.cluster;
         if replicas.is_empty() {
             return name.is_empty() || self.config.num_replicas <= 1;
         }
@@ -298,7 +312,24 @@ pub(super) struct Cluster {
     pub(super) name: String,
     /// Empty if there is no leader. A follower then responds and lists itself among the replicas.
     pub(super) leader: String,
+    /// When the leader was elected. Empty without replicas, and before nats-server 2.12.
+    pub(super) leader_since: String,
     pub(super) replicas: Vec<Replica>,
+    /// Present while the cluster moves or scales the stream. `num_replicas` already has the new value then.
+    pub(super) desired: Option<DesiredCluster>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct DesiredCluster {
+    pub(super) origin: Option<ClusterOrigin>,
+}
+
+/// The stream before the cluster began to move or scale it.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct ClusterOrigin {
+    pub(super) replicas: Option<usize>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -26,7 +26,7 @@ use crate::nats::stream_setup::{self, StreamView};
 use outboxd_event::jetstream::ack_validation::is_foreign_domain;
 use outboxd_event::jetstream::error_codes::STREAM_NOT_FOUND;
 use outboxd_event::{Millis, time};
-use outboxd_inbox::rules::start::{Progress, StreamReads};
+use outboxd_inbox::rules::start::{Recorded, StreamReads};
 
 /// How long the trace events of a test message may follow the response to a later request.
 const TRACE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,10 +78,6 @@ pub(crate) enum ConsumerDiagnostics {
     /// No filter matches any of these subjects of the stream.
     NoMatch {
         subjects: Vec<String>,
-    },
-    /// See [`StartPlan::unread_until`](plan::StartPlan::unread_until).
-    HistoryUnread {
-        until_seq: u64,
     },
     /// The consumer does not exist, and the daemon will create it.
     Missing,
@@ -219,7 +215,7 @@ impl Inspector {
     pub(crate) async fn diagnose_consumer(
         &self,
         settings: PullSettings,
-        position: Option<&Progress>,
+        recorded: &Recorded,
     ) -> Result<ConsumerDiagnostics, StreamReadError> {
         let settings = Arc::new(settings);
         let durable = DurableConsumer::new(self.client.clone(), self.permission_errors.clone(), &settings);
@@ -230,7 +226,7 @@ impl Inspector {
         }
         let consumer = durable.info().await?;
         let reads = StreamReads::new();
-        let plan = match plan::plan_session(inbox, settings.owner(), &stream, &reads, position, consumer.as_ref()) {
+        let plan = match plan::plan_session(inbox, settings.owner(), &stream, &reads, recorded, consumer.as_ref()) {
             Ok(plan) => plan,
             Err(refusal) => return Ok(ConsumerDiagnostics::Incompatible(refusal)),
         };
@@ -250,9 +246,6 @@ impl Inspector {
                 until: until.into(),
                 advice: plan::resume_advice(&settings.inbox),
             });
-        }
-        if let Some(until_seq) = plan.unread_until {
-            return Ok(ConsumerDiagnostics::HistoryUnread { until_seq });
         }
         Ok(ConsumerDiagnostics::Usable {
             update: plan.fields_to_update,

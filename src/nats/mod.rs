@@ -143,6 +143,11 @@ impl JetStream {
         let _ = self.shared.send(SessionCommand::ThrottleBacklogs);
     }
 
+    /// Replaces the connection of this generation, unless it has ended.
+    pub(crate) fn reconnect_after_loss(&self, generation: u64) {
+        let _ = self.shared.send(SessionCommand::Reconnect(generation));
+    }
+
     /// Returns `stream.refill` of the connection that is in use.
     pub(crate) fn may_refill(&self) -> bool {
         self.shared.slot().may_refill

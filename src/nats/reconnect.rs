@@ -44,6 +44,11 @@ pub(super) trait ConnectionHandler {
 
     /// Reports why there is no working connection.
     fn report_down(&self, reason: String);
+
+    /// Reports a [`SessionEnd::Refused`].
+    fn report_refused(&self, reason: String) {
+        self.report_down(reason);
+    }
 }
 
 /// How a session ended, or why it could not start.
@@ -57,6 +62,8 @@ pub(super) enum SessionEnd {
     Lost { reason: String },
     /// The session could not start or continue. If `rejected`, retries back off.
     Failed { rejected: bool, reason: String },
+    /// The session must not start until an operator acts. Retries back off.
+    Refused { reason: String },
 }
 
 /// The shutdown signals of a connection thread.
@@ -154,7 +161,9 @@ impl ReconnectSchedule {
 
     /// Reports how a session ended and schedules the next attempt.
     fn on_session_end(&mut self, end: SessionEnd, handler: &impl ConnectionHandler) {
-        self.attempts = if matches!(end, SessionEnd::Failed { .. }) { self.attempts + 1 } else { 0 };
+        self.attempts =
+            if matches!(end, SessionEnd::Failed { .. } | SessionEnd::Refused { .. }) { self.attempts + 1 } else { 0 };
+        let is_refused = matches!(end, SessionEnd::Refused { .. });
         let (rejected, reason) = match end {
             SessionEnd::Stopped | SessionEnd::Reconnect => {
                 self.rejections = 0;
@@ -163,8 +172,13 @@ impl ReconnectSchedule {
             }
             SessionEnd::Lost { reason } => (false, reason),
             SessionEnd::Failed { rejected, reason } => (rejected, reason),
+            SessionEnd::Refused { reason } => (true, reason),
         };
-        handler.report_down(reason);
+        if is_refused {
+            handler.report_refused(reason);
+        } else {
+            handler.report_down(reason);
+        }
         self.rejections = if rejected { self.rejections.saturating_add(1) } else { 0 };
         self.next_attempt = self.last_attempt + retry_delay(self.rejections).max(limits::probe_interval(self.attempts));
     }

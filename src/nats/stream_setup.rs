@@ -11,7 +11,7 @@ use std::time::Duration;
 use async_nats::ServerInfo;
 use serde_json::json;
 
-use crate::config::Manage;
+use crate::config::{Manage, Stream};
 use crate::limits;
 use crate::nats::api::{
     Api, Cluster, RequestError, SILENCE_TIMEOUT, StreamConfig, StreamInfo, StreamState, nanos, none_if_missing,
@@ -19,6 +19,7 @@ use crate::nats::api::{
 use crate::nats::{PauseProbe, PublishSettings};
 use crate::ports::StreamCapabilities;
 use outboxd_event::jetstream::error_codes::{INVALID_JSON, STREAM_NAME_EXISTS, STREAM_NOT_FOUND};
+use outboxd_event::jetstream::replicas::ReplicaShortage;
 
 /// The severity of a [`StreamFinding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -263,7 +264,9 @@ pub(super) fn evaluate(
         duplicate_window: duration_from_nanos(config.duplicate_window),
         server_version: version.to_owned(),
         replicas: config.num_replicas,
+        replica_shortage: replica_shortage(info, &settings.stream),
         round_trip: Duration::ZERO,
+        store: info.store_state(server),
     };
     let mut findings = Vec::new();
     // A newly created stream is still electing its leader.
@@ -272,6 +275,7 @@ pub(super) fn evaluate(
     }
     add_fatal_findings(config, settings, &mut findings);
     add_warnings(config, settings, version, &mut findings);
+    findings.extend(capabilities.replica_shortage.as_ref().and_then(replica_finding));
     let differences = differences::find(config, &settings.stream);
     for (key, difference) in &differences {
         // The default of no limit leaves the limits to the stream's administrator.
@@ -294,6 +298,28 @@ pub(super) fn evaluate(
         newly_created: just_created,
         is_remote: !just_created && !info.is_local(server),
     }
+}
+
+fn replica_shortage(info: &StreamInfo, wanted: &Stream) -> Option<ReplicaShortage> {
+    let configured = info.config.num_replicas.max(1);
+    let origin = info.cluster.desired.as_ref().and_then(|desired| desired.origin.as_ref());
+    let before_scaling = origin.and_then(|origin| origin.replicas).unwrap_or(configured);
+    let actual = configured.min(before_scaling.max(1));
+    (actual < wanted.replicas).then(|| ReplicaShortage {
+        stream: info.config.name.clone(),
+        domain: wanted.domain.clone(),
+        actual,
+        wanted: wanted.replicas,
+        is_growing: configured >= wanted.replicas,
+    })
+}
+
+/// It is no more than a warning, because only a database can tell whether it has to wait for the replicas.
+fn replica_finding(shortage: &ReplicaShortage) -> Option<StreamFinding> {
+    let actual = shortage.actual.to_string();
+    let wanted = shortage.wanted.to_string();
+    let finding = StreamFinding::new(Severity::Warning, "num_replicas", &actual, &wanted, &shortage.repair_command());
+    (!shortage.is_growing).then_some(finding)
 }
 
 /// Converts the API's nanoseconds to a duration.
@@ -428,11 +454,6 @@ fn add_warnings(config: &StreamConfig, settings: &PublishSettings, version: &str
         let expected = format!("more than lease + 2 x ack_wait = {}", humantime::format_duration(needed));
         let fix = format!("nats stream edit {name} --dupe-window=2m, or shorten relay.lease");
         warn("duplicate_window", &humantime::format_duration(window).to_string(), &expected, &fix);
-    }
-    let replicas = settings.stream.replicas;
-    if config.num_replicas < replicas {
-        let fix = format!("nats stream edit {name} --replicas={replicas}");
-        warn("num_replicas", &config.num_replicas.to_string(), &replicas.to_string(), &fix);
     }
     if config.subject_transform.is_some() {
         let fix = "consumers must filter by the transformed subjects";

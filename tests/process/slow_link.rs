@@ -15,7 +15,7 @@ use super::support::{
 };
 
 const RESTORED: &str = "possibly restored from a backup";
-const NO_CONSUMERS: &str = r#"
+pub(super) const NO_CONSUMERS: &str = r#"
     no_auth_user: app
     authorization { users = [
         { user: app, password: app, permissions: { publish: { deny: ["$JS.API.CONSUMER.CREATE.*.*"] } } }
@@ -206,13 +206,92 @@ fn event_that_is_too_large_for_the_link_is_passed_by_reading_its_headers() {
 }
 
 #[test]
-fn read_that_keeps_ending_the_connection_counts_as_refused() {
+fn check_for_a_restore_survives_many_lost_connections() {
+    let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
+    site.restore();
+    site.proxy.on_request(READ, Fault::Close, 4);
+    site.node.start().expect("start daemon");
+    site.assert_next_version_is_new();
+    assert!(!has_problem(&site.node.status().expect("status"), "stream_unchecked"));
+}
+
+#[test]
+fn check_for_a_restore_survives_many_lost_connections_of_a_leaf_node() {
+    let leaf_port = unused_port().expect("a port");
+    let mut site = Site::new(World::with_options(hub_options(leaf_port)));
+    // With this limit, messages are read without a temporary consumer.
+    site.world.client().update_stream("EVENTS", |config| config.max_message_size = 100_000).expect("edit stream");
+    let link = Proxy::start(leaf_port);
+    let leaf = start_leaf(site.world.path(), "site", &link);
+    site.restore();
+    link.on_request(r#"{"seq":1}"#, Fault::Close, 3);
+    site.node.set("nats.urls", vec![leaf.url()]).set("stream.domain", "hub");
+    site.node.start().expect("start daemon");
+    site.assert_next_version_is_new();
+    assert!(!has_problem(&site.node.status().expect("status"), "stream_unchecked"));
+}
+
+#[test]
+fn hub_that_drops_every_pull_does_not_stop_the_relay() {
+    let leaf_port = unused_port().expect("a port");
+    let mut site = Site::new(World::with_options(hub_options(leaf_port)));
+    let link = Proxy::start(leaf_port);
+    let leaf = start_leaf(site.world.path(), "site", &link);
+    let proxy = Proxy::start(leaf.port());
+    proxy.on_request(".NEXT.", Fault::Drop, u32::MAX);
+    site.change_order(6);
+    site.node.set("nats.urls", vec![proxy.url()]).set("stream.domain", "hub");
+    site.node.start().expect("start daemon");
+    await_published(&site.node, 6, s(180));
+}
+
+#[test]
+fn message_that_keeps_ending_the_connection_is_named_and_holds_back_the_relay() {
     let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
     site.store_event_that_is_too_large();
+    site.restore();
     site.change_order(6);
     site.node.start().expect("start daemon");
-    await_published(&site.node, 6, s(120));
-    assert_contains(&await_skipped_check(&site.node), &["from sequence 6 have ended the connection 3 times"]);
+    await_blocked(&site.node, "while message 6 is read; unless the link recovers, allow temporary consumers");
+    assert_eq!(site.world.client().count("EVENTS").expect("count"), 6);
+
+    site.proxy.clear_faults();
+    await_stored(&site.world.client(), 7..=7, s(120));
+    site.assert_next_version_is_new();
+}
+
+#[test]
+fn message_that_keeps_ending_the_connection_is_not_needed_below_an_own_event() {
+    let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
+    site.node.start().expect("start daemon");
+    site.change_order(6);
+    await_published(&site.node, 6, s(60));
+    site.store_event_that_is_too_large();
+    site.change_order(7);
+    await_published(&site.node, 7, s(60));
+    site.node.stop(s(20)).expect("stop daemon");
+
+    site.change_order(8);
+    site.node.start().expect("start daemon");
+    await_published(&site.node, 8, s(120));
+    assert!(!has_problem(&site.node.status().expect("status"), "stream_unchecked"));
+}
+
+#[test]
+fn own_event_that_cannot_be_read_does_not_count_as_lost() {
+    let mut site = Site::new(World::with_server_config(NO_CONSUMERS));
+    site.node.start().expect("start daemon");
+    emit_event(&site.node, "large", "2", "order.changed", &format!(r#"{{"text":"{}"}}"#, "z".repeat(100_000)));
+    await_published(&site.node, 6, s(60));
+    site.proxy.on_response("enp6enp6enp6enp6", Fault::Close);
+    site.proxy.reset();
+    await_blocked(&site.node, "while message 6 is read");
+
+    site.proxy.clear_faults();
+    site.change_order(7);
+    await_published(&site.node, 7, s(120));
+    assert_eq!(site.world.client().count("EVENTS").expect("count"), 7);
+    assert!(!site.node.log().contains("has lost events"), "{}", site.node.log());
 }
 
 #[test]
@@ -227,7 +306,7 @@ fn lookup_that_keeps_ending_the_connection_names_the_cause() {
     await_status(&site.node, "the lease", s(60), |status| status["relay"]["leased"] == 1);
     site.proxy.reset();
     await_status(&site.node, "the cause", s(120), |status| {
-        status["troubles"].to_string().contains("have ended the connection 3 times")
+        status["troubles"].to_string().contains("the connection keeps ending while message 7 is read")
     });
 }
 

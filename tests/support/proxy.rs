@@ -150,6 +150,11 @@ impl Proxy {
         self.shared.rules.lock().expect("lock").push(rule);
     }
 
+    /// Removes the faults of [`Self::on_request`] and [`Self::on_response`].
+    pub fn clear_faults(&self) {
+        self.shared.rules.lock().expect("lock").clear();
+    }
+
     fn close_all(&self) {
         for socket in self.shared.open.lock().expect("lock").drain(..) {
             let _ = socket.shutdown(Shutdown::Both);

@@ -29,6 +29,9 @@ pub(in crate::nats) enum RequestError {
     Disconnected { what: &'static str, detail: String },
     #[error("the stream has no leader at the moment")]
     NoLeader,
+    /// A message does not get through, because of its size or a failing link. `why` names it, and the remedies.
+    #[error("{why}")]
+    Unreadable { why: String },
     /// Reading the stream stopped before it had a result.
     #[error("{why}")]
     Incomplete { why: String },
@@ -51,6 +54,7 @@ impl RequestError {
             | Self::Lost { .. }
             | Self::NoResponders { .. }
             | Self::Disconnected { .. }
+            | Self::Unreadable { .. }
             | Self::NoLeader => false,
         }
     }

@@ -54,6 +54,8 @@ pub(in crate::nats) enum SessionCommand {
     },
     LookUp(Vec<LookupRequest>, oneshot::Sender<Result<LookupResponse, LookupError>>),
     CheckStream,
+    /// The stream has lost events since the connection of this generation began.
+    Reconnect(u64),
     ThrottleBacklogs,
     /// Requests the context for reading the stream over this connection.
     ReadContext(oneshot::Sender<Arc<ReadContext>>),
@@ -334,6 +336,13 @@ impl PublishSession {
             }
             SessionCommand::ThrottleBacklogs => self.pipeline.throttle.engage(Instant::now()),
             SessionCommand::CheckStream => self.checks.request(),
+            SessionCommand::Reconnect(generation) if self.reporter.generation == generation => {
+                self.start_draining(&format!(
+                    "stream {} may have lost events; reconnecting",
+                    self.settings.stream.name
+                ));
+            }
+            SessionCommand::Reconnect(_) => {}
             // The caller may have stopped waiting.
             SessionCommand::ReadContext(reply) => drop(reply.send(self.read_context.clone())),
         }
@@ -536,7 +545,9 @@ impl PublishSession {
     /// Completes all remaining requests and stops accepting commands.
     async fn close(&mut self, commands: &mut mpsc::UnboundedReceiver<SessionCommand>, end: &SessionEnd) {
         let reason = match end {
-            SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } => reason.clone(),
+            SessionEnd::Lost { reason } | SessionEnd::Failed { reason, .. } | SessionEnd::Refused { reason } => {
+                reason.clone()
+            }
             SessionEnd::Reconnect => "reconnecting".into(),
             SessionEnd::Stopped => worker::STOPPED.into(),
         };

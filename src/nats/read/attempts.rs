@@ -1,42 +1,59 @@
 //! Repeats the reads whose responses were lost, and avoids those that keep failing. See [`super::failed_reads`].
 
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use super::consumer::Content;
-use super::failed_reads::{Failure, ReadTarget};
-use super::page::{PageRead, StreamEntry};
-use super::{ReadContext, ReplicaRead, StreamReader};
-use crate::nats::api::RequestError;
+use super::failed_reads::{Cause, Failure, ReadTarget};
+use super::page::{ALL_SUBJECTS, PageRead, StreamEntry};
+use super::{ReplicaRead, StreamReader};
+use crate::nats::api::{MAX_LOSSES, RequestError};
 use outboxd_event::link;
 
 /// One attempt at a read. Records a failure also if the caller notices the end of the connection first, and drops it.
 struct Attempt<'a, F: Fn() -> ReadTarget> {
-    context: &'a ReadContext,
+    reader: &'a StreamReader,
     /// Returns what the attempt is waiting for.
     target: F,
     /// `None` if the attempt has ended, or if the connection had ended before it.
     began: Option<Instant>,
 }
 
+/// Whether a read is repeated on the same connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Retry {
+    Now,
+    No,
+}
+
 impl<'a, F: Fn() -> ReadTarget> Attempt<'a, F> {
-    fn begin(context: &'a ReadContext, target: F) -> Self {
-        Self { context, target, began: context.api.is_open().then(Instant::now) }
+    fn begin(reader: &'a StreamReader, target: F) -> Self {
+        Self { reader, target, began: reader.context.api.is_open().then(Instant::now) }
     }
 
-    /// Records the result, and returns the failure if there was one.
-    fn end<T>(mut self, result: &Result<T, RequestError>) -> Option<Failure> {
-        let began = self.began.take()?;
-        let failure = Failure::of(result.as_ref().err()?)?;
-        self.context.failed_reads.record((self.target)(), failure, began, Instant::now());
-        Some(failure)
+    /// Records the attempt if it got no response.
+    async fn end(mut self, error: Option<&RequestError>) -> Retry {
+        let Some(began) = self.began.take() else { return Retry::No };
+        let (failure, retry) = match error {
+            Some(RequestError::Disconnected { .. }) => (Failure::DISCONNECTED, Retry::No),
+            Some(RequestError::Lost { what }) => (self.reader.diagnose_loss(what, 1).await, Retry::Now),
+            Some(RequestError::Dropped { what }) => (self.reader.diagnose_loss(what, MAX_LOSSES).await, Retry::Now),
+            _ => return Retry::No,
+        };
+        self.record(failure, began);
+        retry
+    }
+
+    fn record(&self, failure: Failure, began: Instant) {
+        self.reader.context.failed_reads.record((self.target)(), failure, began, Instant::now());
     }
 }
 
 impl<F: Fn() -> ReadTarget> Drop for Attempt<'_, F> {
     fn drop(&mut self) {
-        if let Some(began) = self.began.filter(|_| !self.context.api.is_open()) {
-            self.context.failed_reads.record((self.target)(), Failure::Disconnected, began, Instant::now());
+        if let Some(began) = self.began.filter(|_| !self.reader.context.api.is_open()) {
+            self.record(Failure::DISCONNECTED, began);
         }
     }
 }
@@ -48,10 +65,10 @@ impl StreamReader {
         F: Future<Output = Result<T, RequestError>>,
     {
         loop {
-            self.check_not_refused(&target)?;
-            let attempt = Attempt::begin(&self.context, || target.clone());
+            self.check_not_suspended(&target)?;
+            let attempt = Attempt::begin(self, || target.clone());
             let result = read().await;
-            if let Some(Failure::Lost | Failure::Dropped) = attempt.end(&result) {
+            if attempt.end(result.as_ref().err()).await == Retry::Now {
                 continue;
             }
             if result.is_ok() {
@@ -69,7 +86,7 @@ impl StreamReader {
             // A read of a single message does not get as far as a later failure.
             let reach = if page.limit == 1 { start } else { page.last };
             let failed = self.context.failed_reads.first_in(&(start..=reach), page.filter);
-            if let Some((_, Failure::Disconnected)) = failed
+            if let Some((_, Cause::Interrupted)) = failed
                 && self.read_without_payloads(page).await
             {
                 break;
@@ -81,7 +98,7 @@ impl StreamReader {
                 None => (page.last, page.limit),
             };
             if failed.is_some() {
-                self.check_not_refused(&ReadTarget::Next { seq: start, filter: page.filter.into() })?;
+                self.check_not_suspended(&ReadTarget::Next { seq: start, filter: page.filter.into() })?;
             }
             self.attempt_page(page, last, limit).await?;
         }
@@ -93,7 +110,7 @@ impl StreamReader {
         let PageRead { next: start, filter, .. } = *page;
         let reached = AtomicU64::new(start);
         let target = || ReadTarget::Next { seq: reached.load(Ordering::Relaxed), filter: filter.into() };
-        let attempt = Attempt::begin(&self.context, target);
+        let attempt = Attempt::begin(self, target);
         let mut largest = 0;
         let on_entry = &mut |entry: StreamEntry| {
             largest = largest.max(entry.size);
@@ -110,9 +127,9 @@ impl StreamReader {
             self.history().largest_message = largest;
             self.context.failed_reads.forget_range(&(start..=page.next - 1), filter);
         }
-        match attempt.end(&result) {
-            Some(Failure::Lost | Failure::Dropped) => Ok(()),
-            Some(Failure::Disconnected) | None => result,
+        match attempt.end(result.as_ref().err()).await {
+            Retry::Now => Ok(()),
+            Retry::No => result,
         }
     }
 
@@ -141,20 +158,33 @@ impl StreamReader {
         has_advanced
     }
 
-    fn check_not_refused(&self, target: &ReadTarget) -> Result<(), RequestError> {
-        let why = match self.context.failed_reads.refusal(target, Instant::now()) {
-            None => return Ok(()),
-            Some(Failure::Disconnected) => target.describe_disconnects(),
-            Some(Failure::Lost | Failure::Dropped) => {
-                let what = format!("JetStream does not respond to {target}, although it responds to other requests");
-                if self.is_limited() && !self.may_create_consumer() {
-                    let causes =
-                        "the hub's permissions block them, or a message is too large for the leaf node connection";
-                    return Err(self.too_large_error(&format!("{what}: either {causes}")));
-                }
-                format!("{what}: check the permissions of any leaf node or account on the way")
+    /// Returns the last sequence in the range whose message may be too large for the link.
+    pub(super) fn last_interrupted_in(&self, range: &RangeInclusive<u64>) -> Option<u64> {
+        self.context.failed_reads.last_interrupted_in(range)
+    }
+
+    /// Fails if a read that includes the message at `seq` would fail there without a request.
+    pub(super) fn check_may_read(&self, seq: u64) -> Result<(), RequestError> {
+        self.check_not_suspended(&ReadTarget::Next { seq, filter: ALL_SUBJECTS.into() })
+    }
+
+    fn check_not_suspended(&self, target: &ReadTarget) -> Result<(), RequestError> {
+        match self.context.failed_reads.suspension(target, Instant::now()) {
+            None => Ok(()),
+            Some(Cause::Interrupted) if self.is_limited() && !self.may_create_consumer() => {
+                Err(self.too_large_error(&format!(
+                    "the connection keeps ending while {target} is read, which may be too large for the leaf node \
+                     connection"
+                )))
             }
-        };
-        Err(RequestError::Incomplete { why })
+            Some(Cause::Interrupted) => Err(RequestError::Unreadable { why: target.describe_interruptions() }),
+            Some(Cause::Ignored) => {
+                let why = format!(
+                    "JetStream does not respond to reads of {target}, although it responds to other requests: check \
+                     the permissions of any leaf node or account on the way"
+                );
+                Err(RequestError::Incomplete { why })
+            }
+        }
     }
 }

@@ -15,11 +15,11 @@ use serde_json::json;
 
 use super::page::{ALL_SUBJECTS, PageRead, StreamEntry, stored_headers};
 use super::route::MAX_SUBJECT_LEN;
-use crate::nats::api::{Api, Measurement, RequestError, nanos};
+use crate::nats::api::{Api, Measurement, RequestError, RequestKind, nanos};
 use outboxd_event::jetstream::inbound::InboundMessage;
 
 pub(super) const CREATE: &str = "CONSUMER.CREATE";
-const NEXT: &str = "CONSUMER.MSG.NEXT";
+pub(super) const NEXT: &str = "CONSUMER.MSG.NEXT";
 const DELETE: &str = "CONSUMER.DELETE";
 
 /// The server removes a consumer that we could not delete after this time. The pull must arrive earlier, also on a slow
@@ -122,6 +122,13 @@ impl TemporaryConsumer {
         }
         measurement.finish();
         Ok(())
+    }
+
+    /// Pulls at most one message. Succeeds if there is any response.
+    pub(super) async fn pull_and_discard(&self, api: &Api) -> Result<(), RequestError> {
+        let request = json!({ "batch": 1, "no_wait": true }).to_string();
+        let subject = format!("{}.{}", api.subject(NEXT), self.name);
+        api.send(NEXT, RequestKind::Small, subject, request.into()).await.map(drop)
     }
 
     pub(super) async fn delete(self, api: &Api) {

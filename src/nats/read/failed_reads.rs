@@ -1,22 +1,34 @@
 //! Remembers the reads that got no response, across connections. The caller supplies the time.
 //!
-//! A message that is too large for the link ends the connection, or that of the leaf node, each time it is read. An
-//! outage looks the same, but does not hit the same read every time. So a read counts as refused after
-//! [`MAX_LOSSES`] failures, and is then repeated only once a minute, which keeps the connection up for other traffic.
+//! After [`MAX_LOSSES`] failures with the same [`Cause`], a read is suspended for a while:
+//!
+//! | Cause | Suspended for | Meanwhile, the read |
+//! |---|---|---|
+//! | `Ignored` | a minute | counts as refused |
+//! | `Interrupted` | 4 s, doubling up to a minute | fails with an error that names its message, and is no refusal |
+//!
+//! A message that is too large for the link ends the connection, or that of the leaf node, each time it is read. The
+//! suspension keeps the connection up for other traffic. A link that fails during a long download looks the same, so
+//! such a read is never given up.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use super::history::RETRY_INTERVAL;
-use crate::nats::api::{MAX_LOSSES, RequestError};
+use super::page::ALL_SUBJECTS;
+use crate::nats::api::MAX_LOSSES;
+use outboxd_event::backoff::doubled;
 
 /// How many failed reads are remembered. The oldest one is forgotten first.
 const CAPACITY: usize = 256;
+
+/// The first suspension of an interrupted read.
+const FIRST_SUSPENSION: Duration = Duration::from_secs(4);
 
 /// What a read asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,10 +42,10 @@ pub(super) enum ReadTarget {
 }
 
 impl ReadTarget {
-    pub(super) fn describe_disconnects(&self) -> String {
+    pub(super) fn describe_interruptions(&self) -> String {
         format!(
-            "{self} have ended the connection {MAX_LOSSES} times, possibly because a message is too large for the \
-             link: allow temporary consumers, or see \"A remote server\" in docs/operations.md"
+            "the connection keeps ending while {self} is read; unless the link recovers, allow temporary consumers, or \
+             raise nats.ping_interval and the server's write_deadline: see \"A remote server\" in docs/operations.md"
         )
     }
 }
@@ -41,41 +53,42 @@ impl ReadTarget {
 impl fmt::Display for ReadTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Next { seq, .. } => write!(f, "reads from sequence {seq}"),
-            Self::Last { filter } => write!(f, "reads of the last message on {filter}"),
-            Self::Message(seq) => write!(f, "reads of message {seq}"),
+            Self::Next { seq, filter } if filter != ALL_SUBJECTS => {
+                write!(f, "the first message on {filter} from sequence {seq}")
+            }
+            Self::Next { seq, .. } | Self::Message(seq) => write!(f, "message {seq}"),
+            Self::Last { filter } => write!(f, "the last message on {filter}"),
         }
     }
 }
 
-/// How a read has failed.
+/// Why a read got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
-    /// The client's connection has ended.
-    Disconnected,
-    /// The connection is open, and the response was lost once.
-    Lost,
-    /// The connection is open, and the response was lost [`MAX_LOSSES`] times.
-    Dropped,
+pub(super) enum Cause {
+    /// A connection has ended: the client's, or one between servers.
+    Interrupted,
+    /// The stream's leader responds only to other requests.
+    Ignored,
+}
+
+/// How an attempt at a read has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Failure {
+    pub(super) cause: Cause,
+    /// The number of requests that got no response.
+    pub(super) losses: u32,
 }
 
 impl Failure {
-    /// Returns the failure of a read that got no response from a server that was reachable.
-    pub(super) fn of(error: &RequestError) -> Option<Self> {
-        match error {
-            RequestError::Disconnected { .. } => Some(Self::Disconnected),
-            RequestError::Lost { .. } => Some(Self::Lost),
-            RequestError::Dropped { .. } => Some(Self::Dropped),
-            _ => None,
-        }
-    }
+    pub(super) const DISCONNECTED: Self = Self { cause: Cause::Interrupted, losses: 1 };
 }
 
 #[derive(Debug)]
 struct FailedRead {
     target: ReadTarget,
-    count: u32,
-    last: Failure,
+    cause: Cause,
+    /// The losses in a row that had this cause.
+    losses: u32,
     at: Instant,
 }
 
@@ -88,16 +101,15 @@ impl FailedReads {
     pub(super) fn record(&self, target: ReadTarget, failure: Failure, began: Instant, now: Instant) {
         let mut reads = self.0.lock();
         let known = reads.iter().position(|read| read.target == target).and_then(|index| reads.remove(index));
-        let count = match known {
-            _ if failure == Failure::Dropped => MAX_LOSSES,
-            Some(known) if began < known.at => known.count,
-            Some(known) => known.count.saturating_add(1),
-            None => 1,
+        let losses = match known.filter(|known| known.cause == failure.cause) {
+            Some(known) if began < known.at => known.losses.max(failure.losses),
+            Some(known) => known.losses.saturating_add(failure.losses),
+            None => failure.losses,
         };
         if reads.len() == CAPACITY {
             reads.pop_front();
         }
-        reads.push_back(FailedRead { target, count, last: failure, at: now });
+        reads.push_back(FailedRead { target, cause: failure.cause, losses, at: now });
     }
 
     pub(super) fn forget(&self, target: &ReadTarget) {
@@ -109,28 +121,44 @@ impl FailedReads {
         self.0.lock().retain(|read| read.start_in(range, filter).is_none());
     }
 
-    /// Returns the last failure of a read that counts as refused for now.
-    pub(super) fn refusal(&self, target: &ReadTarget, now: Instant) -> Option<Failure> {
+    /// Returns why a read is suspended, if it is.
+    pub(super) fn suspension(&self, target: &ReadTarget, now: Instant) -> Option<Cause> {
         let reads = self.0.lock();
         let read = reads.iter().find(|read| read.target == *target)?;
-        (read.count >= MAX_LOSSES && now < read.at + RETRY_INTERVAL).then_some(read.last)
+        read.is_suspended(now).then_some(read.cause)
     }
 
-    /// Describes the read that has just ended a connection, if it counts as refused.
+    /// Describes the read that has just ended a connection, if it keeps doing so.
     pub(in crate::nats) fn cause_of_disconnect(&self, now: Instant) -> Option<String> {
         let target = self.0.lock().back()?.target.clone();
-        (self.refusal(&target, now)? == Failure::Disconnected).then(|| target.describe_disconnects())
+        (self.suspension(&target, now)? == Cause::Interrupted).then(|| target.describe_interruptions())
     }
 
-    /// Returns the first sequence in the range from which a read has failed, and how.
-    pub(super) fn first_in(&self, range: &RangeInclusive<u64>, filter: &str) -> Option<(u64, Failure)> {
+    /// Returns the first sequence in the range from which a read has failed, and why.
+    pub(super) fn first_in(&self, range: &RangeInclusive<u64>, filter: &str) -> Option<(u64, Cause)> {
         let reads = self.0.lock();
-        let in_range = reads.iter().filter_map(|read| Some((read.start_in(range, filter)?, read.last)));
+        let in_range = reads.iter().filter_map(|read| Some((read.start_in(range, filter)?, read.cause)));
         in_range.min_by_key(|(seq, _)| *seq)
+    }
+
+    /// Returns the last sequence in the range at which a read of all subjects was interrupted.
+    pub(super) fn last_interrupted_in(&self, range: &RangeInclusive<u64>) -> Option<u64> {
+        let reads = self.0.lock();
+        let interrupted = reads.iter().filter(|read| read.cause == Cause::Interrupted);
+        interrupted.filter_map(|read| read.start_in(range, ALL_SUBJECTS)).max()
     }
 }
 
 impl FailedRead {
+    fn is_suspended(&self, now: Instant) -> bool {
+        let Some(further_losses) = self.losses.checked_sub(MAX_LOSSES) else { return false };
+        let duration = match self.cause {
+            Cause::Interrupted => doubled(FIRST_SUSPENSION, further_losses, RETRY_INTERVAL),
+            Cause::Ignored => RETRY_INTERVAL,
+        };
+        now < self.at + duration
+    }
+
     fn start_in(&self, range: &RangeInclusive<u64>, wanted: &str) -> Option<u64> {
         match &self.target {
             ReadTarget::Next { seq, filter } if range.contains(seq) && filter == wanted => Some(*seq),
@@ -141,45 +169,68 @@ impl FailedRead {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+
+    const IGNORED: Failure = Failure { cause: Cause::Ignored, losses: 1 };
+    const SECOND: Duration = Duration::from_secs(1);
 
     fn from(seq: u64) -> ReadTarget {
         ReadTarget::Next { seq, filter: ">".into() }
     }
 
-    #[test]
-    fn read_that_keeps_failing_is_repeated_once_a_minute() {
+    /// Returns the cause and the seconds of the suspension after these failures of one read.
+    fn suspension_after(failures: &[Failure]) -> Option<(Cause, usize)> {
         let reads = FailedReads::default();
         let mut now = Instant::now();
-        for _ in 0..MAX_LOSSES {
-            assert_eq!((reads.refusal(&from(10), now), reads.cause_of_disconnect(now)), (None, None));
-            let began = now;
-            now += Duration::from_secs(1);
-            reads.record(from(10), Failure::Disconnected, began, now);
-            reads.forget_range(&(100..=200), ">");
+        for failure in failures {
+            reads.record(from(10), *failure, now, now + SECOND);
+            now += SECOND;
         }
-        assert_eq!(reads.refusal(&from(10), now), Some(Failure::Disconnected));
-        assert_eq!(reads.cause_of_disconnect(now), Some(from(10).describe_disconnects()));
-        assert_eq!(reads.refusal(&from(11), now), None);
-        assert_eq!(reads.refusal(&from(10), now + RETRY_INTERVAL), None);
-        assert_eq!(reads.first_in(&(1..=40), ">"), Some((10, Failure::Disconnected)));
-        assert_eq!(reads.first_in(&(1..=40), "other.>"), None);
-        reads.forget_range(&(1..=40), ">");
-        assert_eq!(reads.refusal(&from(10), now), None);
+        let cause = reads.suspension(&from(10), now)?;
+        let seconds = (0..).take_while(|seconds| reads.suspension(&from(10), now + SECOND * *seconds).is_some());
+        Some((cause, seconds.count()))
     }
 
     #[test]
-    fn outages_are_not_mistaken_for_a_refusal() {
+    fn interrupted_read_is_repeated_at_growing_intervals() {
+        let after = |count| suspension_after(&vec![Failure::DISCONNECTED; count]);
+        assert_eq!(after(2), None);
+        for (count, seconds) in [(3, 4), (4, 8), (6, 32), (7, 60), (100, 60)] {
+            assert_eq!(after(count), Some((Cause::Interrupted, seconds)));
+        }
+    }
+
+    #[test]
+    fn lost_connections_do_not_count_towards_a_refusal() {
+        assert_eq!(suspension_after(&[IGNORED; 3]), Some((Cause::Ignored, 60)));
+        assert_eq!(suspension_after(&[Failure::DISCONNECTED, Failure::DISCONNECTED, IGNORED]), None);
+    }
+
+    #[test]
+    fn failed_read_is_named_until_its_range_has_been_read() {
+        let reads = FailedReads::default();
+        let now = Instant::now();
+        reads.record(from(10), Failure { cause: Cause::Interrupted, losses: MAX_LOSSES }, now, now);
+        reads.forget_range(&(100..=200), ">");
+        assert_eq!(reads.cause_of_disconnect(now), Some(from(10).describe_interruptions()));
+        assert_eq!(reads.suspension(&from(11), now), None);
+        assert_eq!(reads.first_in(&(1..=40), ">"), Some((10, Cause::Interrupted)));
+        assert_eq!(reads.first_in(&(1..=40), "other.>"), None);
+        assert_eq!(reads.last_interrupted_in(&(1..=40)), Some(10));
+        reads.forget_range(&(1..=40), ">");
+        assert_eq!(reads.suspension(&from(10), now), None);
+    }
+
+    #[test]
+    fn outages_of_other_reads_suspend_nothing() {
         let reads = FailedReads::default();
         let began = Instant::now();
-        let now = began + Duration::from_secs(1);
+        let now = began + SECOND;
         for seq in 20..30 {
-            reads.record(from(10), Failure::Disconnected, began, now);
-            reads.record(from(seq), Failure::Disconnected, now, now);
+            reads.record(from(10), Failure::DISCONNECTED, began, now);
+            reads.record(from(seq), Failure::DISCONNECTED, now, now);
         }
-        assert_eq!(reads.refusal(&from(10), now), None, "one outage has ended all these reads");
-        assert_eq!(reads.refusal(&from(29), now), None, "each outage has ended another read");
+        assert_eq!(reads.suspension(&from(10), now), None, "one outage has ended all these reads");
+        assert_eq!(reads.suspension(&from(29), now), None, "each outage has ended another read");
     }
 }

@@ -86,17 +86,17 @@ pub(in crate::nats) async fn look_up(
     requests: Vec<LookupRequest>,
 ) -> Result<LookupResponse, LookupError> {
     let stream = context.api.stream.as_str().into();
-    let results = search(context, &requests).await.map_err(|error| LookupError(error.to_string()))?;
-    Ok(LookupResponse { stream, results })
+    let (stream_created, results) = search(context, &requests).await.map_err(|error| LookupError(error.to_string()))?;
+    Ok(LookupResponse { stream, stream_created, results })
 }
 
-/// Returns the lookup result for each request, in order.
+/// Returns the creation time of the stream that was read, and the lookup result for each request, in order.
 pub(super) async fn search(
     context: Arc<ReadContext>,
     requests: &[LookupRequest],
-) -> Result<Vec<LookupResult>, RequestError> {
+) -> Result<(String, Vec<LookupResult>), RequestError> {
     if requests.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Default::default());
     }
     // Taken before STREAM.INFO, because a concurrent lookup may read beyond the end that it reports.
     let highest = context.lookups.highest();
@@ -110,7 +110,7 @@ pub(super) async fn search(
         search.suspend(&mut index.lock());
         return Err(error);
     }
-    Ok(search.into_results())
+    Ok((created.clone(), search.into_results()))
 }
 
 async fn run(

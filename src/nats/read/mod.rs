@@ -21,6 +21,7 @@ mod history;
 mod id_index;
 pub(crate) mod lookup;
 pub(crate) mod lost_acks;
+mod lost_responses;
 mod page;
 pub(crate) mod reverse_scan;
 mod route;
@@ -294,7 +295,7 @@ impl StreamReader {
         if !self.route.fits(size.saturating_sub(route::MAX_SUBJECT_LEN)) {
             let why =
                 format!("message {seq} has {size} bytes, more than max_payload of the leaf node: raise that limit");
-            return Err(RequestError::Incomplete { why });
+            return Err(RequestError::Unreadable { why });
         }
         self.read_with_payload(seq, size).await
     }
@@ -508,7 +509,7 @@ impl StreamReader {
             "{what}; a temporary consumer avoids that, but is not available ({cause}). Allow temporary consumers, or \
              keep messages well below max_payload of the leaf node: see \"Large events\" in docs/leaf-nodes.md"
         );
-        RequestError::Incomplete { why }
+        RequestError::Unreadable { why }
     }
 
     async fn second_connection(&self) -> Option<Arc<Api>> {

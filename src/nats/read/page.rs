@@ -93,8 +93,9 @@ impl PageRead<'_> {
         usize::try_from(sequences).unwrap_or(usize::MAX).min(self.limit)
     }
 
-    /// Returns whether the next messages can be requested concurrently by sequence.
+    /// Returns whether the next messages can be requested by sequence. A request for the next message instead would
+    /// return one beyond the page if the page's only sequence is empty.
     pub(super) fn is_contiguous(&self) -> bool {
-        self.filter == ALL_SUBJECTS && self.limit > 1
+        self.filter == ALL_SUBJECTS && (self.limit > 1 || self.next == self.last)
     }
 }

@@ -5,6 +5,8 @@
 //! such message takes one request. JetStream cannot read backwards, so older ones are read forwards within ranges of
 //! sequences, which grow while they are nearly empty.
 
+use std::ops::RangeInclusive;
+
 use crate::nats::JetStream;
 use crate::nats::api::{RequestError, none_if_missing};
 use crate::nats::inspector::{Inspector, StreamReadError};
@@ -155,12 +157,26 @@ impl ReverseScan {
 
     async fn unfiltered_page(&mut self, source: &str) -> Result<(Vec<StoredEvent>, bool), RequestError> {
         let from = self.page_start();
-        let mut events = Vec::new();
-        self.reader
-            .scan(from..=self.last, |entry| events.extend(StoredEvent::from_message(&entry.message, source)))
-            .await?;
+        let mut until = self.last;
+        // An event above a message that may be too large for the link can make that message unnecessary.
+        if let Some(seq) = self.reader.last_interrupted_in(&(from..=until)) {
+            // Otherwise every retry would download the other messages again.
+            self.reader.check_may_read(seq)?;
+            let events = self.read_events(seq + 1..=until, source).await?;
+            if !events.is_empty() {
+                return Ok((events, self.finish_page(seq + 1)));
+            }
+            until = seq;
+        }
+        let events = self.read_events(from..=until, source).await?;
         self.page_len = (self.page_len * 4).min(MAX_PAGE_LEN);
         Ok((events, self.finish_page(from)))
+    }
+
+    async fn read_events(&self, range: RangeInclusive<u64>, source: &str) -> Result<Vec<StoredEvent>, RequestError> {
+        let mut events = Vec::new();
+        self.reader.scan(range, |entry| events.extend(StoredEvent::from_message(&entry.message, source))).await?;
+        Ok(events)
     }
 
     /// Reads the last message of each filter, and sorts the filters by who published it.

@@ -47,6 +47,11 @@ impl ReadRoute {
         }
     }
 
+    /// Returns whether responses may have to cross a leaf node connection.
+    pub(super) fn is_remote(&self) -> bool {
+        self.limit.is_some()
+    }
+
     /// Returns whether `STREAM.MSG.GET` is unsafe for a message of unknown size.
     pub(super) fn is_limited(&self) -> bool {
         !self.fits_json(self.largest)

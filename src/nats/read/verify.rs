@@ -164,7 +164,7 @@ impl StreamVerifier {
             }
         });
         let requests: Vec<LookupRequest> = requests.collect();
-        let lookups = lookup::search(self.reader.context.clone(), &requests).await?;
+        let (_, lookups) = lookup::search(self.reader.context.clone(), &requests).await?;
         // The results of the lost events are overwritten below.
         for (index, _) in misplaced {
             results[*index] = Some(VerifyResult::Expired);

@@ -68,6 +68,26 @@ fn leaderless_stream_is_fatal_and_names_the_missing_replicas() {
     );
 }
 
+/// The responses come from nats-server 2.15.1, during and after an edit from one replica to three.
+#[test]
+fn replicas_count_only_once_the_cluster_has_added_them() {
+    let shortage = |num_replicas, cluster: &str| {
+        let mut info = StreamInfo { cluster: serde_json::from_str(cluster).unwrap(), ..valid_stream() };
+        info.config.num_replicas = num_replicas;
+        let mut settings = settings();
+        settings.stream.replicas = 3;
+        let shortage = evaluate(&info, &settings, &server(), false).capabilities.replica_shortage;
+        shortage.map(|shortage| (shortage.actual, shortage.is_growing))
+    };
+    assert_eq!(shortage(1, r#"{"name":"c","leader":"s1"}"#), Some((1, false)));
+    let growing = r#"{"name":"c","leader":"s1","desired":{"name":"c","origin":{"replicas":1}},
+        "replicas":[{"name":"s0","current":false,"pending":true},{"name":"s2","current":false,"pending":true}]}"#;
+    assert_eq!(shortage(3, growing), Some((1, true)));
+    assert_eq!(shortage(5, &growing.replace(r#""replicas":1"#, r#""replicas":3"#)), None);
+    let one_is_down = r#"{"name":"c","leader":"s1","replicas":[{"name":"s0","current":true},{"name":"s2"}]}"#;
+    assert_eq!(shortage(3, one_is_down), None);
+}
+
 #[test]
 fn valid_stream_has_no_findings() {
     let view = evaluate(&valid_stream(), &settings(), &server(), false);
